@@ -11,6 +11,7 @@ use clap_complete::Shell;
 use clap_complete::engine::ArgValueCandidates;
 
 use crate::complete::lock_names;
+use crate::doctor::Options;
 use crate::exit::{NO_SUBCOMMAND, USAGE};
 use crate::exporter::Exporter;
 use crate::output::{Output, print};
@@ -18,6 +19,7 @@ use crate::quorum::Action;
 use crate::run::signals::OnLost;
 use crate::store::without_password;
 use crate::tx::Tx;
+use crate::ui::Ui;
 use crate::{duration, exit};
 
 /// The texts below the options, from the files in `help/`. clap wraps them, so a paragraph is one line there.
@@ -83,10 +85,13 @@ pub(crate) enum Command {
     },
     /// Check the store: versions, settings, permissions, clocks; and say what to do
     #[command(after_help = help!("doctor"))]
-    Doctor,
+    Doctor(Options),
     /// Serve metrics about a store's locks to Prometheus
     #[command(after_help = help!("exporter"))]
     Exporter(Exporter),
+    /// Serve a web page that shows locks, leaders and jobs
+    #[command(after_help = help!("ui"))]
+    Ui(Ui),
     /// Create the table for locks in a Postgres database
     #[command(after_help = help!("migrate"))]
     Migrate {

@@ -18,11 +18,13 @@ mod exit;
 mod exporter;
 mod identity;
 mod inspect;
+mod migrate;
 mod output;
 mod quorum;
 mod run;
 mod store;
 mod tx;
+mod ui;
 
 use std::process::ExitCode;
 
@@ -30,7 +32,7 @@ use clap::{CommandFactory, Parser};
 use tenure::store::Postgres;
 
 use crate::args::{Cli, Command};
-use crate::exit::{End, Failure, Result};
+use crate::exit::{End, Result};
 use crate::output::Output;
 use crate::run::{exec, watchdog};
 use crate::store::Choice;
@@ -65,23 +67,14 @@ async fn run(cli: &Cli, out: Output) -> Result<u8> {
         Command::Show { name } => inspect::show(&store()?, name, out).await,
         Command::Break { name, yes } => inspect::break_lock(&store()?, name, *yes, out).await,
         Command::Watch { name, interval } => inspect::watch(&store()?, name.as_deref(), *interval, out).await,
-        Command::Doctor => doctor::doctor(&store()?, out).await,
+        Command::Doctor(options) => doctor::doctor(&store()?, options, out).await,
+        Command::Ui(options) => ui::ui(&store()?, options, out).await,
         Command::Exporter(options) => exporter::exporter(&store()?, options, out).await,
         Command::Migrate { print: true } => output::print(Postgres::MIGRATION).map(|()| 0),
-        Command::Migrate { print: false } => migrate(&store()?, out).await,
+        Command::Migrate { print: false } => migrate::migrate(&store()?, out).await,
         Command::Quorum(action) => quorum::quorum(&store()?, action, out).await,
         Command::Tx(options) => tx::tx(options, out).await,
         Command::Completions { shell } => complete::script(*shell),
         Command::Manual { folder } => complete::manual(Cli::command(), folder),
     }
-}
-
-/// Creates the table for locks in a Postgres database.
-async fn migrate(store: &Choice, out: Output) -> Result<u8> {
-    if !store.url().starts_with("postgres") {
-        return Err(Failure::usage("only a Postgres store has a table: give its URL with --store postgres://HOST/DB"));
-    }
-    Postgres::migrate(store.url()).await?;
-    out.say(&format!("the table tenure_lock is up to date in {}", store.name()));
-    Ok(0)
 }

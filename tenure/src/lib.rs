@@ -59,7 +59,10 @@ mod base;
 mod client;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+mod deprecated;
 mod hold;
+pub mod job;
+pub mod leader;
 #[cfg(feature = "internals")]
 pub mod record;
 #[cfg(not(feature = "internals"))]
@@ -85,6 +88,9 @@ pub use client::lease::{Lease, Ticket};
 pub use client::lock::fallback::Fallback;
 pub use client::lock::{Lock, LockBuilder};
 pub use client::wait::Wait;
+#[doc(hidden)]
+#[allow(unused_imports, unreachable_pub)]
+pub use deprecated::in_root::*;
 pub use hold::hold::HoldState;
 pub use record::Txid;
 pub use telemetry::event::{Event, EventKind, Events};

@@ -44,7 +44,7 @@ struct Doctor<'a> {
 type Seen = (String, Option<String>);
 
 /// Checks the store, prints the findings, and returns the exit code.
-pub(crate) async fn doctor(store: &Choice, out: Output) -> Result<u8> {
+pub(crate) async fn doctor(store: &Choice, _: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
     let mut doctor = Doctor { store, findings: Findings::default(), seen: Vec::new(), is_up: false };
     doctor.choice();
@@ -189,3 +189,6 @@ impl<'a> Doctor<'a> {
         }
     }
 }
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {}

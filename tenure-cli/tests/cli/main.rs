@@ -2,15 +2,21 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests run in real time")]
 
+mod compat;
 mod doctor;
 mod environment;
 mod exporter;
 mod inspect;
+mod jobs;
+mod leases;
 mod loss;
 mod outages;
+mod postgres;
 mod quorum;
 mod run;
+mod secrets;
 mod signals;
 mod support;
 mod terminal;
 mod tx;
+mod ui;

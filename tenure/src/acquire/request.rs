@@ -10,7 +10,7 @@ use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
 use crate::hold::hold::{NEVER, Renewal, Terms};
-use crate::record::{Acquire, Op, Owner, Permits, Refusal, RequestId};
+use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 
 /// What one lock asks the store for. It is built once. Each acquisition sends it with an id, which no other acquisition uses at the same time.
 #[derive(Clone, Debug)]
@@ -132,6 +132,11 @@ impl Request {
                 let message =
                     format!("the owner {owner:?} has {limit} requests for the lock {key:?}, as many as it may");
                 (ErrorKind::ReentryLimit, message)
+            }
+            Refusal::Full => {
+                let why = format!("has {} holders and waiters, as many as a lock can have", Record::MAX_REQUESTS);
+                let advice = "Try again later, or let the tasks of each process share one client";
+                (ErrorKind::Overloaded, format!("the lock {key:?} {why}. {advice}"))
             }
             Refusal::AlreadyReleased => {
                 (ErrorKind::Lost, format!("this request for the lock {key:?} was released or broken"))

@@ -38,6 +38,8 @@ pub enum ErrorKind {
     Closed,
     /// A transaction was rolled back: it has written nothing.
     RolledBack,
+    /// The lock has as many holders and waiters as a store keeps for one lock.
+    Overloaded,
 }
 
 /// An error of kind [`ErrorKind::Invalid`].

@@ -279,6 +279,8 @@ pub enum Refusal {
     OwnerLimit,
     /// The request was released before this operation arrived.
     AlreadyReleased,
+    /// The lock has [`Record::MAX_REQUESTS`](super::Record::MAX_REQUESTS) holders and waiters.
+    Full,
 }
 
 /// Where a process receives notifications: a channel or a socket, as the store has it. Empty where it receives none.

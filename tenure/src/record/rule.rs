@@ -101,6 +101,9 @@ pub struct Tombstone {
 }
 
 impl Record {
+    /// How many holders and waiters a lock can have together. Further requests are refused.
+    pub const MAX_REQUESTS: usize = 10_000;
+
     /// Carries out `op` at the time `now`. `inbox` is where the calling process receives notifications. Returns the answer
     /// and the notifications to send.
     ///
@@ -252,6 +255,9 @@ impl Record {
         }
         let owner = op.owner.as_ref();
         let queued = self.queue.iter().position(|entry| entry.id == op.id);
+        if queued.is_none() && self.holders.len() + self.queue.len() >= Self::MAX_REQUESTS {
+            return Outcome::Refused(Refusal::Full);
+        }
         let requests = self.holders.iter().chain(&self.queue).filter(|entry| entry.is_of(owner)).count();
         if queued.is_none() && owner.is_some() && requests >= op.owner_limit as usize {
             return Outcome::Refused(Refusal::OwnerLimit);

@@ -220,6 +220,14 @@ impl Store for Breaker {
         self.0.store.nodes()
     }
 
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        self.0.store.read_many(keys).await
+    }
+
+    fn note_store(&self) -> Option<&dyn super::NoteStore> {
+        self.0.store.note_store()
+    }
+
     /// A commit is made under a hold, so it always passes.
     fn commit_store(&self) -> Option<&dyn CommitStore> {
         self.0.store.commit_store()

@@ -1,12 +1,12 @@
 //! Records in this process: for tests, examples, and locks that no other process needs.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use async_trait::async_trait;
 
-use super::{Capabilities, HoldListener, Hub, Snapshot, Store, Watch};
+use super::{Capabilities, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Watch};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -30,6 +30,7 @@ struct Records {
     by_key: HashMap<Key, Record>,
     /// At this size expired records are removed. It is twice the size after the last time.
     purge_at: usize,
+    notes: BTreeMap<Key, Note>,
 }
 
 impl Memory {
@@ -121,5 +122,34 @@ impl Store for Memory {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities::new("memory")
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl NoteStore for Memory {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        Ok(self.records().notes.get(key).cloned())
+    }
+
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        let mut records = self.records();
+        let stored = records.notes.entry(key.clone()).or_insert_with(|| note.clone());
+        if note.version > stored.version {
+            *stored = note.clone();
+        }
+        Ok(stored.clone())
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        Ok(self.records().notes.keys().cloned().collect())
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        self.records().notes.remove(key);
+        Ok(())
     }
 }

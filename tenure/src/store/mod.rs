@@ -27,6 +27,9 @@ use futures_util::future::join_all;
 use crate::base::error::{Error, Result, invalid};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
+#[doc(hidden)]
+#[allow(unused_imports, unreachable_pub)]
+pub use crate::deprecated::in_store::*;
 use crate::record::Micros;
 #[doc(inline)]
 pub use crate::record::{Notification, NotificationKind, Op, Record, Reply, RequestId};
@@ -37,6 +40,7 @@ pub(crate) mod commit;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
 mod memory;
+mod note;
 mod notification;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -57,6 +61,7 @@ pub use commit::{Commit, CommitHold, CommitStep, CommitStore, Verdict};
 #[cfg(feature = "etcd")]
 pub use etcd::Etcd;
 pub use memory::Memory;
+pub use note::{Note, NoteStore};
 pub use notification::{HoldListener, Hub, Wakeup, Watch};
 #[cfg(feature = "postgres")]
 pub use postgres::{Postgres, PostgresBuilder, PostgresClient, PostgresError, PostgresTransaction};
@@ -106,6 +111,16 @@ pub trait Store: Debug + Send + Sync + 'static {
         join_all(ops.iter().map(|(key, op)| self.apply(key, op))).await
     }
 
+    /// Reads several records, in few round trips if the store can. The results have the order of the keys. A listing reads a few
+    /// hundred locks at a time.
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let mut snapshots = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(64) {
+            snapshots.extend(join_all(keys.iter().map(|key| self.read(key))).await);
+        }
+        snapshots
+    }
+
     /// Whether the store answers.
     async fn ping(&self) -> Result<()> {
         self.scan().await.map(drop)
@@ -135,6 +150,11 @@ pub trait Store: Debug + Send + Sync + 'static {
     /// lost. A quorum calls this on its nodes. `is_new` says that the store has never granted a lock.
     async fn mark(&self, _is_new: bool) -> Result<()> {
         Ok(())
+    }
+
+    /// The store's notes, which jobs need. Locks and leaders work without them.
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        None
     }
 
     /// The store's commits, if it holds data besides locks, and can check a lock in the same step in which it writes.

@@ -156,6 +156,7 @@ pub(crate) fn name_of(outcome: Outcome) -> &'static str {
         Outcome::Refused(Refusal::LimitMismatch { .. }) => "mismatch",
         Outcome::Refused(Refusal::Deadlock) => "deadlock",
         Outcome::Refused(Refusal::OwnerLimit) => "full",
+        Outcome::Refused(Refusal::Full) => "overloaded",
         Outcome::Refused(Refusal::AlreadyReleased) => "buried",
     }
 }

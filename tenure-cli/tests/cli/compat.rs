@@ -1,0 +1,1 @@
+//! Command lines and stored data of released versions.

@@ -1,0 +1,1 @@
+//! A lock across the steps of a pipeline.

@@ -1,0 +1,1 @@
+//! No password reaches any output.
