@@ -84,9 +84,10 @@ pub use client::codec::{Codec, Json};
 pub use client::commit::Transaction;
 pub use client::guard::{Guard, Guards};
 pub use client::info::{Holder, LockInfo};
-pub use client::lease::{Lease, Ticket};
+pub use client::lease::Lease;
 pub use client::lock::fallback::Fallback;
 pub use client::lock::{Lock, LockBuilder};
+pub use client::ticket::Ticket;
 pub use client::wait::Wait;
 #[doc(hidden)]
 #[allow(unused_imports, unreachable_pub)]

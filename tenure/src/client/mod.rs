@@ -12,4 +12,5 @@ pub(crate) mod layout;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod lock_all;
+pub(crate) mod ticket;
 pub(crate) mod wait;
