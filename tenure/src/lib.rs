@@ -69,6 +69,7 @@ pub mod record;
 mod record;
 pub mod store;
 mod telemetry;
+pub mod testing;
 
 #[cfg(all(test, loom))]
 #[path = "loom/world.rs"]

@@ -17,13 +17,14 @@ use tracing::Span;
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
+use crate::base::duration::within;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
 pub(crate) use crate::client::ticket::Ticket;
-use crate::hold::hold::{Contact, Granted, Renewal, Terms};
+use crate::hold::hold::{Contact, Granted, Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Reply, Role};
 use crate::telemetry::event::EventKind;
 
@@ -138,6 +139,20 @@ impl Lease {
     /// The store may have carried out the renewal.
     pub async fn refresh(&mut self) -> Result<()> {
         self.renew(self.ticket.term).await
+    }
+
+    /// Makes the lease last for at least `term` from now: 10 ms to 7 days. The term of its ticket stays the same.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for an invalid term. Otherwise as [`refresh`](Self::refresh).
+    ///
+    /// # Cancel safety
+    ///
+    /// The store may have carried out the renewal.
+    pub async fn extend(&mut self, term: Duration) -> Result<()> {
+        within("term", term, TTL)?;
+        self.renew(term).await
     }
 
     /// Releases the lock.

@@ -45,7 +45,7 @@ impl Memory {
         Self::on(env)
     }
 
-    fn on(env: Env) -> Self {
+    pub(crate) fn on(env: Env) -> Self {
         let (hub, inbox, records) = (Hub::new(), Inbox::from(""), Mutex::default());
         let epoch = env.wall().saturating_sub(env.now().0);
         Self(Arc::new(Inner { env, epoch, hub, inbox, records }))
