@@ -248,6 +248,14 @@ impl Client {
         self.client.store.telemetry.metrics()
     }
 
+    /// Returns the client's metrics and clears them, in one step: no event is missed or counted twice. The numbers of present
+    /// holds and waiters stay, and so do the metrics of the `metrics` crate.
+    ///
+    /// Use it if one reader adds up the results. Prometheus needs [`metrics`](Self::metrics), whose counters only rise.
+    pub fn take_metrics(&self) -> Metrics {
+        self.client.store.telemetry.take_metrics()
+    }
+
     /// The health of each node of the store, as measured by the requests of this client. This sends nothing.
     ///
     /// ```
@@ -314,6 +322,20 @@ pub struct ClientBuilder {
 
 impl ClientBuilder {
     option_setters!();
+
+    /// What the names of all metrics begin with: `tenure` by default. It has letters, digits and `_`, and no digit first.
+    #[doc(alias = "metrics_prefix")]
+    pub fn metrics(mut self, prefix: impl Into<String>) -> Self {
+        self.export.prefix = prefix.into();
+        self
+    }
+
+    /// Whether the client has metrics, as it has by default. If not, [`Client::metrics`] stays at zero, and the `metrics` crate
+    /// gets nothing. Events, logs and spans go on.
+    pub fn metrics_enabled(mut self, enabled: bool) -> Self {
+        self.export.enabled = enabled;
+        self
+    }
 
     /// Adds the label `lock` with the lock's name to the metrics of the `metrics` crate, for the first `most` locks. All
     /// further locks have the name `other`. By default there is no such label.

@@ -9,10 +9,14 @@ use std::time::Duration;
 use crate::base::error::ErrorKind;
 use crate::telemetry::event::EventKind;
 
+/// What the names of all metrics begin with, unless the user chooses another prefix.
+pub(super) const PREFIX: &str = "tenure";
+
 /// A metric as exporters describe it.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only `recorder.rs` uses outcomes"))]
 pub(super) struct Definition {
+    /// Without the prefix.
     pub(super) name: &'static str,
     pub(super) help: &'static str,
     /// The values of the label `outcome`; empty for a metric without this label.
@@ -39,9 +43,11 @@ macro_rules! counters {
             &[$(Definition { name: $name, help: $help, outcomes: &$outcomes }),*];
 
         /// A client's metrics, over all of its locks. Its `Display` is the text format of Prometheus.
-        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        #[derive(Clone, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         pub struct Metrics {
+            /// What the names of the metrics begin with; see [`ClientBuilder::metrics`](crate::ClientBuilder::metrics).
+            pub prefix: String,
             $(#[doc = $help] pub $field: u64,)*
             /// Events that the [`on_event`](crate::ClientBuilder::on_event) callback missed, because it was too slow.
             pub events_dropped: u64,
@@ -55,6 +61,30 @@ macro_rules! counters {
             pub hold: Histogram,
             /// The time that fenced commits took.
             pub commit: Histogram,
+            #[doc(hidden)]
+            #[deprecated(note = "use `passed_on`")]
+            pub handed_on: u64,
+            #[doc(hidden)]
+            #[deprecated(note = "use the method `average_hold`")]
+            pub average_hold: Duration,
+        }
+
+        impl Default for Metrics {
+            #[allow(deprecated)]
+            fn default() -> Self {
+                Self {
+                    prefix: PREFIX.to_owned(),
+                    $($field: 0,)*
+                    events_dropped: 0,
+                    held: 0,
+                    waiting: 0,
+                    wait: Histogram::default(),
+                    hold: Histogram::default(),
+                    commit: Histogram::default(),
+                    handed_on: 0,
+                    average_hold: Duration::ZERO,
+                }
+            }
         }
 
         impl Metrics {
@@ -67,26 +97,29 @@ macro_rules! counters {
 }
 
 counters! {
-    Acquired acquired "tenure_acquired_total" [], "Locks that were granted.";
-    Failed failed "tenure_failed_total" ["busy", "timeout", "cancelled", "refused", "store"],
+    Acquired acquired "acquired_total" [], "Locks that were granted.";
+    Failed failed "failed_total" ["busy", "timeout", "cancelled", "refused", "store"],
         "Attempts that ended without a lock: busy, timed out, cancelled, refused, or failed by the store.";
-    Timeouts timeouts "tenure_timeouts_total" [], "Waits that ended because the lock was busy until the timeout or the last retry.";
-    Released released "tenure_released_total" [], "Locks that were released.";
-    PassedOn passed_on "tenure_passed_on_total" [], "Locks that were passed to the next task of the process without the store.";
-    Lost lost "tenure_lost_total" ["expired", "gone", "max_hold"], "Locks that were lost while they were held.";
-    Renewals renewals "tenure_renewals_total" [], "Renewals that succeeded.";
-    Suspect suspect "tenure_suspect_total" [], "Times that a renewal failed and a held lock became suspect.";
-    Degraded degraded "tenure_degraded_total" ["lock", "unlocked"],
+    Timeouts timeouts "timeouts_total" [], "Waits that ended because the lock was busy until the timeout or the last retry.";
+    Released released "released_total" [], "Locks that were released.";
+    PassedOn passed_on "passed_on_total" [], "Locks that were passed to the next task of the process without the store.";
+    Lost lost "lost_total" ["expired", "gone", "max_hold"], "Locks that were lost while they were held.";
+    Renewals renewals "renewals_total" [], "Renewals that succeeded.";
+    Suspect suspect "suspect_total" [], "Times that a renewal failed and a held lock became suspect.";
+    Degraded degraded "degraded_total" ["lock", "unlocked"],
         "Acquisitions that fell back to another lock, or to none.";
-    Committed committed "tenure_committed_total" [], "Fenced commits that were carried out.";
-    RolledBack rolled_back "tenure_rolled_back_total" ["lost", "unexpected", "refused", "resolved", "late", "store"],
+    Committed committed "committed_total" [], "Fenced commits that were carried out.";
+    RolledBack rolled_back "rolled_back_total" ["lost", "unexpected", "refused", "resolved", "late", "store"],
         "Fenced commits that wrote nothing.";
-    CommitsUnknown commits_unknown "tenure_commits_unknown_total" ["no_reply", "cancelled"],
+    CommitsUnknown commits_unknown "commits_unknown_total" ["no_reply", "cancelled"],
         "Fenced commits of which it is unknown whether they were carried out.";
 }
 
 pub(super) const EVENTS_DROPPED: Definition =
-    Definition::new("tenure_events_dropped_total", "Events that the on_event callback missed.");
+    Definition::new("events_dropped_total", "Events that the on_event callback missed.");
+
+/// Users' dashboards may still have this name.
+pub(super) const HANDED_ON: Definition = Definition::new("handed_on_total", "Deprecated: use passed_on_total.");
 
 /// A number that goes up and down.
 #[derive(Clone, Copy, Debug)]
@@ -99,8 +132,8 @@ pub(crate) enum Gauge {
 
 /// In the order of [`Gauge`].
 pub(super) const GAUGES: [Definition; 2] = [
-    Definition::new("tenure_held", "Locks that are held now."),
-    Definition::new("tenure_waiting", "Tasks that wait for a lock now."),
+    Definition::new("held", "Locks that are held now."),
+    Definition::new("waiting", "Tasks that wait for a lock now."),
 ];
 
 /// What takes time.
@@ -113,9 +146,9 @@ pub(super) enum Timer {
 
 /// In the order of [`Timer`].
 pub(super) const TIMERS: [Definition; 3] = [
-    Definition::new("tenure_wait_seconds", "Time from the call until the lock was granted."),
-    Definition::new("tenure_hold_seconds", "Time from the grant until the lock was released or lost."),
-    Definition::new("tenure_commit_seconds", "Time that a fenced commit took."),
+    Definition::new("wait_seconds", "Time from the call until the lock was granted."),
+    Definition::new("hold_seconds", "Time from the grant until the lock was released or lost."),
+    Definition::new("commit_seconds", "Time that a fenced commit took."),
 ];
 
 /// One change of a metric.
@@ -176,6 +209,18 @@ pub struct Histogram {
 }
 
 impl Histogram {
+    /// The bound below which a share `q` of the durations lies, from 0 to 1. It is up to twice the true value, and zero if there
+    /// are no durations.
+    pub fn quantile(&self, q: f64) -> Duration {
+        let rank = (q.clamp(0.0, 1.0) * self.count as f64).ceil().max(1.0) as u64;
+        let mut below = 0;
+        let bucket = self.buckets.iter().find(|(_, count)| {
+            below += count;
+            below >= rank
+        });
+        bucket.map_or(Duration::ZERO, |(bound, _)| *bound)
+    }
+
     fn record(&mut self, duration: Duration) {
         self.count += 1;
         self.sum = self.sum.saturating_add(duration);
@@ -194,6 +239,23 @@ impl Metrics {
         0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0,
         900.0, 3_600.0,
     ];
+
+    /// How long a lock was held on average, over the holds that have ended; zero if none has.
+    pub fn average_hold(&self) -> Duration {
+        let nanos = self.hold.sum.as_nanos().checked_div(self.hold.count.into()).unwrap_or(0);
+        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
+    }
+
+    /// A copy for the user, with the fields that follow from others.
+    #[allow(deprecated)]
+    pub(super) fn snapshot(&self) -> Self {
+        Self { handed_on: self.passed_on, average_hold: self.average_hold(), ..self.clone() }
+    }
+
+    /// Sets counters and histograms to zero. The gauges stay, because their holds and waits have yet to end.
+    pub(super) fn clear(&mut self) {
+        *self = Self { prefix: self.prefix.clone(), held: self.held, waiting: self.waiting, ..Self::default() };
+    }
 
     pub(super) fn record(&mut self, measurement: Measurement) {
         match measurement {
@@ -214,14 +276,17 @@ const SHOWN: std::ops::RangeInclusive<u32> = 6..=36;
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counters = self.clone().counters().map(|value| *value);
-        let counters = COUNTERS.iter().zip(counters).chain([(&EVENTS_DROPPED, self.events_dropped)]);
+        let counters =
+            COUNTERS.iter().zip(counters).chain([(&EVENTS_DROPPED, self.events_dropped), (&HANDED_ON, self.passed_on)]);
         let gauges = GAUGES.iter().zip([self.held, self.waiting]);
         for (kind, Definition { name, help, .. }, value) in
             counters.map(|(of, value)| ("counter", of, value)).chain(gauges.map(|(of, value)| ("gauge", of, value)))
         {
+            let name = format!("{}_{name}", self.prefix);
             writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")?;
         }
         for (Definition { name, help, .. }, histogram) in TIMERS.iter().zip([&self.wait, &self.hold, &self.commit]) {
+            let name = format!("{}_{name}", self.prefix);
             writeln!(f, "# HELP {name} {help}\n# TYPE {name} histogram")?;
             for bound in SHOWN.map(|power| Duration::from_micros(1 << power)) {
                 let below = histogram.buckets.iter().filter(|(top, _)| *top <= bound).map(|(_, n)| n).sum::<u64>();

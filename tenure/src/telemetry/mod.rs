@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tracing::Span;
 
-use crate::base::error::Result;
+use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::record::Permits;
 use crate::telemetry::event::{Callback, EventKind, Events, Listeners};
@@ -29,9 +29,11 @@ pub(crate) mod metrics;
 pub(crate) mod recorder;
 pub(crate) mod span;
 
-/// How metrics are passed on to the `metrics` crate.
-#[derive(Clone, Default)]
+/// The options of a client's metrics.
+#[derive(Clone)]
 pub(crate) struct Export {
+    pub(crate) enabled: bool,
+    pub(crate) prefix: String,
     /// The exporter, if it is not the one that is installed for the program.
     #[cfg(feature = "metrics")]
     pub(crate) exporter: Option<recorder::Exporter>,
@@ -40,9 +42,23 @@ pub(crate) struct Export {
     pub(crate) max_names: usize,
 }
 
+impl Default for Export {
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            prefix: metrics::PREFIX.to_owned(),
+            #[cfg(feature = "metrics")]
+            exporter: None,
+            #[cfg(feature = "metrics")]
+            max_names: 0,
+        }
+    }
+}
+
 /// Where a client reports what happens.
 #[derive(Debug)]
 pub(crate) struct Telemetry {
+    has_metrics: bool,
     metrics: Mutex<Metrics>,
     #[cfg(feature = "metrics")]
     recorder: Recorder,
@@ -50,12 +66,15 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    pub(crate) fn new(
-        callback: Option<Callback>,
-        #[cfg_attr(not(feature = "metrics"), expect(unused))] export: Export,
-    ) -> Result<Self> {
+    pub(crate) fn new(callback: Option<Callback>, export: Export) -> Result<Self> {
+        let prefix = export.prefix.clone();
+        let is_word = prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        if !is_word || !prefix.starts_with(|first: char| !first.is_ascii_digit()) {
+            return Err(invalid("the metrics prefix is invalid: give letters, digits and _, and no digit first"));
+        }
         Ok(Self {
-            metrics: Mutex::default(),
+            has_metrics: export.enabled,
+            metrics: Mutex::new(Metrics { prefix, ..Metrics::default() }),
             #[cfg(feature = "metrics")]
             recorder: Recorder::new(export),
             listeners: Listeners::new(callback)?,
@@ -73,7 +92,7 @@ impl Telemetry {
 
     /// Reports what no metric counts: what happened to a node, or to a transaction of another crate.
     pub(crate) fn send(&self, name: &Key, span: &Span, event: EventKind) {
-        if !self.listeners.send(name, span, event) {
+        if !self.listeners.send(name, span, event) && self.has_metrics {
             self.lock_metrics().events_dropped += 1;
             #[cfg(feature = "metrics")]
             self.recorder.event_dropped();
@@ -86,6 +105,9 @@ impl Telemetry {
     }
 
     fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
+        if !self.has_metrics {
+            return;
+        }
         self.lock_metrics().record(measurement);
         #[cfg(feature = "metrics")]
         self.recorder.record(name, permits, measurement);
@@ -106,7 +128,14 @@ impl Telemetry {
     }
 
     pub(crate) fn metrics(&self) -> Metrics {
-        self.lock_metrics().clone()
+        self.lock_metrics().snapshot()
+    }
+
+    pub(crate) fn take_metrics(&self) -> Metrics {
+        let mut metrics = self.lock_metrics();
+        let taken = metrics.snapshot();
+        metrics.clear();
+        taken
     }
 
     fn lock_metrics(&self) -> MutexGuard<'_, Metrics> {

@@ -15,7 +15,9 @@ use crate::base::env::Moment;
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::Permits;
-use crate::telemetry::metrics::{COUNTERS, Definition, EVENTS_DROPPED, GAUGES, Measurement, TIMERS};
+use crate::telemetry::metrics::{
+    COUNTERS, Counter::PassedOn, Definition, EVENTS_DROPPED, GAUGES, HANDED_ON, Measurement, TIMERS,
+};
 use crate::telemetry::{Export, KINDS, kind};
 
 /// Where an exporter receives metrics.
@@ -27,9 +29,9 @@ const METADATA: Metadata<'static> = Metadata::new("tenure", Level::INFO, Some("t
 const OTHER: &str = "other";
 
 const NODE_GAUGES: [Definition; 3] = [
-    Definition::new("tenure_node_up", "Whether a node of the store answers: 1 or 0."),
-    Definition::new("tenure_node_latency_seconds", "The smoothed round trip to a node."),
-    Definition::new("tenure_node_failure_rate", "The share of the recent requests to a node that failed."),
+    Definition::new("node_up", "Whether a node of the store answers: 1 or 0."),
+    Definition::new("node_latency_seconds", "The smoothed round trip to a node."),
+    Definition::new("node_failure_rate", "The share of the recent requests to a node that failed."),
 ];
 
 /// How often the nodes are reported while nothing changes.
@@ -52,13 +54,15 @@ type ByKind = [Option<Arc<Handles>>; KINDS.len()];
 struct Handles {
     /// By counter, then by outcome.
     counters: Vec<Vec<Counter>>,
+    handed_on: Counter,
     gauges: [Gauge; 2],
     histograms: [Histogram; 3],
 }
 
 impl Recorder {
-    pub(super) fn new(Export { exporter, max_names }: Export) -> Self {
-        let register = Register { exporter };
+    pub(super) fn new(Export { enabled, prefix, exporter, max_names }: Export) -> Self {
+        let exporter: Option<Exporter> = if enabled { exporter } else { Some(Arc::new(metrics::NoopRecorder)) };
+        let register = Register { exporter, prefix };
         register.describe();
         Self {
             by_kind: KINDS.map(|kind| Arc::new(register.handles(kind, None))),
@@ -89,6 +93,9 @@ impl Recorder {
             Measurement::Count(counter, outcome) => {
                 let place = COUNTERS[counter as usize].outcomes.iter().position(|other| Some(*other) == outcome);
                 handles.counters[counter as usize][place.unwrap_or(0)].increment(1);
+                if matches!(counter, PassedOn) {
+                    handles.handed_on.increment(1);
+                }
             }
             Measurement::Time(timer, duration) => handles.histograms[timer as usize].record(duration.as_secs_f64()),
             Measurement::Change(gauge, change) => handles.gauges[gauge as usize].increment(change as f64),
@@ -129,15 +136,20 @@ impl Recorder {
 /// Registers metrics with the exporter.
 struct Register {
     exporter: Option<Exporter>,
+    prefix: String,
 }
 
 impl Register {
+    fn name(&self, of: &Definition) -> String {
+        format!("{}_{}", self.prefix, of.name)
+    }
+
     fn describe(&self) {
         let describe = |of: &Definition, describe: fn(&dyn metrics::Recorder, KeyName, Unit, &'static str)| {
             let unit = if of.name.ends_with("_seconds") { Unit::Seconds } else { Unit::Count };
-            self.with(|exporter| describe(exporter, of.name.into(), unit, of.help));
+            self.with(|exporter| describe(exporter, self.name(of).into(), unit, of.help));
         };
-        for of in COUNTERS.iter().chain([&EVENTS_DROPPED]) {
+        for of in COUNTERS.iter().chain([&EVENTS_DROPPED, &HANDED_ON]) {
             describe(of, |to, name, unit, help| to.describe_counter(name, Some(unit), help.into()));
         }
         for of in GAUGES.iter().chain(&NODE_GAUGES) {
@@ -160,21 +172,22 @@ impl Register {
         };
         Handles {
             counters: COUNTERS.iter().map(by_outcome).collect(),
+            handed_on: self.counter(&HANDED_ON, labels.clone()),
             gauges: GAUGES.map(|of| self.gauge(&of, labels.clone())),
             histograms: TIMERS.map(|of| {
                 self.with(|exporter| {
-                    exporter.register_histogram(&Series::from_parts(of.name, labels.clone()), &METADATA)
+                    exporter.register_histogram(&Series::from_parts(self.name(&of), labels.clone()), &METADATA)
                 })
             }),
         }
     }
 
     fn counter(&self, of: &Definition, labels: Vec<Label>) -> Counter {
-        self.with(|exporter| exporter.register_counter(&Series::from_parts(of.name, labels), &METADATA))
+        self.with(|exporter| exporter.register_counter(&Series::from_parts(self.name(of), labels), &METADATA))
     }
 
     fn gauge(&self, of: &Definition, labels: Vec<Label>) -> Gauge {
-        self.with(|exporter| exporter.register_gauge(&Series::from_parts(of.name, labels), &METADATA))
+        self.with(|exporter| exporter.register_gauge(&Series::from_parts(self.name(of), labels), &METADATA))
     }
 
     fn with<T>(&self, ask: impl FnOnce(&dyn metrics::Recorder) -> T) -> T {

@@ -111,8 +111,9 @@ async fn exported_metrics_are_documented_and_valid_for_prometheus() {
     for (name, kind) in &types {
         assert_eq!(documented.get(name).map(String::as_str), Some(*kind), "{name} in docs/monitoring.md");
     }
-    let here =
-        documented.keys().filter(|name| !["tenure_store_", "tenure_lock_"].iter().any(|of| name.starts_with(of)));
+    let here = documented
+        .keys()
+        .filter(|name| !["tenure_store_", "tenure_lock_", "tenure_job_"].iter().any(|of| name.starts_with(of)));
     let missing: Vec<_> = here.filter(|name| !types.contains_key(*name)).collect();
     assert!(missing.is_empty(), "documented, and not told: {missing:?}");
 
@@ -120,6 +121,7 @@ async fn exported_metrics_are_documented_and_valid_for_prometheus() {
     assert_eq!(sum(&text, "tenure_timeouts_total", &[("kind", "exclusive")]), 1.0);
     assert_eq!(sum(&text, "tenure_lost_total", &[("outcome", "max_hold"), ("lock", "lost")]), 1.0);
     assert_eq!(sum(&text, "tenure_passed_on_total", &[]), 1.0);
+    assert_eq!(sum(&text, "tenure_handed_on_total", &[]), 1.0);
     assert_eq!(sum(&text, "tenure_acquired_total", &[("kind", "semaphore")]), 20.0);
     let scrape = parse(&text);
     let names: BTreeSet<_> = scrape.samples.iter().filter_map(|sample| sample.labels.get("lock")).collect();
@@ -243,4 +245,56 @@ async fn metrics_show_a_node_that_fails() {
     }
     assert_eq!(up(), 0.0);
     assert!(sum(&exporter.render(), "tenure_node_failure_rate", &[]) > 0.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_metrics_have_the_chosen_prefix() {
+    let (locks, store, exporter) = exported(|builder| builder.metrics("shop"));
+    let _guard = locks.lock("a").await.unwrap();
+    for text in [exporter.render(), locks.take_metrics().to_string(), locks.metrics().to_string()] {
+        assert!(check(&text).keys().all(|name| name.starts_with("shop_")), "{text}");
+        assert_eq!(sum(&text, "shop_held", &[]), 1.0);
+    }
+    for prefix in ["", "1a", "a-b", "a\n", "é"] {
+        let error = Client::builder(Arc::new(store.clone())).metrics(prefix).build().unwrap_err();
+        assert_eq!(error.kind(), tenure::ErrorKind::Invalid, "{prefix:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_without_metrics_counts_nothing_and_still_has_events() {
+    let (locks, _store, exporter) = exported(|builder| builder.metrics_enabled(false));
+    let mut events = locks.events();
+    let _guard = locks.lock("a").await.unwrap();
+    assert_eq!((locks.metrics(), exporter.render().trim()), (tenure::Metrics::default(), ""));
+    assert!(matches!(events.recv().await.unwrap().kind, tenure::EventKind::Acquired { .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn taking_the_metrics_clears_the_counters_and_keeps_the_gauges() {
+    let (locks, _store, exporter) = exported(|builder| builder);
+    let guard = locks.lock("a").await.unwrap();
+    let figures = |metrics: tenure::Metrics| (metrics.acquired, metrics.wait.count, metrics.released, metrics.held);
+    assert_eq!(figures(locks.take_metrics()), (1, 1, 0, 1));
+    assert_eq!(figures(locks.metrics()), (0, 0, 0, 1));
+    guard.release().await.unwrap();
+    assert_eq!(figures(locks.take_metrics()), (0, 0, 1, 0));
+    assert_eq!(sum(&exporter.render(), "tenure_acquired_total", &[]), 1.0);
+}
+
+#[tokio::test(start_paused = true)]
+#[allow(deprecated)]
+async fn metrics_have_the_average_hold_time_and_its_quantiles() {
+    let (locks, _store) = client();
+    assert_eq!((locks.metrics().average_hold(), locks.metrics().hold.quantile(0.5)), (ms(0), ms(0)));
+    for held in [10, 50, 900] {
+        let guard = locks.lock("a").await.unwrap();
+        tokio::time::sleep(ms(held)).await;
+        guard.release().await.unwrap();
+    }
+    let metrics = locks.metrics();
+    assert_eq!((metrics.average_hold(), metrics.average_hold), (ms(320), ms(320)));
+    for (share, held) in [(0.0, 10), (0.5, 50), (0.99, 900), (7.0, 900)] {
+        assert!((ms(held)..=ms(2 * held)).contains(&metrics.hold.quantile(share)), "{share}");
+    }
 }
