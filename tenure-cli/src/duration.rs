@@ -10,6 +10,9 @@ const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 /// `500ms`, `30s`, `5m`, `1h30m`; a number without a unit is seconds, as flock(1) has it.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let help = || "write 500ms, 30s, 5m or 1h30m; a number alone is seconds".to_owned();
+    if has_thousands_comma(text) {
+        return Err("the comma is ambiguous: leave it out, as in 1800s, or write a point, as in 1.8s".to_owned());
+    }
     let duration = if let Ok(seconds) = text.parse::<f64>() {
         Duration::try_from_secs_f64(seconds).map_err(|_| help())?
     } else {
@@ -18,6 +21,14 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
         Duration::try_from(duration).map_err(|_| help())?
     };
     if duration > LONGEST { Err("give at most 36500d".to_owned()) } else { Ok(duration) }
+}
+
+/// Whether a number looks like `1,800`. The parser of spans would take that for 1.8.
+fn has_thousands_comma(text: &str) -> bool {
+    let numbers = text.split(|c: char| !c.is_ascii_digit() && c != ',');
+    numbers
+        .filter_map(|number| number.trim_matches(',').split_once(','))
+        .any(|(whole, rest)| whole.bytes().any(|digit| digit != b'0') && (rest.len() >= 3 || rest.contains(',')))
 }
 
 /// `1d 2h`, `3m 20s`, `4.2s`, `350ms`, `0.42ms`: the two largest units, which is as much as anybody reads.
@@ -40,7 +51,33 @@ pub(crate) fn text(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::{Config, RngSeed};
+
     use super::*;
+
+    proptest! {
+        #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+
+        #[test]
+        fn units_add_up(d in 0..999_u64, h in 0..99_u64, m in 0..999_u64, ms in 0..99_999_u64, gap in "| |, ") {
+            let sum = Duration::from_millis(((d * 24 + h) * 60 + m) * 60_000 + ms);
+            prop_assert_eq!(parse(&format!("{d}d{gap}{h}h{gap}{m}m{gap}{ms}ms")), Ok(sum));
+        }
+
+        #[test]
+        fn a_comma_between_thousands_is_refused(text in "(|2h |PT)[1-9][0-9]{0,2}(,[0-9]{3}){1,2}(|ms|s|m|S| seconds)") {
+            prop_assert!(parse(&text).unwrap_err().contains("ambiguous"));
+        }
+
+        #[test]
+        fn any_text_gives_a_duration_in_range_or_a_short_error(text in r"([0-9]{1,20}[-.,: edhmswy]{0,2}){1,3}|\PC{0,300}") {
+            match parse(&text) {
+                Ok(duration) => prop_assert!(duration <= LONGEST),
+                Err(message) => prop_assert!(message.len() < 100),
+            }
+        }
+    }
 
     #[test]
     fn durations_are_read_as_people_write_them() {
@@ -53,6 +90,7 @@ mod tests {
         assert_eq!(ms("7d"), Ok(7 * 24 * 3_600_000));
         assert_eq!(ms("2"), Ok(2_000));
         assert_eq!(ms("0.25"), Ok(250));
+        assert_eq!((ms("1,5s"), ms("0,250s"), ms("1.800s")), (Ok(1_500), Ok(250), Ok(1_800)));
         for bad in ["", "-1", "-5s", "5 lightyears", "1mo", "nan", "inf", "1e400", "5s ago", "1e19", "36501d"] {
             assert!(parse(bad).is_err(), "{bad:?} is refused");
         }

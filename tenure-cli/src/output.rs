@@ -75,7 +75,16 @@ const LONGEST: usize = 1024;
 
 /// `text`, cut if it is longer than what a client of the library writes.
 pub(crate) fn brief(text: &str) -> String {
-    match text.char_indices().nth(LONGEST) {
+    cut(text, LONGEST)
+}
+
+/// The beginning of a user's input, for an error that quotes it.
+pub(crate) fn excerpt(text: &str) -> String {
+    printable(&cut(text, 80))
+}
+
+fn cut(text: &str, characters: usize) -> String {
+    match text.char_indices().nth(characters) {
         None => text.to_owned(),
         Some((end, _)) => format!("{}… ({} bytes in all)", &text[..end], text.len()),
     }

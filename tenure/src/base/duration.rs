@@ -18,7 +18,7 @@ pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Dura
 }
 
 /// The duration of an option in a store's URL, such as `500ms`, `2s` or `1m`; `None` for anything else.
-#[cfg(any(feature = "redis", feature = "sqlite"))]
+#[cfg(any(feature = "etcd", feature = "postgres", feature = "redis", feature = "sqlite"))]
 pub(crate) fn parse(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let millis = match unit {
@@ -70,5 +70,23 @@ mod tests {
         for text in ["", "1", "s", "1h", "-1s", "1.5s", "99999999999999999999s", "9999999999999999999m"] {
             assert_eq!(millis(text), None, "{text}");
         }
+    }
+
+    #[test]
+    #[cfg(feature = "redis")]
+    fn random_text_is_read_exactly_or_refused() {
+        use proptest::test_runner::{Config, RngSeed, TestRunner};
+        let config = Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
+        let unit = proptest::sample::select(vec![("ms", 1), ("s", 1_000), ("m", 60_000)]);
+        let cases = (0..=u64::MAX, 0..64, unit, "[,. +_-]|[^0-9a-z]", 0..30_usize);
+        let checked = TestRunner::new(config).run(&cases, |(bits, shift, (unit, millis), stray, at)| {
+            let number: u64 = bits >> shift;
+            let mut text = format!("{number}{unit}");
+            assert_eq!(parse(&text), number.checked_mul(millis).map(Duration::from_millis));
+            text.insert_str(at % (text.len() + 1), &stray);
+            assert_eq!(parse(&text), None);
+            Ok(())
+        });
+        checked.unwrap();
     }
 }
