@@ -37,7 +37,11 @@ pub(crate) fn script(shell: Shell) -> Result<u8> {
 pub(crate) fn lock_names() -> Vec<CompletionCandidate> {
     let names = async { Choice::of(None).ok()?.open_existing().await.ok()??.store().scan().await.ok() };
     let names = tenure::block_on(clock::timeout(LIMIT, names)).flatten().unwrap_or_default();
-    names.iter().map(|name| CompletionCandidate::new(name.as_str())).collect()
+    names
+        .iter()
+        .filter(|name| !name.as_str().contains(char::is_control))
+        .map(|name| CompletionCandidate::new(name.as_str()))
+        .collect()
 }
 
 /// Writes the manual pages into a folder.

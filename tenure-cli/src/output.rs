@@ -117,17 +117,15 @@ pub(crate) fn paint(style: u8, text: &str) -> String {
 
 /// Rows under a header. Each column is as wide as its widest cell.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
-    let header = header.iter().map(ToString::to_string).collect();
-    let rows = once(&header).chain(rows).map(|row: &Vec<String>| row.iter().map(|cell| printable(cell)).collect());
-    let rows: Vec<Vec<String>> = rows.collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
-    let mut lines = rows.iter().map(|row| {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+    let header: Vec<String> = header.iter().map(ToString::to_string).collect();
+    let width = |column: usize| once(&header).chain(rows).map(|row| printable(&row[column]).chars().count()).max();
+    let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}", printable(cell))).collect();
         cells.join("  ").trim_end().to_owned() + "\n"
-    });
-    let header = lines.next().unwrap_or_default();
-    paint(BOLD, &header) + &lines.collect::<String>()
+    };
+    once(paint(BOLD, &line(&header))).chain(rows.iter().map(line)).collect()
 }
 
 /// A line `name value` for each value that is known.

@@ -1,28 +1,33 @@
 //! `tenure exporter`: metrics about a store's locks for Prometheus, for deployments whose programs export none.
 //!
 //! ```text
-//!   Prometheus ──GET /metrics──▶ server.rs ──▶ Reader ──one read at a time──▶ store
-//!                                                │ caches the result
-//!                                                ▼
-//!                                             text.rs
+//!   Prometheus ──GET /metrics──▶ server.rs ──▶ cache.rs ──▶ reader.rs ──one read at a time──▶ store
+//!                                                 │
+//!                                                 ▼
+//!                                              text.rs
 //! ```
 
-mod reader;
-mod server;
+mod cache;
+pub(crate) mod reader;
+pub(crate) mod server;
 mod text;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use clap::Args;
-use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use clap::{Args, ValueEnum};
+use hyper::{Method, StatusCode};
 
-use self::reader::Reader;
+use self::cache::Cache;
+use self::reader::{Plan, Reader};
+use self::server::{Request, Response, Server, message, respond, wrong_method};
 use crate::duration;
-use crate::exit::{Failure, Result, SYSTEM, USAGE};
+use crate::exit::Result;
 use crate::output::Output;
 use crate::store::Choice;
+
+const PAGE: &str = "<!doctype html><title>tenure exporter</title>\n\
+                    <h1>tenure exporter</h1><p><a href=\"/metrics\">Metrics</a></p>\n";
 
 #[derive(Debug, Args)]
 pub(crate) struct Exporter {
@@ -42,49 +47,71 @@ pub(crate) struct Exporter {
     #[arg(long, value_name = "DUR", default_value = "5s", value_parser = duration::parse)]
     cache: Duration,
 
-    /// Report the store as down if reading it takes longer
+    /// Report the store as down if it does not answer for this long
     #[arg(long, value_name = "DUR", default_value = "8s", value_parser = duration::parse)]
     timeout: Duration,
+
+    /// What the names of all metrics begin with
+    #[arg(long, value_name = "WORD", default_value = "tenure", value_parser = prefix)]
+    prefix: String,
+
+    /// Turn these metrics off; separate them by commas
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    disable: Vec<Group>,
+
+    /// Read at most N locks, and count the others as unread
+    #[arg(long, value_name = "N", hide = true)]
+    max_read: Option<usize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Group {
+    Locks,
+    Deprecated,
+}
+
+impl Exporter {
+    fn exports(&self, group: Group) -> bool {
+        !self.disable.contains(&group)
+    }
+}
+
+fn prefix(text: &str) -> Result<String, &'static str> {
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let is_valid = is_word && text.starts_with(|first: char| !first.is_ascii_digit());
+    is_valid.then(|| text.to_owned()).ok_or("give letters, digits and _, and no digit first")
 }
 
 /// Serves the metrics until the process is interrupted.
 pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) -> Result<u8> {
-    if options.timeout.is_zero() {
-        return Err(Failure::usage("--timeout must not be zero: give 8s or so"));
-    }
-    let listen_for = |kind| signal(kind).map_err(|error| Failure::system("cannot listen for signals", error));
-    let (mut interrupt, mut terminate) = (listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?);
-    let listener = TcpListener::bind(options.listen).await.map_err(|error| cannot_listen(options.listen, &error))?;
-    let address = listener.local_addr().map_err(|error| Failure::system("cannot read the port", error))?;
-    out.say(&format!("using {}", store.name()));
-    match store.open_existing().await.map_err(Failure::from) {
-        Err(failure) if failure.code == USAGE => return Err(failure),
-        Err(failure) => out.error(&format!("{}; trying again at each scrape", failure.message), None),
-        Ok(None) => out.say("there is no such store yet"),
-        Ok(Some(_)) => {}
-    }
-    let url = format!("http://{address}/metrics");
+    let server = Server::bind(options.listen).await?;
+    let plan = Plan {
+        pattern: &options.pattern,
+        max_locks: options.exports(Group::Locks).then_some(options.max_read.unwrap_or(usize::MAX)),
+        pause: options.cache,
+        timeout: options.timeout,
+    };
+    let reader = Reader::open(store, plan, out).await?;
+    let url = format!("http://{}/metrics", server.address);
     out.report(
         &serde_json::json!({ "event": "listening", "url": url }),
         &format!("serving metrics at {url}; press Ctrl-C to stop"),
     );
-    if !address.ip().is_loopback() {
+    if !server.address.ip().is_loopback() {
         out.say("anybody who can reach this address can read the names of the locks");
     }
-    let reader = Reader::new(store, options, out);
-    tokio::select! {
-        biased;
-        _ = interrupt.recv() => Ok(0),
-        _ = terminate.recv() => Ok(0),
-        never = server::serve(listener, &reader) => match never {},
-    }
+    let cache = Cache::default();
+    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, cache.fill(reader)).await;
+    Ok(0)
 }
 
-fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Failure {
-    let fix = match error.kind() {
-        std::io::ErrorKind::AddrInUse => "another program uses this port: give another one with --listen",
-        std::io::ErrorKind::PermissionDenied => "ports below 1024 need root: give a higher one with --listen",
-        _ => "give an address of this machine with --listen, as in 127.0.0.1:9797",
-    };
-    Failure::new(SYSTEM, format!("cannot listen on {address} ({error}): {fix}"))
+async fn answer(request: &Request, cache: &Cache, options: &Exporter) -> Response {
+    match request.uri().path() {
+        _ if !matches!(*request.method(), Method::GET | Method::HEAD) => wrong_method("GET, HEAD"),
+        "/metrics" => respond(text::CONTENT_TYPE, cache.metrics(options).await),
+        "/" => respond("text/html; charset=utf-8", PAGE),
+        // The exporter runs. Whether the store is up is a metric.
+        "/healthz" => message(StatusCode::OK, "ok"),
+        _ => message(StatusCode::NOT_FOUND, "not found: try /metrics or /healthz"),
+    }
 }

@@ -1,77 +1,152 @@
-//! Reads the store for all scrapes: one read at a time, not too often, with a cache.
+//! Reads a whole store again and again, for the exporter and for `tenure ui`. A slow read goes on while the store answers pings.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use tenure::{Client, LockInfo};
-use tokio::sync::Mutex;
+use futures_util::TryStreamExt;
+use tenure::{Client, ErrorKind, LockInfo};
 
-use super::{Exporter, text};
-use crate::clock;
-use crate::duration;
-use crate::exit::{Failure, Result, STORE};
+use crate::exit::{Failure, Result, STORE, USAGE};
 use crate::output::Output;
 use crate::store::Choice;
+use crate::{clock, duration};
 
 /// After a read, the store is left alone for this many times as long as the read took.
 const REST: u32 = 4;
+/// The pause between two pings during a read.
+const PING_PAUSE: Duration = Duration::from_secs(1);
+/// Pings find a store that is down. So this only has to end a request that hangs while others are answered.
+const OP_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) struct Reader<'a> {
-    store: &'a Choice,
-    options: &'a Exporter,
-    out: Output,
-    state: Mutex<State>,
+/// What to read, and how often.
+pub(crate) struct Plan<'a> {
+    /// The names to read; `*` matches any text.
+    pub(crate) pattern: &'a str,
+    /// The most locks to read; `None` for not even listing them.
+    pub(crate) max_locks: Option<usize>,
+    /// The shortest pause between two reads.
+    pub(crate) pause: Duration,
+    /// The store is down if it does not answer for this long.
+    pub(crate) timeout: Duration,
 }
 
-#[derive(Default)]
-struct State {
+/// One read of the store. `L` is what the caller keeps of each lock.
+pub(crate) struct Sample<L> {
+    /// An error if the store is down.
+    pub(crate) contents: Result<Contents<L>>,
+    pub(crate) began: Instant,
+    pub(crate) took: Duration,
+    /// The caller must not read again before this time.
+    pub(crate) next_read: Instant,
+}
+
+pub(crate) struct Contents<L> {
+    /// Sorted by name; or why the store cannot list them, as with `names=plain`.
+    pub(crate) locks: Result<Vec<L>>,
+    /// The number of locks beyond [`Plan::max_locks`].
+    pub(crate) skipped: usize,
+}
+
+pub(crate) struct Reader<'a> {
+    store: &'a Choice,
+    plan: Plan<'a>,
+    out: Output,
     client: Option<Client>,
-    /// The last metrics, and until when they are served.
-    cached: Option<(String, Instant)>,
-    was_up: Option<bool>,
+    is_down: bool,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(store: &'a Choice, options: &'a Exporter, out: Output) -> Self {
-        Self { store, options, out, state: Mutex::default() }
+    /// Fails for wrong options and a wrong URL. A store that is down may come back.
+    pub(crate) async fn open(store: &'a Choice, plan: Plan<'a>, out: Output) -> Result<Self> {
+        if plan.timeout.is_zero() {
+            return Err(Failure::usage("--timeout must not be zero: give 8s or so"));
+        }
+        out.say(&format!("using {}", store.name()));
+        let mut reader = Self { store, plan, out, client: None, is_down: false };
+        match within(reader.plan.timeout, reader.connect()).await {
+            Err(failure) if failure.code == USAGE => return Err(failure),
+            Err(failure) => out.error(&format!("{}; trying again later", failure.message), None),
+            Ok(None) => out.say("there is no such store yet"),
+            Ok(Some(_)) => {}
+        }
+        Ok(reader)
     }
 
-    /// The metrics as text. Scrapes at the same time share one read.
-    pub(super) async fn metrics(&self) -> String {
-        let mut state = self.state.lock().await;
-        let start = clock::now();
-        if let Some((text, _)) = state.cached.as_ref().filter(|(_, until)| start < *until) {
-            return text.clone();
-        }
-        let limit = self.options.timeout;
-        let locks = clock::timeout(limit, self.read(&mut state.client)).await;
-        let locks =
-            locks.unwrap_or_else(|| Err(Failure::new(STORE, format!("no answer within {}", duration::text(limit)))));
-        let took = clock::now() - start;
-        match (&locks, state.was_up.replace(locks.is_ok())) {
-            (Err(failure), None | Some(true)) => {
-                self.out.error(&format!("the store is down: {}", failure.message), None);
-            }
-            (Ok(_), Some(false)) => self.out.say("the store is back"),
+    pub(crate) async fn read<L: From<LockInfo>>(&mut self) -> Sample<L> {
+        let began = clock::now();
+        let contents = self.read_while_up().await;
+        let took = clock::now() - began;
+        match (&contents, std::mem::replace(&mut self.is_down, contents.is_err())) {
+            (Err(failure), false) => self.out.error(&format!("the store is down: {}", failure.message), None),
+            (Ok(_), true) => self.out.say("the store is back"),
             _ => {}
         }
-        if locks.is_err() {
+        if self.is_down {
             // A SQLite file that was replaced only works after it is opened again.
-            state.client = None;
+            self.client = None;
         }
-        let text = text::text(locks.ok(), self.options.max_locks, took);
-        state.cached = Some((text.clone(), start + took + self.options.cache.max(REST * took)));
-        text
+        // Waiting for an answer that never came was no work for the store.
+        let work = if self.is_down { took.checked_sub(self.plan.timeout).unwrap_or(took) } else { took };
+        Sample { contents, began, took, next_read: began + took + self.plan.pause.max(REST * work) }
     }
 
-    async fn read(&self, client: &mut Option<Client>) -> Result<Vec<LockInfo>> {
-        if client.is_none() {
-            *client = self.store.open_existing().await?;
+    async fn read_while_up<L: From<LockInfo>>(&mut self) -> Result<Contents<L>> {
+        let limit = self.plan.timeout;
+        let Some(client) = within(limit, self.connect()).await? else {
+            return Ok(Contents { locks: Ok(Vec::new()), skipped: 0 });
+        };
+        let pings = async {
+            loop {
+                clock::sleep(PING_PAUSE).await;
+                within(limit, ping(&client)).await?;
+            }
+        };
+        tokio::select! {
+            biased;
+            contents = self.contents(&client) => contents,
+            down = pings => down,
         }
-        let Some(client) = client else { return Ok(Vec::new()) };
-        let mut locks = client.list().await?;
-        locks.retain(|lock| matches(&self.options.pattern, &lock.name));
-        Ok(locks)
     }
+
+    /// A client whose store has just answered; `None` for a file that does not exist yet.
+    async fn connect(&mut self) -> Result<Option<Client>> {
+        if let Some(client) = &self.client {
+            ping(client).await?;
+        } else if let Some(opened) = self.store.open_existing().await? {
+            self.client = Some(Client::builder(opened.store().clone()).op_timeout(OP_TIMEOUT).build()?);
+        }
+        Ok(self.client.clone())
+    }
+
+    async fn contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {
+        let (mut locks, mut skipped) = (Ok(Vec::new()), 0);
+        if let Some(most) = self.plan.max_locks {
+            let mut found = 0;
+            let wanted = |name: &str| {
+                let is_match = matches(self.plan.pattern, name);
+                found += usize::from(is_match);
+                is_match && found <= most
+            };
+            locks = match client.list_matching(wanted).map_ok(L::from).try_collect().await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => Err(error.into()),
+                listed => Ok(listed?),
+            };
+            skipped = found.saturating_sub(most);
+        }
+        Ok(Contents { locks, skipped })
+    }
+}
+
+/// A refusal is an answer, too: a user who may read need not have the right to ping.
+async fn ping(client: &Client) -> Result<()> {
+    match client.store().ping().await {
+        Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
+        answer => Ok(answer?),
+    }
+}
+
+async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+    let no_answer = || Err(Failure::new(STORE, format!("no answer within {}", duration::text(limit))));
+    clock::timeout(limit, request).await.unwrap_or_else(no_answer)
 }
 
 /// Whether `name` matches `pattern`, in which `*` matches any text.

@@ -1,71 +1,111 @@
-//! The exporter's HTTP server: `/metrics`, `/healthz`, and a page with a link.
+//! The HTTP server of the exporter and of `tenure ui`. It limits the number of connections, and the size and time of a request.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::Full;
+use hyper::StatusCode;
+use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::reader::Reader;
-use super::text;
 use crate::clock;
+use crate::exit::{Failure, Result, SYSTEM};
 
 /// How many connections are served at the same time.
 const CONNECTIONS: usize = 64;
-/// How long a client may take to send its request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client may take to send its request, and again to read the response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest request, in bytes. No body is ever read.
+const LONGEST_REQUEST: usize = 16 * 1024;
 
-const PAGE: &str = "<!doctype html><title>tenure exporter</title>\n\
-                    <h1>tenure exporter</h1><p><a href=\"/metrics\">Metrics</a></p>\n";
+pub(crate) type Request = hyper::Request<Incoming>;
+pub(crate) type Response = hyper::Response<Full<Bytes>>;
 
-pub(super) async fn serve(listener: TcpListener, reader: &Reader<'_>) -> Infallible {
-    let mut connections = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS => match accepted {
-                Ok((stream, _)) => connections.push(serve_connection(stream, reader)),
-                // For example because of too many open files. Try again soon.
-                Err(_) => clock::sleep(Duration::from_millis(100)).await,
-            },
-            Some(()) = connections.next() => {}
+pub(crate) struct Server {
+    listener: TcpListener,
+    pub(crate) address: SocketAddr,
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Server {
+    pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
+        let listen_for = |kind| signal(kind).map_err(|error| Failure::system("cannot listen for signals", error));
+        let (interrupt, terminate) = (listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?);
+        let listener = TcpListener::bind(address).await.map_err(|error| cannot_listen(address, &error))?;
+        let address = listener.local_addr().map_err(|error| Failure::system("cannot read the port", error))?;
+        Ok(Self { listener, address, interrupt, terminate })
+    }
+
+    /// Answers requests and runs `reads`, until the process is interrupted. An answer may take as long as `limit`.
+    pub(crate) async fn serve(
+        mut self,
+        answer: impl AsyncFn(Request) -> Response,
+        limit: Duration,
+        reads: impl Future<Output = Infallible>,
+    ) {
+        let (mut connections, mut reads) = (FuturesUnordered::new(), pin!(reads));
+        let limit = limit + 2 * CLIENT_TIMEOUT;
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.interrupt.recv() => return,
+                _ = self.terminate.recv() => return,
+                never = &mut reads => match never {},
+                Some(_) = connections.next() => {}
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
+                    Ok((stream, _)) => connections.push(clock::timeout(limit, serve_connection(stream, &answer))),
+                    // For example because of too many open files. Try again soon.
+                    Err(_) => clock::sleep(Duration::from_millis(100)).await,
+                },
+            }
         }
     }
 }
 
-async fn serve_connection(stream: TcpStream, reader: &Reader<'_>) {
+async fn serve_connection(stream: TcpStream, answer: &impl AsyncFn(Request) -> Response) {
     let mut server = http1::Builder::new();
-    // With `half_close`, a read of the store is finished and cached even if the client hangs up.
-    server.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(16 * 1024).half_close(true);
-    let answer = service_fn(|request| async move { Ok::<_, Infallible>(answer(&request, reader).await) });
+    server.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(LONGEST_REQUEST);
+    // Clients that keep their connections would use up the limit.
+    server.keep_alive(false).half_close(true);
+    let answer = service_fn(|request| async move { Ok::<_, Infallible>(answer(request).await) });
     let _ = server.serve_connection(TokioIo::new(stream), answer).await;
 }
 
-async fn answer<B>(request: &Request<B>, reader: &Reader<'_>) -> Response<Full<Bytes>> {
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut response = respond(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "use GET\n");
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return response;
-    }
-    match request.uri().path() {
-        "/metrics" => respond(StatusCode::OK, text::CONTENT_TYPE, reader.metrics().await),
-        "/" => respond(StatusCode::OK, "text/html; charset=utf-8", PAGE),
-        // The exporter runs. Whether the store is up is a metric.
-        "/healthz" => respond(StatusCode::OK, "text/plain", "ok\n"),
-        _ => respond(StatusCode::NOT_FOUND, "text/plain", "not found: try /metrics or /healthz\n"),
-    }
-}
-
-fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+pub(crate) fn respond(kind: &'static str, body: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Full::new(body.into()));
-    *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
+}
+
+/// A response with one line of text.
+pub(crate) fn message(status: StatusCode, text: &str) -> Response {
+    let mut response = respond("text/plain; charset=utf-8", format!("{text}\n"));
+    *response.status_mut() = status;
+    response
+}
+
+pub(crate) fn wrong_method(allowed: &'static str) -> Response {
+    let mut response = message(StatusCode::METHOD_NOT_ALLOWED, &format!("use {allowed}"));
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Failure {
+    let fix = match error.kind() {
+        std::io::ErrorKind::AddrInUse => "another program uses this port: give another one with --listen",
+        std::io::ErrorKind::PermissionDenied => "ports below 1024 need root: give a higher one with --listen",
+        _ => "give an address of this machine with --listen, as in 127.0.0.1:PORT",
+    };
+    Failure::new(SYSTEM, format!("cannot listen on {address} ({error}): {fix}"))
 }

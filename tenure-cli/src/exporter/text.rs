@@ -2,78 +2,145 @@
 
 use std::cmp::Reverse;
 use std::fmt::Write;
-use std::slice;
 use std::time::{Duration, SystemTime};
 
 use tenure::{Holder, LockInfo};
 
+use super::reader::Sample;
+use super::{Exporter, Group};
+use crate::clock;
+use crate::output::printable;
+
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-type Value = fn(&[LockInfo]) -> Option<f64>;
+/// What the exporter keeps of a lock.
+pub(super) struct Figures {
+    name: String,
+    is_readable: bool,
+    holders: usize,
+    waiters: usize,
+    oldest_hold: Option<Duration>,
+    oldest_wait: Option<Duration>,
+    next_expiry: Option<Duration>,
+}
+
+impl From<LockInfo> for Figures {
+    fn from(lock: LockInfo) -> Self {
+        let between = |from, to: SystemTime| to.duration_since(from).unwrap_or_default();
+        let age = |entry: &Holder| Some(between(entry.since?, lock.read_at));
+        Self {
+            is_readable: lock.unreadable.is_none(),
+            holders: lock.holders.len(),
+            waiters: lock.waiters.len(),
+            oldest_hold: lock.holders.iter().filter_map(age).max(),
+            oldest_wait: lock.waiters.iter().filter_map(age).max(),
+            next_expiry: lock.holders.iter().filter_map(|holder| Some(between(lock.read_at, holder.until?))).min(),
+            name: lock.name,
+        }
+    }
+}
+
+type Value = fn(&[&Figures]) -> Option<f64>;
 
 /// The metrics that exist for the whole store and for each lock.
-const METRICS: [(&str, &str, Value); 5] = [
-    ("holders", "Holders.", |locks| Some(holders(locks).count() as f64)),
-    ("waiters", "Waiters.", |locks| Some(waiters(locks).count() as f64)),
-    ("oldest_hold_seconds", "How long the oldest holder has held.", |locks| oldest(holders(locks))),
-    ("oldest_wait_seconds", "How long the oldest waiter has waited.", |locks| oldest(waiters(locks))),
+const OF_LOCKS: [(&str, &str, Value); 5] = [
+    ("holders", "Holders.", |locks| Some(locks.iter().map(|lock| lock.holders).sum::<usize>() as f64)),
+    ("waiters", "Waiters.", |locks| Some(locks.iter().map(|lock| lock.waiters).sum::<usize>() as f64)),
+    ("oldest_hold_seconds", "How long the oldest holder has held.", |locks| {
+        Some(locks.iter().filter_map(|lock| lock.oldest_hold).max()?.as_secs_f64())
+    }),
+    ("oldest_wait_seconds", "How long the oldest waiter has waited.", |locks| {
+        Some(locks.iter().filter_map(|lock| lock.oldest_wait).max()?.as_secs_f64())
+    }),
     ("next_expiry_seconds", "Time until the next holder expires unless it renews.", |locks| {
-        holders(locks).filter_map(|(holder, now)| Some(seconds(now, holder.until?))).reduce(f64::min)
+        Some(locks.iter().filter_map(|lock| lock.next_expiry).min()?.as_secs_f64())
     }),
 ];
 
-/// All holders, and when they were read.
-fn holders(locks: &[LockInfo]) -> impl Iterator<Item = (&Holder, SystemTime)> {
-    locks.iter().flat_map(|lock| lock.holders.iter().map(|holder| (holder, lock.read_at)))
+/// Metrics with a second, deprecated name, which users' dashboards may still have.
+const DEPRECATED: [(&str, &str); 5] = [
+    ("store_waiters", "store_waiting"),
+    ("lock_waiters", "lock_waiting"),
+    ("store_next_expiry_seconds", "store_soonest_expiry_seconds"),
+    ("lock_next_expiry_seconds", "lock_soonest_expiry_seconds"),
+    ("store_locks_unlisted", "store_locks_untold"),
+];
+
+pub(super) struct Text<'a> {
+    options: &'a Exporter,
+    text: String,
 }
 
-fn waiters(locks: &[LockInfo]) -> impl Iterator<Item = (&Holder, SystemTime)> {
-    locks.iter().flat_map(|lock| lock.waiters.iter().map(|waiter| (waiter, lock.read_at)))
-}
-
-fn oldest<'a>(entries: impl Iterator<Item = (&'a Holder, SystemTime)>) -> Option<f64> {
-    entries.filter_map(|(entry, now)| Some(seconds(entry.since?, now))).reduce(f64::max)
-}
-
-fn seconds(from: SystemTime, to: SystemTime) -> f64 {
-    to.duration_since(from).unwrap_or_default().as_secs_f64()
-}
-
-/// The metrics of all locks, and of at most `most` by their names. If the store is down, there are no locks: old numbers would
-/// look like current ones.
-pub(super) fn text(locks: Option<Vec<LockInfo>>, most: usize, took: Duration) -> String {
-    let mut text = String::new();
-    let mut metric = |name: &str, help: &str, samples: &[(String, Option<f64>)]| {
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (labels, value) in samples.iter().filter_map(|(labels, value)| Some((labels, (*value)?))) {
-            let _ = writeln!(text, "{name}{labels} {value}");
+impl<'a> Text<'a> {
+    /// The metrics of a sample; `None` if the store answers, and its first read has not ended yet.
+    pub(super) fn of(sample: Option<&Sample<Figures>>, options: &'a Exporter) -> String {
+        let mut text = Self { options, text: String::new() };
+        let is_up = sample.is_none_or(|sample| sample.contents.is_ok());
+        text.one("store_up", "Whether the store answered: 1 or 0.", is_up.into());
+        if let Some(sample) = sample {
+            text.sample(sample);
         }
-    };
-    let one = |value: f64| [(String::new(), Some(value))];
-    metric("tenure_store_up", "Whether the store answered: 1 or 0.", &one(f64::from(u8::from(locks.is_some()))));
-    metric("tenure_store_scrape_duration_seconds", "How long it took to read the store.", &one(took.as_secs_f64()));
-    let Some(locks) = locks else { return text };
-    let (unreadable, mut locks): (Vec<_>, Vec<_>) = locks.into_iter().partition(|lock| lock.unreadable.is_some());
-    // Those with the most waiters are listed first, then those held longest.
-    let held_since = |lock: &LockInfo| lock.holders.iter().filter_map(|holder| holder.since).min();
-    locks.sort_by_cached_key(|lock| (Reverse(lock.waiters.len()), held_since(lock), lock.name.clone()));
-    let listed = &locks[..locks.len().min(most)];
-    metric("tenure_store_locks", "Locks that are held or waited for.", &one(locks.len() as f64));
-    let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-    metric("tenure_store_locks_unread", help, &one(unreadable.len() as f64));
-    let help = "Locks beyond --max-locks, without metrics of their own.";
-    metric("tenure_store_locks_unlisted", help, &one((locks.len() - listed.len()) as f64));
-    for (name, help, value) in METRICS {
-        metric(&format!("tenure_store_{name}"), help, &[(String::new(), value(&locks))]);
-        let sample = |lock: &LockInfo| (format!("{{lock=\"{}\"}}", escaped(&lock.name)), value(slice::from_ref(lock)));
-        metric(&format!("tenure_lock_{name}"), help, &listed.iter().map(sample).collect::<Vec<_>>());
+        text.text
     }
-    text
+
+    fn sample(&mut self, sample: &Sample<Figures>) {
+        self.one("store_scrape_duration_seconds", "How long it took to read the store.", sample.took.as_secs_f64());
+        // If the store is down, old numbers would look like current ones.
+        let Ok(contents) = &sample.contents else { return };
+        let age = clock::now() - sample.began;
+        self.one("store_sample_age_seconds", "Time since this read of the store began.", age.as_secs_f64());
+        if self.options.exports(Group::Locks) {
+            self.one(
+                "store_lists_locks",
+                "Whether the store can list its locks: 1 or 0.",
+                contents.locks.is_ok().into(),
+            );
+            if let Ok(locks) = &contents.locks {
+                self.locks(locks, contents.skipped);
+            }
+        }
+    }
+
+    fn locks(&mut self, all: &[Figures], skipped: usize) {
+        let mut locks: Vec<&Figures> = all.iter().filter(|lock| lock.is_readable).collect();
+        locks.sort_by_key(|lock| Reverse((lock.waiters, lock.oldest_hold)));
+        let listed = &locks[..locks.len().min(self.options.max_locks)];
+        self.one("store_locks", "Locks that are held or waited for.", locks.len() as f64);
+        let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
+        self.one("store_locks_unread", help, (all.len() - locks.len() + skipped) as f64);
+        let help = "Locks beyond --max-locks, without metrics of their own.";
+        self.one("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);
+        for (name, help, value) in OF_LOCKS {
+            self.gauge(&format!("store_{name}"), help, &[(String::new(), value(&locks))]);
+            let series = listed.iter().map(|lock| (format!("{{lock=\"{}\"}}", escaped(&lock.name)), value(&[lock])));
+            self.gauge(&format!("lock_{name}"), help, &series.collect::<Vec<_>>());
+        }
+    }
+
+    fn one(&mut self, name: &str, help: &str, value: f64) {
+        self.gauge(name, help, &[(String::new(), Some(value))]);
+    }
+
+    /// Writes a metric with the labels and the value of each series that has a value.
+    fn gauge(&mut self, name: &str, help: &str, series: &[(String, Option<f64>)]) {
+        let full_name = format!("{}_{name}", self.options.prefix);
+        let _ = writeln!(self.text, "# HELP {full_name} {help}\n# TYPE {full_name} gauge");
+        for (labels, value) in series.iter().filter_map(|(labels, value)| Some((labels, (*value)?))) {
+            let _ = writeln!(self.text, "{full_name}{labels} {value}");
+        }
+        if let Some((_, old)) = DEPRECATED.iter().find(|(new, _)| *new == name)
+            && self.options.exports(Group::Deprecated)
+        {
+            self.gauge(old, &format!("Deprecated: use {full_name}."), series);
+        }
+    }
 }
 
-/// A label's value.
+/// A label's value, with control characters as `\u{1b}`. Two names never get the same label, which would be an error for Prometheus.
 fn escaped(name: &str) -> String {
-    name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    let name = name.replace("\\u{", "\\u{5c}u{").replace('\t', "\\u{9}").replace('\r', "\\u{d}");
+    let lines = name.split('\n').map(|line| printable(line).replace('\\', "\\\\").replace('"', "\\\""));
+    lines.collect::<Vec<_>>().join("\\n")
 }
 
 #[cfg(test)]

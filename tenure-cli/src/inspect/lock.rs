@@ -139,15 +139,19 @@ fn kind_text(info: &LockInfo) -> String {
 
 /// A table with a row for each lock.
 pub(crate) fn list(locks: &[LockInfo]) -> String {
+    list_of_rows(&locks.iter().map(row).collect::<Vec<_>>(), locks.iter().any(|info| info.stale))
+}
+
+pub(super) fn list_of_rows(rows: &[Vec<String>], is_stale: bool) -> String {
     let header = ["NAME", "KIND", "HOLDERS", "WAITERS", "HELD FOR", "EXPIRES IN", "HELD BY"];
-    table(&header, &locks.iter().map(row).collect::<Vec<_>>()) + &stale(locks.iter().any(|info| info.stale))
+    table(&header, rows) + &stale(is_stale)
 }
 
 fn stale(is_stale: bool) -> String {
     if is_stale { paint(RED, "read from a replica, which may lag behind") + "\n" } else { String::new() }
 }
 
-fn row(info: &LockInfo) -> Vec<String> {
+pub(super) fn row(info: &LockInfo) -> Vec<String> {
     let since = info.holders.iter().filter_map(|holder| holder.since).min();
     let until = info.holders.iter().filter_map(|holder| holder.until).max();
     let held_by = match info.holders.as_slice() {

@@ -4,11 +4,13 @@ mod lock;
 mod watch;
 
 use std::io::{IsTerminal, Write, stderr, stdin};
+use std::pin::pin;
 
+use futures_util::TryStreamExt;
 use tenure::Client;
 use tenure::store::Memory;
 
-use self::lock::{HolderJson, LockJson, details, list};
+use self::lock::{HolderJson, LockJson, details, list_of_rows, row};
 pub(crate) use self::lock::{by, timestamp, who};
 pub(crate) use self::watch::watch;
 use crate::exit::{DECLINED, Failure, Result, STORE};
@@ -16,15 +18,26 @@ use crate::identity;
 use crate::output::{Output, json, print, printable};
 use crate::store::Choice;
 
+/// Keeps only the text of each lock, to save memory. It prints at the end, so that an error leaves no partial list.
 pub(crate) async fn ls(store: &Choice, out: Output) -> Result<u8> {
-    out.say(&format!("using {}", store.name()));
-    let locks = open(store, out).await?.list().await?;
-    if locks.is_empty() && !out.json {
-        out.say("no lock is held or waited for");
-        return Ok(0);
+    let store_name = store.name();
+    out.say(&format!("using {store_name}"));
+    let client = open(store, out).await?;
+    let mut locks = pin!(client.list_matching(|_| true));
+    if out.json {
+        let mut array = String::from("[");
+        while let Some(lock) = locks.try_next().await? {
+            array += if array.len() > 1 { "," } else { "" };
+            array += &json(&LockJson::new(&lock, store_name.clone()));
+        }
+        return print(&(array + "]")).map(|()| 0);
     }
-    let json: Vec<LockJson<'_>> = locks.iter().map(|lock| LockJson::new(lock, store.name())).collect();
-    out.print(&json, &list(&locks))?;
+    let rows: Vec<_> = locks.map_ok(|lock| row(&lock)).try_collect().await?;
+    if rows.is_empty() {
+        out.say("no lock is held or waited for");
+    } else {
+        print(&list_of_rows(&rows, client.store().capabilities().stale_reads))?;
+    }
     Ok(0)
 }
 
@@ -57,7 +70,11 @@ pub(crate) async fn break_lock(store: &Choice, name: &str, yes: bool, out: Outpu
     let broken = client.break_lock(name).await?;
     if broken.is_empty() && !held_by.is_empty() && holders(&client, name).await? == held_by {
         let by = by(&held_by);
-        let message = format!("{name} is still held{by}, which uses another library: delete the lock's key in Redis");
+        let message = match client.store().capabilities().kind {
+            // A verified transaction, whose description says how to end it.
+            "postgres" => format!("{name} is still held{by}"),
+            _ => format!("{name} is still held{by}, which uses another library: delete the lock's key in Redis"),
+        };
         return Err(Failure::new(STORE, message));
     }
     if out.json {
@@ -76,7 +93,7 @@ pub(crate) async fn holders(client: &Client, name: &str) -> tenure::Result<Vec<S
 }
 
 /// Opens the store to read it. A file that does not exist yet is as good as an empty one.
-async fn open(store: &Choice, out: Output) -> Result<Client> {
+pub(crate) async fn open(store: &Choice, out: Output) -> Result<Client> {
     let client = store.open_existing().await?;
     Ok(client.unwrap_or_else(|| {
         out.say(&format!("{} does not exist yet", store.name().store));

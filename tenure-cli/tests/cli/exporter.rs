@@ -1,6 +1,6 @@
 //! `tenure exporter`: its metrics, and how often it reads the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
@@ -183,4 +183,65 @@ fn a_port_in_use_is_an_error_and_a_signal_ends_the_exporter_with_0() {
         process.signal(signal);
         assert_eq!(process.code(), 0);
     }
+}
+
+#[test]
+fn the_exporter_has_a_prefix_and_metrics_that_can_be_turned_off() {
+    let store = Store::sqlite();
+    let _holder = store.hold(&["x"]);
+    let figures = Exporter::start(&store, &["--prefix", "shop", "--disable", "deprecated"]).scrape();
+    assert!(figures.keys().all(|name| name.starts_with("shop_") && !name.contains("waiting")), "{figures:?}");
+    assert_eq!(figures["shop_lock_holders x"], 1.0);
+    let figures = Exporter::start(&store, &["--disable", "locks"]).scrape();
+    assert!(figures["tenure_store_up"] == 1.0 && figures.keys().all(|name| !name.contains("lock")), "{figures:?}");
+    assert_eq!(store.code(&["exporter", "--listen", "127.0.0.1:0", "--prefix", "my-shop"]), 64);
+}
+
+#[test]
+fn deprecated_metrics_and_options_work() {
+    let store = Store::sqlite();
+    let _holders = ["a", "b", "c"].map(|name| store.hold(&[name]));
+    let figures = Exporter::start(&store, &["--max-read", "2", "--max-locks", "1"]).scrape();
+    let counts =
+        ["locks", "locks_unread", "locks_untold", "waiting"].map(|name| figures[&format!("tenure_store_{name}")]);
+    assert_eq!(counts, [2.0, 1.0, 1.0, 0.0]);
+    assert_eq!(figures["tenure_lock_soonest_expiry_seconds a"], figures["tenure_lock_next_expiry_seconds a"]);
+}
+
+#[test]
+fn labels_have_no_control_characters_and_stay_distinct() {
+    let store = Store::sqlite();
+    let names = ["a\x1b", r"a\u{1b}", "a\r", r"a\r", "a\n", r"a\n", "a\t\x7f\u{9b}\u{202e}"];
+    let _holders = names.map(|name| store.hold(&[name]));
+    let (_, body) = Exporter::start(&store, &[]).get("/metrics");
+    assert!(body.chars().all(|c| c == '\n' || (' '..='~').contains(&c)), "{body:?}");
+    let series: BTreeSet<_> = body.lines().filter(|line| line.starts_with("tenure_lock_holders")).collect();
+    assert_eq!(series.len(), names.len(), "{series:?}");
+}
+
+#[test]
+fn a_store_that_cannot_list_its_locks_is_up() {
+    let mut redis = testkit::Redis::start();
+    let exporter = Exporter::start(&Store::at(format!("{}?names=plain", redis.url())), &[]);
+    let figures = exporter.scrape();
+    assert_eq!((figures["tenure_store_up"], figures["tenure_store_lists_locks"]), (1.0, 0.0));
+    assert!(!figures.contains_key("tenure_store_locks"), "nobody knows how many there are");
+    redis.kill();
+    eventually("it is down", || exporter.scrape()["tenure_store_up"] == 0.0);
+}
+
+#[test]
+fn a_slow_store_is_up_and_its_read_outlasts_the_scrape() {
+    let store = Store::redis();
+    let redis = store.redis.as_ref().expect("it is one");
+    let _holder = store.hold(&["x"]);
+    // Among the keys of other programs, a list takes many round trips.
+    redis.command(&["EVAL", "for n = 1, 40000 do redis.call('SET', n, n) end", "0"]);
+    let proxy = testkit::Proxy::to(redis.port());
+    let exporter = Exporter::start_with(&Store::at(proxy.url()), &["--timeout", "2s", "--cache", "1h"]);
+    proxy.delay(std::time::Duration::from_millis(200));
+    assert_eq!(exporter.scrape(), BTreeMap::from([("tenure_store_up".to_owned(), 1.0)]));
+    proxy.delay(std::time::Duration::ZERO);
+    eventually("the read ends", || exporter.scrape().get("tenure_store_locks") == Some(&1.0));
+    assert!(exporter.scrape()["tenure_store_scrape_duration_seconds"] > 2.0, "it is the same read");
 }

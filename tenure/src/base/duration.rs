@@ -18,7 +18,6 @@ pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Dura
 }
 
 /// The duration of an option in a store's URL, such as `500ms`, `2s` or `1m`; `None` for anything else.
-#[cfg(any(feature = "etcd", feature = "postgres", feature = "redis", feature = "sqlite"))]
 pub(crate) fn parse(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let millis = match unit {
@@ -60,7 +59,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(any(feature = "redis", feature = "sqlite"))]
     fn a_duration_is_a_number_with_a_unit() {
         let millis = |text: &str| parse(text).map(|duration| duration.as_millis());
         assert_eq!(
@@ -73,7 +71,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(feature = "redis")]
     fn random_text_is_read_exactly_or_refused() {
         use proptest::test_runner::{Config, RngSeed, TestRunner};
         let config = Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };

@@ -4,11 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
 
 use crate::acquire::ClientCore;
 use crate::base::env::Env;
-use crate::base::error::{ErrorKind, Result};
+#[cfg(doc)]
+use crate::base::error::ErrorKind;
+use crate::base::error::Result;
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::client::info::{Holder, LockInfo, Meta};
@@ -54,8 +56,8 @@ pub struct Client {
     pub(crate) owner: Option<Owner>,
 }
 
-/// How many locks are read at the same time for a list.
-const READS: usize = 64;
+/// How many locks a list reads from the store at a time.
+const BATCH: usize = 256;
 
 impl Client {
     /// A client with the default options.
@@ -75,8 +77,8 @@ impl Client {
 
     /// The reading side of a reader-writer lock. Readers share it, and exclude [writers](Self::write).
     ///
-    /// Each reader has a fence of its own. A resource that refuses old fences would refuse all readers but the last one, so let it
-    /// check the fences of writers only.
+    /// Readers of one process may share a hold, and then have the same fence. Other readers have other fences. A resource that
+    /// refuses old fences would refuse all readers but the last one, so let it check the fences of writers only.
     pub fn read(&self, name: impl Into<Arc<str>>) -> LockBuilder {
         self.describe(name, 1, Permits::ALL)
     }
@@ -132,16 +134,22 @@ impl Client {
     ///
     /// It only reads.
     pub async fn list(&self) -> Result<Vec<LockInfo>> {
-        let keys = self.client.store.scan(self.options.op_timeout).await?;
-        let read = async |key: Key| match self.read_key(key.clone()).await {
-            Err(error) if matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt) => {
-                Ok(LockInfo::unreadable(&key, &error))
-            }
-            read => read,
-        };
-        let is_listed = |info: &LockInfo| info.is_locked() || !info.waiters.is_empty() || info.unreadable.is_some();
-        let infos = stream::iter(keys).map(read).buffered(READS);
-        infos.try_filter(|info| std::future::ready(is_listed(info))).try_collect().await
+        self.list_matching(|_| true).try_collect().await
+    }
+
+    /// As [`list`](Self::list), but as a stream, and only the locks whose name is `wanted`. It keeps all names in memory, but only
+    /// a few hundred locks.
+    ///
+    /// # Errors
+    ///
+    /// The stream has an error if the store does not answer. Locks are missing then.
+    pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
+        let (store, limit) = (&self.client.store, self.options.op_timeout);
+        let batches = store.scan(limit).map_ok(move |mut keys| {
+            keys.retain(|key| wanted(key.as_str()));
+            stream::iter(keys).chunks(BATCH).then(move |keys| LockInfo::read_batch(store, keys, limit))
+        });
+        batches.try_flatten_stream().map_ok(stream::iter).try_flatten()
     }
 
     /// Who holds the lock of that name, and who waits for it.
@@ -178,6 +186,24 @@ impl Client {
     ///
     /// Some of the holders may have lost the lock.
     pub async fn break_lock(&self, name: &str) -> Result<Vec<Holder>> {
+        self.break_holders(name, None).await
+    }
+
+    /// As [`break_lock`](Self::break_lock), but only for one holder that [`info`](Self::info) has shown. Returns whether it still
+    /// held the lock. Other holders keep the lock, also those that came after it.
+    ///
+    /// # Errors
+    ///
+    /// If the store does not answer. The holder may have lost the lock then.
+    ///
+    /// # Cancel safety
+    ///
+    /// The holder may have lost the lock.
+    pub async fn break_holder(&self, name: &str, holder: &Holder) -> Result<bool> {
+        Ok(!self.break_holders(name, Some(holder)).await?.is_empty())
+    }
+
+    async fn break_holders(&self, name: &str, only: Option<&Holder>) -> Result<Vec<Holder>> {
         let (key, store, limit) = (Key::new(name)?, &self.client.store, self.options.op_timeout);
         let Meta { host, pid, .. } = Meta::here(None);
         let purpose = self.options.purpose.as_ref().map(|purpose| format!(" ({purpose})")).unwrap_or_default();
@@ -186,6 +212,9 @@ impl Client {
         let inboxes: Vec<Inbox> = seen.record.holders.iter().map(|entry| entry.inbox.clone()).collect();
         let LockInfo { holders, read_at, .. } = LockInfo::new(&key, seen, false);
         for (holder, inbox) in holders.into_iter().zip(inboxes) {
+            if only.is_some_and(|only| only.id.without_attempt() != holder.id.without_attempt()) {
+                continue;
+            }
             // Renewals that were sent before may arrive until the hold would have expired.
             let left = holder.until.and_then(|until| until.duration_since(read_at).ok());
             let op = Op::Release(Release { id: holder.id, tombstone: left.unwrap_or_default(), fence: 0 });
@@ -315,8 +344,8 @@ impl fmt::Debug for Client {
 pub struct ClientBuilder {
     store: Arc<dyn Store>,
     options: Arc<Options>,
-    env: Env,
-    on_event: Option<Callback>,
+    pub(crate) env: Env,
+    pub(crate) on_event: Option<Callback>,
     export: Export,
 }
 

@@ -45,6 +45,24 @@ impl LockInfo {
         Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
     }
 
+    /// Reads a part of a list, and leaves out free locks. As there are many, the reply may take ten times as long as `limit`.
+    pub(crate) async fn read_batch(store: &ClientStore, keys: Vec<Key>, limit: Duration) -> Result<Vec<Result<Self>>> {
+        let limit = 10 * limit;
+        let Some(snapshots) = store.env.timeout(limit, store.inner.read_many(&keys)).await else {
+            return Err(Error::new(ErrorKind::Unavailable, format!("the store did not answer within {limit:?}")));
+        };
+        let stale = store.inner.capabilities().stale_reads;
+        let infos = keys.iter().zip(snapshots).filter_map(|(key, snapshot)| match snapshot {
+            Ok(seen) if seen.record.holders.is_empty() && seen.record.queue.is_empty() => None,
+            Ok(seen) => Some(Ok(Self::new(key, seen, stale))),
+            Err(error) if matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt) => {
+                Some(Ok(Self::unreadable(key, &error)))
+            }
+            Err(error) => Some(Err(error)),
+        });
+        Ok(infos.collect())
+    }
+
     pub(crate) fn new(key: &Key, seen: Snapshot, stale: bool) -> Self {
         let Snapshot { record, now } = seen;
         let limit = (!record.is_empty() && record.limit != Permits::ALL).then_some(record.limit);
