@@ -23,6 +23,9 @@ use std::time::Duration;
 
 use crate::base::error::Result;
 use crate::store::Store;
+use crate::store::scheme::{Kind, Scheme};
+#[cfg(feature = "internals")]
+pub use crate::store::url::{has_secrets, short, with_absolute_files, without_secrets};
 
 #[cfg(feature = "redis")]
 use crate::store::inspect::Server;
@@ -78,16 +81,17 @@ impl Layout {
     ///
     /// [`Invalid`](crate::ErrorKind::Invalid) where the URL cannot be meant.
     pub fn of(url: &str) -> Result<Self> {
-        match url.split(':').next().unwrap_or_default() {
-            "memory" if url == "memory:" => Ok(Self::Memory),
+        let scheme = Scheme::of(url)?;
+        match scheme.kind {
+            Kind::Memory => crate::store::check(url).map(|_| Self::Memory),
             #[cfg(feature = "sqlite")]
-            "sqlite" => crate::store::sqlite::sqlite_options(url).map(|(path, ..)| Self::File(path)),
+            Kind::Sqlite => crate::store::sqlite::sqlite_options(url).map(|(path, ..)| Self::File(path)),
             #[cfg(feature = "postgres")]
-            "postgres" | "postgresql" => crate::store::postgres::location(url).map(Self::Postgres),
+            Kind::Postgres => crate::store::postgres::location(url).map(Self::Postgres),
             #[cfg(feature = "etcd")]
-            "etcd" => crate::store::etcd::url::parse(url).map(|_| Self::Etcd),
+            Kind::Etcd => crate::store::etcd::url::parse(url).map(|_| Self::Etcd),
             #[cfg(feature = "redis")]
-            scheme if scheme.starts_with("redis") => {
+            Kind::Redis | Kind::RedisSocket | Kind::Sentinel | Kind::Cluster => {
                 use crate::store::inspect::{Found, find};
                 Ok(match find(url)? {
                     Found::Server(server) => Self::Server(server),
@@ -96,15 +100,16 @@ impl Layout {
                 })
             }
             #[cfg(feature = "redis")]
-            scheme @ ("redlock" | "redlocks" | "ring" | "rings") => {
+            Kind::Redlock | Kind::Ring => {
                 let (nodes, longest_ttl) = crate::store::quorum_nodes(url)?;
                 let nodes = nodes.into_iter().map(|(name, url)| Node::of(name, url)).collect::<Result<_>>()?;
-                Ok(match scheme.starts_with("ring") {
+                Ok(match scheme.kind == Kind::Ring {
                     true => Self::Ring(nodes),
                     false => Self::Quorum { nodes, longest_ttl },
                 })
             }
-            scheme => Err(crate::store::unknown(scheme)),
+            #[allow(unreachable_patterns, reason = "it depends on the features")]
+            _ => Err(scheme.not_built()),
         }
     }
 }

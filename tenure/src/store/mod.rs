@@ -5,6 +5,8 @@
 //! | [`Memory`], [`Sqlite`], [`Postgres`], [`Etcd`], [`Redis`] | stores |
 //! | [`Quorum`] | one store over several: a majority decides (Redlock), or they share the keys (a ring) |
 //! | [`Breaker`] | a circuit breaker around a store |
+//! | [`Lazy`] | a store that opens when it is first needed |
+//! | `scheme.rs`, `url.rs`, `net/` | what the stores share: URLs, connecting, TLS, passwords |
 //! | `commit.rs` | commits that check a lock in the store, for stores that hold data as well |
 //! | `client_store.rs` | a store as one client uses it: with time limits, and measured |
 //!
@@ -24,7 +26,8 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
-use crate::base::error::{Error, Result, invalid};
+use self::scheme::{Kind, Scheme};
+use crate::base::error::{Result, invalid};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 #[doc(hidden)]
@@ -39,7 +42,10 @@ pub(crate) mod client_store;
 pub(crate) mod commit;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
+mod lazy;
 mod memory;
+#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
+pub(crate) mod net;
 mod note;
 mod notification;
 #[cfg(feature = "postgres")]
@@ -47,8 +53,10 @@ pub(crate) mod postgres;
 pub(crate) mod quorum;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
+pub(crate) mod scheme;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
+pub(crate) mod url;
 
 #[cfg(feature = "redis")]
 pub(crate) use self::redis::inspect;
@@ -60,7 +68,10 @@ pub use breaker::{Breaker, BreakerBuilder, BreakerState};
 pub use commit::{Commit, CommitHold, CommitStep, CommitStore, Verdict};
 #[cfg(feature = "etcd")]
 pub use etcd::Etcd;
+pub use lazy::Lazy;
 pub use memory::Memory;
+#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
+pub use net::password::Password;
 pub use note::{Note, NoteStore};
 pub use notification::{HoldListener, Hub, Wakeup, Watch};
 #[cfg(feature = "postgres")]
@@ -224,12 +235,15 @@ impl Capabilities {
 /// | this process | `memory:` |
 /// | the processes of one machine | `sqlite:path` |
 /// | Postgres | `postgres://user:password@host[:port]/database` |
-/// | etcd | `etcd://[user:password@]host[:port],host,…` |
+/// | etcd | `etcd://[user:password@]host[:port],host,…`, `etcds://…` |
 /// | Redis, Valkey | `redis://[user[:password]@]host[:port][/db]`, `rediss://…`, `redis+unix:///path` |
 /// | Redis behind Sentinels | `redis-sentinel://[user[:password]@]sentinel[:port],sentinel,…/master[/db]`, `rediss-sentinel://…` |
 /// | Redis Cluster | `redis-cluster://[user[:password]@]node[:port],node,…`, `rediss-cluster://…` |
 /// | several Redis, of which a majority decides (Redlock) | `redlock://[user[:password]@]host[:port],host,…[/db]`, `redlocks://…`, `redlock:?node=URL&node=URL&…` |
 /// | keys spread over several stores | `ring://…`, `rings://…`, `ring:?node=URL&…` |
+///
+/// The added `s` means TLS. `valkey` may stand for `redis`, and `unix` for `redis+unix`. [`Lazy`] takes the same URLs, and works
+/// while the store is down.
 ///
 /// # Errors
 ///
@@ -239,53 +253,41 @@ impl Capabilities {
 ///
 /// Nothing is left behind.
 pub async fn open(url: &str) -> Result<Arc<dyn Store>> {
-    let scheme = url.split(':').next().unwrap_or_default();
-    match scheme {
-        "memory" if url == "memory:" => Ok(Arc::new(Memory::new())),
-        "memory" => Err(invalid("the memory store has no options. Use `memory:`")),
+    match Scheme::of(url)?.kind {
         #[cfg(feature = "sqlite")]
-        "sqlite" => Ok(Arc::new(Sqlite::connect(url).await?)),
+        Kind::Sqlite => Ok(Arc::new(Sqlite::connect(url).await?)),
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(Arc::new(Postgres::connect(url).await?)),
+        Kind::Postgres => Ok(Arc::new(Postgres::connect(url).await?)),
         #[cfg(feature = "etcd")]
-        "etcd" => Ok(Arc::new(Etcd::connect(url).await?)),
+        Kind::Etcd => Ok(Arc::new(Etcd::connect(url).await?)),
         #[cfg(feature = "redis")]
-        scheme if scheme.starts_with("redis") => Ok(Arc::new(Redis::connect(url).await?)),
+        Kind::Redis | Kind::RedisSocket | Kind::Sentinel | Kind::Cluster => Ok(Arc::new(Redis::connect(url).await?)),
         #[cfg(feature = "redis")]
-        "redlock" | "redlocks" | "ring" | "rings" => Ok(Arc::new(Box::pin(Quorum::connect(url)).await?)),
-        _ => Err(unknown(scheme)),
+        Kind::Redlock | Kind::Ring => Ok(Arc::new(Box::pin(Quorum::connect(url)).await?)),
+        Kind::Memory => check(url).map(|_| Arc::new(Memory::new()) as _),
+        #[allow(unreachable_patterns, reason = "it depends on the features")]
+        _ => Err(Scheme::of(url)?.not_built()),
     }
 }
 
-/// The error for a URL whose scheme is no store's.
-pub(crate) fn unknown(scheme: &str) -> Error {
-    let redis = cfg!(feature = "redis");
-    let known = [
-        ("memory: (for this process alone)", "", true),
-        ("sqlite:path", "sqlite", cfg!(feature = "sqlite")),
-        ("postgres://host/database", "postgres", cfg!(feature = "postgres")),
-        ("etcd://host,host,host", "etcd", cfg!(feature = "etcd")),
-        ("redis://host", "redis", redis),
-        ("rediss://host", "redis", redis),
-        ("redis+unix:///path", "redis", redis),
-        ("redis-sentinel://host,host,host/master", "redis", redis),
-        ("rediss-sentinel://host,host,host/master", "redis", redis),
-        ("redis-cluster://host,host,host", "redis", redis),
-        ("rediss-cluster://host,host,host", "redis", redis),
-        ("redlock://host,host,host", "redis", redis),
-        ("ring://host,host", "redis", redis),
-    ];
-    let begins_with = |form: &str| form.split(':').next().is_some_and(|known| scheme.starts_with(known));
-    if let Some((_, feature, _)) = known.iter().find(|(form, _, is_built)| !is_built && begins_with(form)) {
-        let what = format!("this program cannot use {scheme}: URLs");
-        return invalid(format!("{what}. Build it with the feature `{feature}` of the crate `tenure`"));
+/// Checks a URL, and opens nothing.
+pub(crate) fn check(url: &str) -> Result<Kind> {
+    let scheme = Scheme::of(url)?;
+    match scheme.kind {
+        Kind::Memory if url == "memory:" => {}
+        Kind::Memory => return Err(invalid("the memory store has no options. Use `memory:`")),
+        #[cfg(feature = "sqlite")]
+        Kind::Sqlite => _ = sqlite::sqlite_options(url)?,
+        #[cfg(feature = "postgres")]
+        Kind::Postgres => _ = postgres::location(url)?,
+        #[cfg(feature = "etcd")]
+        Kind::Etcd => _ = etcd::url::parse(url)?,
+        #[cfg(feature = "redis")]
+        Kind::Redis | Kind::RedisSocket | Kind::Sentinel | Kind::Cluster => _ = inspect::find(url)?,
+        #[cfg(feature = "redis")]
+        Kind::Redlock | Kind::Ring => quorum_nodes(url)?.0.iter().try_for_each(|(_, url)| check(url).map(drop))?,
+        #[allow(unreachable_patterns, reason = "it depends on the features")]
+        _ => return Err(scheme.not_built()),
     }
-    let known: Vec<&str> = known.iter().filter(|(_, _, is_built)| *is_built).map(|(form, _, _)| *form).collect();
-    // The text before the first colon may be a whole URL without a scheme, with a password in it.
-    let named = if scheme.len() <= 16 && scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b)) {
-        format!("no store has the URL scheme {scheme:?}")
-    } else {
-        "the store's URL has no scheme".to_owned()
-    };
-    invalid(format!("{named}. Use one of {}", known.join(", ")))
+    Ok(scheme.kind)
 }

@@ -1,0 +1,42 @@
+//! Connects to the first of several addresses or servers that answers.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::net::{TcpStream, lookup_host};
+
+use crate::base::env::Env;
+
+/// How long an attempt runs alone before the next one begins. RFC 8305 recommends this time.
+pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
+pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStream> {
+    let attempts = lookup_host((host, port)).await?.map(TcpStream::connect).collect();
+    let stream = first(env, HEAD_START, attempts).await;
+    let stream =
+        stream.map_err(|mut errors| errors.pop().unwrap_or_else(|| io::Error::other("the name has no address")))?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// The first success, or all errors in the order in which they came. The next attempt begins when one fails, or after `head_start`.
+/// Earlier attempts go on meanwhile.
+pub(crate) async fn first<T, E>(
+    env: &Env,
+    head_start: Duration,
+    attempts: Vec<impl Future<Output = Result<T, E>>>,
+) -> Result<T, Vec<E>> {
+    let (mut attempts, mut running, mut errors) = (attempts.into_iter(), FuturesUnordered::new(), Vec::new());
+    loop {
+        running.extend(attempts.next());
+        match env.timeout(head_start, running.next()).await {
+            Some(Some(Ok(connected))) => return Ok(connected),
+            Some(Some(Err(error))) => errors.push(error),
+            Some(None) => return Err(errors),
+            None => {}
+        }
+    }
+}
