@@ -13,6 +13,8 @@ use crate::exit::{Failure, Result};
 
 /// The file for all users of the machine.
 const MACHINE: &str = "/etc/tenure/config.toml";
+/// The largest file, in bytes.
+const MAX: u64 = 1 << 20;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,12 +31,22 @@ pub(crate) struct Configured {
     pub(crate) is_public: bool,
 }
 
-/// The configured store. The user's file in `folder` comes before the machine's.
-pub(crate) fn store(folder: Option<PathBuf>) -> Result<Option<Configured>> {
-    first(folder.map(|folder| folder.join("config.toml")).into_iter().chain([MACHINE.into()]))
+/// The user's file in `folder`, and then the machine's.
+pub(super) fn files(folder: Option<PathBuf>) -> Vec<PathBuf> {
+    folder.map(|folder| folder.join("config.toml")).into_iter().chain([MACHINE.into()]).collect()
 }
 
-fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
+/// Describes a file that gave no store, unless there is simply no such file.
+pub(super) fn why_ignored(path: &Path) -> Option<String> {
+    if path.exists() {
+        return Some(format!("{} names no store", path.display()));
+    }
+    let link = path.ancestors().find(|path| path.is_symlink() && !path.exists())?;
+    Some(format!("{} is a link to nothing", link.display()))
+}
+
+/// The store of the first file that names one.
+pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
     for path in files {
         if let Some(found) = read(&path)? {
             return Ok(Some(found));
@@ -46,17 +58,23 @@ fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
 /// A file that cannot be read is an error: if it were ignored, two commands could use two stores.
 fn read(path: &Path) -> Result<Option<Configured>> {
     let refused = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
-    let mut file = match File::open(path) {
+    let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            return Err(refused(&format!("{error}. Let this user read it, or give --store or TENURE_STORE")));
+        }
         Err(error) => return Err(refused(&error)),
     };
-    let mut text = String::new();
-    file.read_to_string(&mut text).map_err(|error| refused(&error))?;
+    let mut bytes = Vec::new();
+    if (&file).take(MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))? as u64 > MAX {
+        return Err(refused(&"the file is larger than 1 MiB. It needs only one line: store = \"URL\""));
+    }
+    let text = String::from_utf8(bytes).map_err(|_| refused(&"the file is not UTF-8. Save it in that encoding"))?;
     // The parser's own message quotes the line, which may contain a password.
     let config: Config = toml::from_str(&text).map_err(|error| {
         let line = 1 + error.span().map_or(0, |span| text[..span.start].matches('\n').count());
-        refused(&format!("line {line}: {}", error.message()))
+        refused(&format!("line {line}: {}", super::without_password(error.message())))
     })?;
     let Some(url) = config.store else { return Ok(None) };
     if url.strip_prefix("sqlite:").is_some_and(|path| !path.starts_with('/')) {

@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use tenure::internals::{Layout, Node};
+use tenure::internals::{Layout, Node, has_secrets, short, with_absolute_files, without_secrets};
 use tenure::{Client, ErrorKind};
 
 use self::config::Configured;
@@ -27,8 +27,14 @@ pub(crate) struct Choice {
 enum Source {
     Option,
     Variable,
-    File { path: PathBuf, is_public: bool },
-    Default,
+    File {
+        path: PathBuf,
+        is_public: bool,
+    },
+    /// `ignored` describes a setting that exists and names no store.
+    Default {
+        ignored: Option<String>,
+    },
 }
 
 /// A store's URL without its password, and where it came from.
@@ -52,25 +58,45 @@ impl Choice {
     /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's, a SQLite file of this user.
     pub(crate) fn of(given: Option<&str>) -> Result<Self> {
         let variable = match std::env::var("TENURE_STORE") {
-            Ok(url) => Some(url).filter(|url| !url.is_empty()),
+            Ok(url) => Some(url),
             Err(VarError::NotPresent) => None,
             Err(VarError::NotUnicode(_)) => return Err(Failure::usage("TENURE_STORE is not valid UTF-8: give a URL")),
         };
+        let files = config::files(user_folder("XDG_CONFIG_HOME", ".config"));
         let (url, source) = match (given, variable) {
             (Some(url), _) => (url.to_owned(), Source::Option),
-            (None, Some(url)) => (url, Source::Variable),
-            (None, None) => match config::store(user_folder("XDG_CONFIG_HOME", ".config"))? {
+            (None, Some(url)) if !url.is_empty() => (url, Source::Variable),
+            (None, empty) => match config::first(files.iter().cloned())? {
                 Some(Configured { url, path, is_public }) => (url, Source::File { path, is_public }),
-                None => (format!("sqlite:{}", encoded(&default_path()?)), Source::Default),
+                None => {
+                    let empty = empty.map(|_| "TENURE_STORE is empty".to_owned());
+                    let ignored = empty.or_else(|| files.iter().find_map(|path| config::why_ignored(path)));
+                    (format!("sqlite:{}", encoded(&default_path()?)), Source::Default { ignored })
+                }
             },
         };
-        if scheme(&url) == "memory" {
-            return Err(Failure::usage(
+        let choice = Self { url, source };
+        if scheme(&choice.url) == "memory" {
+            return Err(choice.with_source(tenure::Error::new(ErrorKind::Invalid,
                 "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the processes of \
                  one machine, or redis://HOST for those of several",
-            ));
+            )).into());
         }
-        Ok(Self { url, source })
+        if let Source::File { .. } = choice.source {
+            Layout::of(&choice.url).map_err(|error| choice.with_source(error))?;
+        }
+        Ok(choice)
+    }
+
+    /// Names the configuration file in an error: the user may not know that there is one.
+    fn with_source(&self, error: tenure::Error) -> tenure::Error {
+        let Source::File { path, .. } = &self.source else { return error };
+        tenure::Error::with_source(error.kind(), format!("{error} (the store is from {})", path.display()), error)
+    }
+
+    /// Why the default store is used, although somebody seems to have meant another one.
+    pub(crate) fn ignored(&self) -> Option<&str> {
+        if let Source::Default { ignored } = &self.source { ignored.as_deref() } else { None }
     }
 
     /// As it was given, with its password.
@@ -80,7 +106,7 @@ impl Choice {
 
     /// Whether nobody has chosen a store.
     pub(crate) fn is_default(&self) -> bool {
-        self.source == Source::Default
+        matches!(self.source, Source::Default { .. })
     }
 
     pub(crate) fn name(&self) -> StoreName {
@@ -91,7 +117,7 @@ impl Choice {
                 let slashes = if self.url.contains("://") { "//" } else { "" };
                 format!("{}:{slashes}{}", scheme(&self.url), nodes.join(","))
             }
-            Ok(_) => without_password(&self.url),
+            Ok(_) => without_secrets(&self.url),
             // It may be a password in the wrong place.
             Err(_) => "an invalid URL".to_owned(),
         };
@@ -99,7 +125,7 @@ impl Choice {
             Source::Option => "--store".to_owned(),
             Source::Variable => "TENURE_STORE".to_owned(),
             Source::File { path, .. } => path.display().to_string(),
-            Source::Default => "default".to_owned(),
+            Source::Default { .. } => "default".to_owned(),
         };
         StoreName { store, store_from }
     }
@@ -107,7 +133,7 @@ impl Choice {
     /// The configuration file with the URL, if it contains a password that every user of the machine can read.
     pub(crate) fn public_password(&self) -> Option<std::path::Display<'_>> {
         match &self.source {
-            Source::File { path, is_public: true } if without_password(&self.url) != self.url => Some(path.display()),
+            Source::File { path, is_public: true } if has_secrets(&self.url) => Some(path.display()),
             _ => None,
         }
     }
@@ -124,7 +150,7 @@ impl Choice {
                 Failure::new(STORE, format!("cannot create the folder {folder}: {error}: {fix}"))
             })?;
         }
-        Ok(tenure::open(&self.url).await?)
+        Ok(tenure::open(&self.url).await.map_err(|error| self.with_source(error))?)
     }
 
     /// Opens the store to read it; `None` if it is a SQLite file that does not exist yet.
@@ -132,7 +158,7 @@ impl Choice {
         let url = self.sqlite().map(|(path, options)| format!("sqlite:{path}?{options}&create=false"));
         match tenure::open(url.as_ref().unwrap_or(&self.url)).await {
             Err(error) if url.is_some() && error.kind() == ErrorKind::Missing => Ok(None),
-            opened => opened.map(Some),
+            opened => opened.map(Some).map_err(|error| self.with_source(error)),
         }
     }
 
@@ -142,9 +168,9 @@ impl Choice {
     /// password the command fails with an error, while without the URL it would silently use another store.
     pub(crate) fn url_for_command(&self) -> Option<String> {
         match self.source {
-            Source::Default | Source::File { .. } => None,
+            Source::Default { .. } | Source::File { .. } => None,
             Source::Variable => Some(self.absolute_url()),
-            Source::Option => Some(without_password(&self.absolute_url())),
+            Source::Option => Some(without_secrets(&self.absolute_url())),
         }
     }
 
@@ -154,7 +180,7 @@ impl Choice {
         let here = relative.and_then(|_| std::env::current_dir().ok()?.into_os_string().into_string().ok());
         match here {
             Some(here) => format!("sqlite:{}/{}", encoded(&here), self.url.trim_start_matches("sqlite:")),
-            None => self.url.clone(),
+            None => with_absolute_files(&self.url),
         }
     }
 
@@ -169,25 +195,15 @@ fn scheme(url: &str) -> &str {
     url.split(':').next().unwrap_or_default()
 }
 
-/// The URL of a store without the passwords in it.
-pub(crate) fn without_password(url: &str) -> String {
-    let scheme = scheme(url);
-    if scheme == "sqlite" {
-        return url.to_owned();
-    }
-    let (place, options) = url.split_once('?').unwrap_or((url, ""));
-    let place = match place.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@')) {
-        Some((login, host)) => match login.split(':').next().unwrap_or_default() {
-            "" => format!("{scheme}://{host}"),
-            user => format!("{scheme}://{user}@{host}"),
-        },
-        None => place.to_owned(),
-    };
-    // `listen_url` and `node` are whole URLs with their own passwords.
-    let is_secret = |name: &str| name.contains("pass") || name.contains('%') || matches!(name, "listen_url" | "node");
-    let options: Vec<&str> =
-        options.split('&').filter(|option| !is_secret(option.split('=').next().unwrap_or_default())).collect();
-    if options.concat().is_empty() { place } else { format!("{place}?{}", options.join("&")) }
+/// Any word of a command line, as a message may quote it. It may be a store's URL in the wrong place.
+pub(crate) fn without_password(word: &str) -> String {
+    let is_url = word.contains("://") || word.contains(":?");
+    short(&match word.split_once(':') {
+        _ if is_url && Layout::of(word).is_ok() => without_secrets(word),
+        Some((scheme, _)) if is_url => format!("{scheme}://…"),
+        Some((user, rest)) if rest.contains('@') => format!("{user}:…"),
+        _ => word.split_once("password=").map_or_else(|| word.to_owned(), |(before, _)| format!("{before}password=…")),
+    })
 }
 
 /// A path, encoded for a URL.
@@ -266,7 +282,10 @@ mod tests {
             ("redis+unix:///run/r?p%61ssword=hunter2", "redis+unix:///run/r"),
             ("redis-sentinel://:hunter2@a,b:7000/main?sentinel_password=hunter2", "redis-sentinel://a,b:7000/main"),
             ("postgres://al:hunter2@db1/shop?sslmode=require", "postgres://al@db1/shop?sslmode=require"),
-            ("postgres://al@db1/shop?listen_url=postgres%3A%2F%2Fhunter2%40db1", "postgres://al@db1/shop"),
+            (
+                "postgres://al@db1/shop?listen_url=postgres%3A%2F%2F%3Ahunter2%40db1",
+                "postgres://al@db1/shop?listen_url=postgres%3A%2F%2Fdb1",
+            ),
             ("redlock://a:hunter2@b,c:7000", "redlock://a@b,c:7000"),
             ("etcd://al:hunter2@a,b:7000?prefix=app", "etcd://al@a,b:7000?prefix=app"),
             ("sqlite:/x@y/pass?create=true", "sqlite:/x@y/pass?create=true"),
