@@ -1,7 +1,7 @@
 //! A granted lock, and how it is released.
 //!
 //! ```text
-//!   release ─▶ another guard of the owner shares the hold ─▶ it keeps the hold
+//!   release ─▶ another guard shares the hold ─────────────▶ it keeps the hold
 //!          ├─▶ the next task of this process may have it ──▶ passed on
 //!          └─▶ else the store, in the background if the guard was dropped
 //! ```
@@ -78,7 +78,7 @@ impl HeldLock {
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
         let client = &self.client;
         self.stage = Stage::Released;
-        if !client.reentry.leave(self.owner.as_ref(), &self.hold) {
+        if !client.sharing.leave(self.owner.as_ref(), &self.hold) {
             self.lost = client.renewals.loss(&self.hold);
             self.report(true);
             return None;

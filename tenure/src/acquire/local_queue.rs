@@ -1,35 +1,39 @@
-//! The tasks of one process that wait for the same exclusive lock.
+//! The tasks of one process that wait for the same lock.
 //!
 //! ```text
-//!                    ┌──────────── hold, passed on ────────────┐
-//!                    ▼                                         │
-//!   task, task, task ──▶ front ──▶ store, one request ──▶ guard ┘
+//!                    ┌──────── a mutex's hold, passed on ────────┐
+//!                    ▼                                           │
+//!   task, task, task ──▶ front ──▶ store, a few requests ──▶ guard
 //! ```
 //!
-//! Only the task at the front asks the store. So a thousand tasks are one entry in the store's queue. If that task gives up, the next
-//! one goes on with the entry. The others follow in the order in which they came. A hold that is released may
-//! [pass](crate::hold::hold::State::pass_on) to the next task without the store.
+//! Only the tasks at the front ask the store, and the others follow in the order in which they came. So a thousand tasks are a few
+//! entries in the store's queue. If a task at the front gives up, the next one goes on with its request.
 //!
-//! A task has to accept its turn, to ask or to hold, within its `queue_ttl`, because nobody may poll its future any more. After
+//! A task has to accept its turn, to ask or to hold, within its `queue_ttl`, because its future might never be polled again. After
 //! that the turn goes to the next task. If the late task is polled at last, it queues again, ahead of all that came later.
-//!
-//! Readers, semaphores, owners and requests with other options do not queue here. They ask the store by themselves.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+mod queue;
+
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tenure_fence::Fence;
 use tokio::sync::oneshot;
 
-use crate::acquire::request::Request;
+use self::queue::{Front, Lane, Queue, Waiter};
+pub(crate) use self::queue::{Outage, Turn};
+use crate::acquire::request::{Queueing, Request};
+use crate::acquire::store_request::StoreRequest;
 use crate::base::env::Moment;
-use crate::base::error::Error;
 use crate::base::key::Key;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::hold::hold::{Hold, LOCAL_TURN, SharedHold};
 use crate::hold::renewal_task::{OnEnd, RenewalTask};
-use crate::record::RequestId;
+
+/// How long a lock stays free after the tasks of a process have had it for [`LOCAL_TURN`]: longer than other programs usually
+/// wait before they ask again.
+const FREE_TIME: Duration = Duration::from_millis(350);
 
 /// The queues of one client.
 #[derive(Debug, Default)]
@@ -37,81 +41,39 @@ pub(crate) struct LocalQueue(Mutex<Queues>);
 
 #[derive(Debug, Default)]
 struct Queues {
-    by_key: HashMap<Key, Queue>,
-    /// The queues without tasks that leave their lock free, and until when.
+    mutexes: HashMap<Key, Queue>,
+    others: HashMap<Key, Queue>,
+    /// The mutexes that this process leaves free, and until when.
     free: VecDeque<(Moment, Key)>,
     last_number: u64,
-}
-
-#[derive(Debug)]
-struct Queue {
-    /// What all of its tasks ask for.
-    request: Arc<Request>,
-    /// The number of the task that asks the store, or holds the lock.
-    front: u64,
-    /// The hold of the task at the front.
-    hold: Option<Arc<SharedHold>>,
-    /// A hold that was released, and that the next task may have.
-    kept: Option<Hold>,
-    /// Until when the front has to ask the store again, if it holds nothing.
-    front_until: Moment,
-    /// Since when the tasks of this process have had the lock without a pause.
-    busy_since: Moment,
-    /// Until then no task of this process asks the store, so that others can take the lock.
-    free_until: Moment,
-    outage: Option<Arc<Outage>>,
-    waiting: BTreeMap<u64, oneshot::Sender<Turn>>,
-}
-
-/// The number at the front while no task is there.
-const NOBODY: u64 = 0;
-/// How long a lock stays free after the tasks of a process have had it for [`LOCAL_TURN`]: longer than other programs usually
-/// wait before they ask again.
-const FREE_TIME: Duration = Duration::from_millis(350);
-
-/// Since when the store has failed the requests for a lock, and how.
-#[derive(Clone, Debug)]
-pub(crate) struct Outage {
-    pub(crate) since: Moment,
-    /// When the last request failed.
-    pub(crate) last: Moment,
-    pub(crate) error: Error,
-}
-
-/// A request in the store's queue.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Queued {
-    pub(crate) id: RequestId,
-    /// Until when its place is certain.
-    pub(crate) until: Moment,
-}
-
-/// What a task gets when it is next.
-#[derive(Debug)]
-pub(crate) enum Turn {
-    /// It asks the store, and goes on with the request that the task before has queued there.
-    Ask(Option<Queued>),
-    /// It gets the hold of the task before.
-    Hold(Hold),
 }
 
 /// A task's place in a queue. The task has to [leave](LocalQueue::leave) it.
 #[derive(Debug)]
 pub(crate) struct Place {
     pub(crate) number: u64,
-    /// How many tasks are before it, except the one at the front.
-    pub(crate) ahead: u32,
-    /// Its turn is a hold that this process has kept.
-    pub(crate) is_kept: bool,
-    /// The task asks the store no sooner.
-    pub(crate) ready_at: Moment,
-    /// Receives its turn; `None` if it may ask the store.
-    turn: Option<oneshot::Receiver<Turn>>,
+    lane: Lane,
+    pub(crate) stage: Stage,
+}
+
+#[derive(Debug)]
+pub(crate) enum Stage {
+    /// It waits for its turn. `ahead` does not count the tasks at the front.
+    Waits { turn: oneshot::Receiver<Turn>, ahead: u32 },
+    /// It may have the hold of an earlier task, and has not accepted it yet.
+    Offered(Hold),
+    /// It is at the front, and may ask the store from that time on.
+    Front(Moment),
 }
 
 impl Place {
-    pub(crate) fn may_ask(&self) -> bool {
-        self.turn.is_none()
+    pub(crate) fn is_at_front(&self) -> bool {
+        matches!(self.stage, Stage::Front(_))
+    }
+
+    /// Whether another task of this process has the whole lock or waits for it.
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.lane == Lane::Mutex && !self.is_at_front()
     }
 }
 
@@ -121,15 +83,11 @@ impl LocalQueue {
         while queues.free.front().is_some_and(|(until, _)| *until <= now)
             && let Some((_, key)) = queues.free.pop_front()
         {
-            queues.expire(&key, now);
+            queues.expire(Lane::Mutex, &key, now);
         }
-        queues.expire(request.key(), now);
         queues.last_number += 1;
         let number = queues.last_number;
-        let ahead = queues.by_key.get(request.key()).map_or(0, |queue| queue.waiting.len() as u32);
-        let mut place = Place { number, ahead, is_kept: false, ready_at: now, turn: None };
-        queues.enter(request, &mut place, now);
-        place
+        queues.enter(request, number, now)
     }
 
     /// Waits for a task's turn, and accepts it. `None` if that was too late: then the task is queued again.
@@ -143,111 +101,122 @@ impl LocalQueue {
         request: &Arc<Request>,
         place: &mut Place,
     ) -> Option<Turn> {
-        let mut turn = place.turn.as_mut()?.await.unwrap_or(Turn::Ask(None));
+        let mut turn = match &mut place.stage {
+            Stage::Waits { turn, .. } => turn.await.unwrap_or(Turn::Ask(None)),
+            Stage::Offered(hold) => Turn::Hold(hold.clone()),
+            Stage::Front(_) => return None,
+        };
+        if let Turn::Hold(hold) = &turn {
+            place.stage = Stage::Offered(hold.clone());
+            renewals.restore_ttl(hold).await;
+        }
         let now = renewals.store.env.now();
         let mut queues = self.lock();
-        let is_accepted = match &mut turn {
-            Turn::Ask(_) => {
-                let queue = queues.front_asks_at(request.key(), place.number, now);
-                queue.map(|queue| place.ready_at = queue.free_until).is_some()
-            }
-            Turn::Hold(hold) => renewals.accept(hold),
+        let ready_at = match &mut turn {
+            Turn::Ask(_) => queues.asks_at(request, place, now).map(|queue| queue.free_until),
+            Turn::Hold(hold) => renewals.accept(hold).then_some(now),
         };
-        if !is_accepted {
-            queues.enter(request, place, now);
-            return None;
+        match ready_at {
+            Some(ready_at) => place.stage = Stage::Front(ready_at),
+            None => *place = queues.enter(request, place.number, now),
         }
-        place.turn = None;
-        Some(turn)
+        drop(queues);
+        ready_at.map(|_| turn)
     }
 
-    /// The task at the front holds the lock.
-    pub(crate) fn front_holds(&self, number: u64, hold: &Hold) {
-        if let Some(queue) = self.lock().at_front(hold.key(), number) {
-            (queue.hold, queue.outage) = (Some(hold.shared.clone()), None);
+    /// A task holds the lock. Returns whether it stays at the front until it [passes the hold on](Self::pass_on). Otherwise it has
+    /// to leave now.
+    pub(crate) fn holds(&self, place: &Place, hold: &Hold) -> bool {
+        if let Some(queue) = self.lock().lane(place.lane).get_mut(hold.key()) {
+            queue.holds(place.number, hold);
         }
+        place.lane == Lane::Mutex
     }
 
-    /// The task at the front got no lock, and asks the store again at `then`.
-    pub(crate) fn front_asks_at(&self, key: &Key, number: u64, then: Moment, outage: Option<&Arc<Outage>>) {
-        if let Some(queue) = self.lock().front_asks_at(key, number, then) {
-            queue.outage = outage.cloned();
+    /// A task at the front got no lock, and asks the store again at `then`.
+    pub(crate) fn asks_at(&self, request: &Request, place: &Place, then: Moment, outage: Option<&Arc<Outage>>) {
+        if let Some(queue) = self.lock().asks_at(request, place, then) {
+            queue.not_granted(outage.cloned());
         }
     }
 
     /// Leaves the queue with a hold. It passes to the next task, or that task asks the store. Returns whether it passed on.
     pub(crate) fn pass_on(&self, renewals: &Arc<RenewalTask>, number: u64, hold: &Hold) -> bool {
         let mut queues = self.lock();
-        let Some(queue) = queues.at_front(hold.key(), number) else { return false };
-        // These tasks went away.
-        while let Some(gone) = queue.waiting.first_entry().filter(|next| next.get().is_closed()) {
-            gone.remove();
-        }
-        let next = queue.waiting.first_entry().and_then(|next| {
-            let hold = renewals.pass_on(hold, queue.request.queue_ttl)?;
-            Some((next.remove_entry(), hold))
-        });
-        let Some(((number, turn), next)) = next else {
-            let keeps = queue.waiting.is_empty() && !hold.shared.terms.keep_for.is_zero();
-            if keeps && let Some(kept) = renewals.keep(hold) {
-                (queue.front, queue.kept) = (NOBODY, Some(kept));
-                return true;
-            }
-            let now = renewals.store.env.now();
-            // A single task leaves the lock free anyway between two holds.
-            let is_shared = !queue.waiting.is_empty() || hold.local_fence() != Fence::NONE;
-            if is_shared && now - queue.busy_since >= LOCAL_TURN && renewals.store.inner.capabilities().polled {
-                queue.free_until = now + FREE_TIME;
-                queue.busy_since = queue.free_until;
-            }
-            queues.advance(hold.key(), now, None);
+        let Some(queue) = queues.mutexes.get_mut(hold.key()).filter(|queue| queue.is_at_front(number)) else {
             return false;
         };
-        (queue.front, queue.hold) = (number, Some(next.shared.clone()));
-        let unclaimed = turn.send(Turn::Hold(next));
-        drop(queues);
-        if let Err(Turn::Hold(hold)) = unclaimed {
-            // The task went away in this very moment.
-            renewals.decline(&hold);
+        if let Some(waiter) = queue.next_waiter()
+            && let Some(next) = renewals.pass_on(hold, waiter.get().request.queue_ttl)
+        {
+            let (number, waiter) = waiter.remove_entry();
+            queue.front[0] = Front::Holds { number, hold: next.shared.clone() };
+            let unclaimed = waiter.turn.send(Turn::Hold(next));
+            drop(queues);
+            if let Err(Turn::Hold(hold)) = unclaimed {
+                // The task went away in this very moment.
+                renewals.decline(&hold);
+            }
+            return true;
         }
-        true
+        let keeps = queue.waiting.is_empty() && !hold.shared.terms.keep_for.is_zero();
+        if keeps && let Some(kept) = renewals.keep(hold) {
+            queue.front[0] = Front::Kept(kept.shared);
+            return true;
+        }
+        let now = renewals.store.env.now();
+        // A single task leaves the lock free anyway between two holds.
+        let is_shared = !queue.waiting.is_empty() || hold.local_fence() != Fence::NONE;
+        if is_shared && now - queue.busy_since >= LOCAL_TURN && renewals.store.inner.capabilities().polled {
+            (queue.free_until, queue.busy_since) = (now + FREE_TIME, now + FREE_TIME);
+            queues.free.push_back((now + FREE_TIME, hold.key().clone()));
+        }
+        queues.change(Lane::Mutex, hold.key(), now, &mut None, |queue| queue.front.clear());
+        false
     }
 
-    /// Leaves the queue without a hold. If the task was just given one, that goes to the next task, as does the request that it has
-    /// in the store's queue. Returns that request if nobody goes on with it.
+    /// Leaves the queue without a hold to pass on. If the task was just given one, that goes to the next task, as does its request.
     pub(crate) fn leave(
         &self,
         renewals: &Arc<RenewalTask>,
         key: &Key,
-        mut place: Place,
-        mut queued: Option<Queued>,
-    ) -> Option<Queued> {
-        if let Some(turn) = &mut place.turn {
-            // From here on nothing more is sent.
-            turn.close();
-            match turn.try_recv() {
-                Ok(Turn::Hold(hold)) if !self.pass_on(renewals, place.number, &hold) => renewals.decline(&hold),
-                Ok(Turn::Ask(of_the_task_before)) => queued = of_the_task_before,
-                _ => {}
+        place: Place,
+        mut open: Option<Box<StoreRequest>>,
+    ) {
+        let Place { number, lane, stage } = place;
+        let turn = match stage {
+            Stage::Waits { mut turn, .. } => {
+                // From here on nothing more is sent.
+                turn.close();
+                turn.try_recv().ok()
             }
+            Stage::Offered(hold) => Some(Turn::Hold(hold)),
+            Stage::Front(_) => None,
+        };
+        match turn {
+            Some(Turn::Hold(hold)) if !self.pass_on(renewals, number, &hold) => renewals.decline(&hold),
+            Some(Turn::Ask(of_the_task_before)) => open = of_the_task_before,
+            _ => {}
         }
-        self.lock().leave(key, place.number, renewals.store.env.now(), queued)
+        self.lock().change(lane, key, renewals.store.env.now(), &mut open, |queue| queue.remove(number));
     }
 
-    /// Sends the next task to the front if nobody seems to poll the one that is there, or if its hold has expired.
+    /// Removes the tasks from the front that nobody seems to poll, or whose hold has expired.
     pub(crate) fn expire(&self, key: &Key, now: Moment) {
-        self.lock().expire(key, now);
+        let mut queues = self.lock();
+        queues.expire(Lane::Mutex, key, now);
+        queues.expire(Lane::Others, key, now);
     }
 
     /// Whether a task of this process holds the lock, or `false` if the process only keeps it. `None` if the store has to tell.
     pub(crate) fn is_held(&self, key: &Key, now: Moment) -> Option<bool> {
         let queues = self.lock();
-        let queue = queues.by_key.get(key)?;
-        queue.hold.as_ref().filter(|hold| hold.current().is_held(now)).map(|_| queue.kept.is_none())
+        let front = queues.mutexes.get(key)?.front.first()?;
+        front.hold()?.current().is_held(now).then_some(!matches!(front, Front::Kept(_)))
     }
 
-    pub(crate) fn outage(&self, key: &Key) -> Option<Arc<Outage>> {
-        self.lock().by_key.get(key)?.outage.clone()
+    pub(crate) fn outage(&self, key: &Key, place: &Place) -> Option<Arc<Outage>> {
+        self.lock().lane(place.lane).get(key)?.outage.clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, Queues> {
@@ -257,99 +226,71 @@ impl LocalQueue {
 
 impl OnEnd for LocalQueue {
     fn ended(&self, hold: &SharedHold, now: Moment) {
-        let mut queues = self.lock();
-        let queue = queues.by_key.get(&hold.terms.key);
-        if queue.and_then(|queue| queue.hold.as_ref()).is_some_and(|held| std::ptr::eq(&**held, hold)) {
-            queues.advance(&hold.terms.key, now, None);
-        }
+        let is_another = |front: &Front| front.hold().is_none_or(|held| !std::ptr::eq(&**held, hold));
+        self.lock().change(Lane::Mutex, &hold.terms.key, now, &mut None, |queue| queue.front.retain(is_another));
     }
 }
 
 impl Queues {
-    /// Queues a task in the order of numbers. If nobody is at the front, it gets the kept hold or may ask the store.
-    fn enter(&mut self, request: &Arc<Request>, place: &mut Place, now: Moment) {
-        (place.is_kept, place.ready_at, place.turn) = (false, now, None);
-        let Some(queue) = self.by_key.get_mut(request.key()) else {
-            let (request, front_until) = (request.clone(), request.asks_until(now));
-            let queue = Queue {
-                request,
-                front: place.number,
-                hold: None,
-                kept: None,
-                front_until,
-                busy_since: now,
-                free_until: now,
-                outage: None,
-                waiting: BTreeMap::new(),
-            };
-            self.by_key.insert(queue.request.key().clone(), queue);
-            return;
-        };
-        if !queue.request.is_like(request) {
-            return;
+    fn lane(&mut self, lane: Lane) -> &mut HashMap<Key, Queue> {
+        match lane {
+            Lane::Mutex => &mut self.mutexes,
+            Lane::Others => &mut self.others,
         }
-        let (sender, turn) = oneshot::channel();
-        if let Some(hold) = queue.kept.take() {
-            queue.front = place.number;
-            place.is_kept = true;
-            sender.send(Turn::Hold(hold)).expect("its receiver is here");
-        } else if queue.front == NOBODY {
-            (queue.front, place.ready_at) = (place.number, queue.free_until);
-            queue.front_until = queue.request.asks_until(queue.free_until.max(now));
-            return;
+    }
+
+    /// Queues a task in the order of numbers. If the front has room, it gets the kept hold or may ask the store.
+    fn enter(&mut self, request: &Arc<Request>, number: u64, now: Moment) -> Place {
+        let key = request.key();
+        self.expire(Lane::Mutex, key, now);
+        self.expire(Lane::Others, key, now);
+        let is_like = || self.mutexes.get(key).is_none_or(|queue| queue.request.is_like(request));
+        let lane = if request.queueing == Queueing::PassOn && is_like() { Lane::Mutex } else { Lane::Others };
+        let queue = self.lane(lane).entry(key.clone()).or_insert_with(|| Queue::new(lane, request.clone(), now));
+        let stage = if let [Front::Kept(kept)] = &queue.front[..] {
+            let hold = kept.current();
+            queue.front[0] = Front::Holds { number, hold: hold.shared.clone() };
+            Stage::Offered(hold)
+        } else if queue.has_room() {
+            queue.front.push(Front::Asks { number, until: request.asks_until(queue.free_until.max(now)) });
+            Stage::Front(queue.free_until)
         } else {
-            queue.waiting.insert(place.number, sender);
-        }
-        place.turn = Some(turn);
+            let ((sender, turn), ahead) = (oneshot::channel(), queue.waiting.len() as u32);
+            queue.waiting.insert(number, Waiter { request: request.clone(), turn: sender });
+            Stage::Waits { turn, ahead }
+        };
+        Place { number, lane, stage }
     }
 
-    fn at_front(&mut self, key: &Key, number: u64) -> Option<&mut Queue> {
-        self.by_key.get_mut(key).filter(|queue| queue.front == number)
-    }
-
-    fn front_asks_at(&mut self, key: &Key, number: u64, then: Moment) -> Option<&mut Queue> {
-        let queue = self.at_front(key, number)?;
-        queue.front_until = queue.request.asks_until(then);
+    /// The queue of a task that asks the store at `then`, if the task is still at its front.
+    fn asks_at(&mut self, request: &Request, place: &Place, then: Moment) -> Option<&mut Queue> {
+        let (queue, number) = (self.lane(place.lane).get_mut(request.key())?, place.number);
+        *queue.front_of(number)? = Front::Asks { number, until: request.asks_until(then) };
         // This process does not have the lock now.
         queue.busy_since = then;
         Some(queue)
     }
 
-    fn leave(&mut self, key: &Key, number: u64, now: Moment, queued: Option<Queued>) -> Option<Queued> {
-        let Some(queue) = self.by_key.get_mut(key) else { return queued };
-        if queue.front == number {
-            return self.advance(key, now, queued);
-        }
-        queue.waiting.remove(&number);
-        queued
+    fn expire(&mut self, lane: Lane, key: &Key, now: Moment) {
+        self.change(lane, key, now, &mut None, |queue| queue.front.retain(|front| now < front.until()));
     }
 
-    fn expire(&mut self, key: &Key, now: Moment) {
-        let until = |queue: &Queue| queue.hold.as_ref().map_or(queue.front_until, |hold| hold.lock_state().deadline);
-        if self.by_key.get(key).is_some_and(|queue| until(queue) <= now) {
-            self.advance(key, now, None);
+    /// Changes a queue, and then sends the next tasks to its front. One of them may take the `open` request.
+    fn change(
+        &mut self,
+        lane: Lane,
+        key: &Key,
+        now: Moment,
+        open: &mut Option<Box<StoreRequest>>,
+        change: impl FnOnce(&mut Queue),
+    ) {
+        let Some(queue) = self.lane(lane).get_mut(key) else { return };
+        change(queue);
+        queue.advance(now, open);
+        // While the lock is left free, the next task has to know that.
+        if queue.front.is_empty() && queue.free_until <= now {
+            self.lane(lane).remove(key);
         }
-    }
-
-    /// Sends the next task to the front, which goes on with the request in the store's queue. Returns that if nobody does.
-    fn advance(&mut self, key: &Key, now: Moment, queued: Option<Queued>) -> Option<Queued> {
-        let Some(queue) = self.by_key.get_mut(key) else { return queued };
-        let mut waiting = std::iter::from_fn(|| queue.waiting.pop_first());
-        match waiting.find_map(|(number, turn)| turn.send(Turn::Ask(queued)).is_ok().then_some(number)) {
-            Some(number) => {
-                (queue.front, queue.hold, queue.kept) = (number, None, None);
-                queue.front_until = now + queue.request.queue_ttl;
-                return None;
-            }
-            // The next task has to know that others have to get the lock first.
-            None if queue.free_until > now => {
-                (queue.front, queue.hold, queue.kept) = (NOBODY, None, None);
-                queue.front_until = queue.free_until;
-                self.free.push_back((queue.free_until, key.clone()));
-            }
-            None => drop(self.by_key.remove(key)),
-        }
-        queued
     }
 }
 

@@ -1,20 +1,25 @@
-//! Acquiring and releasing a lock: the request, the wait, the queue of this process, and re-entry.
+//! Acquiring and releasing a lock: the request, the wait, the queue of this process, and shared holds.
 //!
 //! It uses `base`, `record`, `telemetry`, `store` and `hold`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::acquire::admission::Admission;
 use crate::acquire::local_queue::LocalQueue;
-use crate::acquire::reentry::Reentry;
+use crate::acquire::sharing::Sharing;
+use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::renewal_task::RenewalTask;
 use crate::store::client_store::ClientStore;
 
+mod admission;
 pub(crate) mod held_lock;
 pub(crate) mod local_queue;
-pub(crate) mod reentry;
 pub(crate) mod request;
+pub(crate) mod sharing;
+mod store_request;
+mod unanswered;
 pub(crate) mod wait;
 
 /// What the locks and guards of one client share.
@@ -23,14 +28,17 @@ pub(crate) struct ClientCore {
     pub(crate) store: Arc<ClientStore>,
     pub(crate) renewals: Arc<RenewalTask>,
     pub(crate) queue: Arc<LocalQueue>,
-    pub(crate) reentry: Reentry,
+    pub(crate) sharing: Sharing,
+    admission: Admission,
+    pub(crate) unanswered: UnansweredReleases,
 }
 
 impl ClientCore {
     pub(crate) fn new(store: ClientStore) -> Self {
         let (store, queue) = (Arc::new(store), Arc::<LocalQueue>::default());
         let renewals = RenewalTask::new(store.clone(), queue.clone());
-        Self { store, renewals, queue, reentry: Reentry::default() }
+        let (sharing, admission, unanswered) = Default::default();
+        Self { store, renewals, queue, sharing, admission, unanswered }
     }
 
     /// # Errors

@@ -23,10 +23,22 @@ pub(crate) struct Request {
     /// How long a place in the store's queue lasts.
     pub(crate) queue_ttl: Duration,
     pub(crate) retries: Option<Retries>,
-    /// Tasks of this process queue up for it, and only the first one asks the store.
-    pub(crate) queues_locally: bool,
+    pub(crate) queueing: Queueing,
     /// A process may keep the lock although nobody uses it.
     pub(crate) may_be_kept: bool,
+}
+
+/// How a task waits for the other tasks of its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Queueing {
+    /// Each task asks the store.
+    Off,
+    /// A few tasks ask the store, and the others wait behind them.
+    On,
+    /// The same for an owner that may hold the lock already.
+    Owner,
+    /// One task asks the store, and may pass its hold on.
+    PassOn,
 }
 
 /// Makes the delays between the attempts of one wait, after which it gives up.
@@ -82,21 +94,19 @@ impl Request {
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         let of_the_hold = |request: &Self| {
             // These decide only how a task waits.
-            let Self {
-                terms,
-                meta,
-                owner: _,
-                reentry_limit: _,
-                queue_ttl: _,
-                retries: _,
-                queues_locally: _,
-                may_be_kept: _,
-            } = request;
-            // The local queue is for one key, and for exclusive requests.
+            let Self { terms, meta, owner: _, reentry_limit: _, queue_ttl: _, retries: _, queueing: _, may_be_kept: _ } =
+                request;
+            // The callers compare the key and the permits.
             let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for } = &**terms;
             (*ttl, *max_hold, *renewal, *op_timeout, *keep_for, meta.clone())
         };
         std::ptr::eq(self, other) || of_the_hold(self) == of_the_hold(other)
+    }
+
+    /// Whether one task may go on with what the other has asked of the store.
+    pub(crate) fn asks_the_same(&self, other: &Self) -> bool {
+        let is_same_owner = self.owner == other.owner && self.reentry_limit == other.reentry_limit;
+        is_same_owner && self.terms.permits == other.terms.permits && self.is_like(other)
     }
 
     /// When the user's policy asks again.
@@ -104,7 +114,7 @@ impl Request {
         RetryTimes { delays: self.retries.as_ref().map(|retries| retries.0()), at: Moment::default() }
     }
 
-    /// Whether its owner may share one hold: one that is renewed, and does not end by `max_hold` under the others.
+    /// Whether guards may share one hold: one that is renewed, and does not end by `max_hold` under the others.
     pub(crate) fn can_be_shared(&self) -> bool {
         self.terms.renewal != Renewal::Off && self.terms.max_hold.is_none()
     }

@@ -203,6 +203,11 @@ pub(crate) fn runtime() -> Option<Handle> {
     Handle::try_current().ok().or_else(|| Some(BLOCKING.get()?.handle().clone()))
 }
 
+/// Names the runtime of the caller.
+pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
+    Handle::try_current().ok().map(|runtime| runtime.id())
+}
+
 /// Spawns a task, but takes its first step at once. So a request is sent before this returns, and no thread has to wake up for it.
 pub(crate) fn start(future: impl Future<Output = ()> + Send + 'static) {
     let mut future = Box::pin(future);

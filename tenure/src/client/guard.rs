@@ -5,7 +5,7 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::{join_all, select_all};
 use tracing::{Instrument, Span};
@@ -16,7 +16,7 @@ use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::hold::hold::{End, HoldState};
 use crate::hold::renewal_task::renewal::Attempt;
-use crate::record::RequestId;
+use crate::record::{Owner, RequestId};
 use crate::store::client_store::ClientStore;
 use tenure_fence::Fence;
 
@@ -95,6 +95,20 @@ impl Guard {
     /// The id of the request that acquired the lock.
     pub fn id(&self) -> RequestId {
         self.held.hold.shared.id
+    }
+
+    /// The [owner](crate::Client::owner) of the hold, as others see it in [`Holder::owner`](crate::Holder::owner). `None` if the lock
+    /// was taken without one: then only its [`id`](Self::id) names the holder. Does not ask the store.
+    pub fn owner(&self) -> Option<&str> {
+        self.held.owner.as_ref().map(Owner::as_str)
+    }
+
+    /// When the hold ends without a further renewal, by this machine's wall clock. It is the present time if the hold is over. Does
+    /// not ask the store.
+    ///
+    /// A wall clock can be set, so decide by [`remaining`](Self::remaining).
+    pub fn expires_at(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_micros(self.store().env.wall()) + self.remaining()
     }
 
     /// How long the lock has been held.

@@ -57,8 +57,6 @@ pub struct Lease {
     deadline: Moment,
     /// The store's clock at its last reply, for a guard that is made of the lease.
     contact: Option<Contact>,
-    /// Whether a release was sent that got no reply.
-    release_sent: bool,
 }
 
 impl Lease {
@@ -72,8 +70,7 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let now = client.store.env.now();
-        let (contact, release_sent) = (None, false);
-        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, contact, release_sent };
+        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, contact: None };
         // A renewal never shortens a hold, so the shortest one only reads its state.
         lease.renew(Duration::from_micros(1)).await?;
         Ok(lease)
@@ -98,8 +95,8 @@ impl Lease {
             expires: store.env.wall() + (deadline - store.env.now()).as_micros() as Micros,
             tombstone: hold.shared.ambiguous,
         };
-        let (since, release_sent, op_timeout) = (hold.since, false, *op_timeout);
-        Self { client, op_timeout, ticket, since, deadline, contact, release_sent }
+        let (since, op_timeout) = (hold.since, *op_timeout);
+        Self { client, op_timeout, ticket, since, deadline, contact }
     }
 
     /// The lock's name.
@@ -131,8 +128,8 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the store no longer has the lease. Another kind if the store did not answer; then the lease is as
-    /// before.
+    /// [`ErrorKind::Lost`] if the store no longer has the lease, or after a [release](Self::release) without a reply. Another kind
+    /// if the store did not answer; then the lease is as before.
     ///
     /// # Cancel safety
     ///
@@ -160,7 +157,8 @@ impl Lease {
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the store no longer had the lease. Another kind if the store did not answer: release it again, or let
-    /// it expire.
+    /// it expire. After [`NoReply`](ErrorKind::NoReply) the release may still arrive, so this client neither refreshes nor resumes
+    /// the lease any more. Other clients cannot know that: use the ticket there only to release it.
     ///
     /// # Cancel safety
     ///
@@ -169,13 +167,15 @@ impl Lease {
         let Ticket { key, id, term, tombstone, .. } = self.ticket.clone();
         let op = Op::Release(Release { id, tombstone: if tombstone { term } else { Duration::ZERO }, fence: 0 });
         // The store may have carried out an earlier release that got no reply. Then it does not have the lease any more.
-        let was_sent = std::mem::replace(&mut self.release_sent, true);
+        let was_sent = self.client.unanswered.add(id, self.client.store.env.now());
         // From now on, the store may have released it.
         let deadline = std::mem::replace(&mut self.deadline, self.client.store.env.now());
         let reply = self.apply(&key, &op).await;
-        self.release_sent = reply.as_ref().is_err_and(|error| was_sent || error.is_ambiguous());
-        if reply.is_err() && !self.release_sent {
-            self.deadline = deadline;
+        if !reply.as_ref().is_err_and(|error| was_sent || error.is_ambiguous()) {
+            self.client.unanswered.remove(id);
+            if reply.is_err() {
+                self.deadline = deadline;
+            }
         }
         let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder } || was_sent;
         let store = &self.client.store;
@@ -199,8 +199,13 @@ impl Lease {
     async fn renew(&mut self, ttl: Duration) -> Result<()> {
         let Ticket { key, id, fence, .. } = self.ticket.clone();
         let sent = self.client.store.env.now();
-        let Reply { outcome, now: clock } = self.apply(&key, &Op::Renew(Renew { id, ttl, fence: fence.get() })).await?;
-        let Outcome::Held { fence: at_store, until, .. } = outcome else {
+        if self.client.unanswered.contains(id) {
+            self.deadline = sent;
+            let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
+            return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
+        }
+        let reply = self.apply(&key, &Op::Renew(Renew { id, ttl, fence: fence.get() })).await?;
+        let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
             self.deadline = sent;
             return Err(self.lost());
         };
@@ -210,9 +215,9 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let env = &self.client.store.env;
-        let left = Duration::from_micros(until.saturating_sub(clock));
+        let left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, left);
-        self.contact = (clock > 0).then_some(Contact { now: clock, at: env.now() });
+        self.contact = Contact::of(&reply, env.now());
         self.ticket.expires = env.wall() + left.as_micros() as Micros;
         Ok(())
     }

@@ -14,7 +14,7 @@ use tracing::Instrument;
 use self::fallback::{Handler, fall_back};
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
-use crate::acquire::request::Request;
+use crate::acquire::request::{Queueing, Request};
 use crate::acquire::wait::{Acquisition, LONG_OUTAGE, Patience};
 use crate::base::env::Moment;
 #[cfg(doc)]
@@ -47,7 +47,7 @@ impl Lock {
         self.request.key().as_str()
     }
 
-    /// Takes the lock if it is free now, in one round trip. Returns `None` if it is busy.
+    /// Takes the lock if it is free now, without waiting for it. Returns `None` if it is busy.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -181,8 +181,8 @@ impl Lock {
         let (max_hold, renewal, keep_for) = (None, Renewal::Off, Duration::ZERO);
         let terms = Terms { ttl: term, max_hold, renewal, keep_for, ..(*self.request.terms).clone() };
         let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
-        let request =
-            Request { terms: terms.into(), owner: Some(owner), queues_locally: false, ..(*self.request).clone() };
+        let queueing = if self.request.queueing == Queueing::PassOn { Queueing::On } else { self.request.queueing };
+        let request = Request { terms: terms.into(), owner: Some(owner), queueing, ..(*self.request).clone() };
         Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None })
     }
 
@@ -200,7 +200,7 @@ impl Lock {
     /// It only reads.
     pub async fn is_locked(&self) -> Result<bool> {
         let now = self.client.store.env.now();
-        if self.client.reentry.is_held(&self.request, now) {
+        if self.client.sharing.is_held(&self.request, now) {
             return Ok(true);
         }
         if let Some(is_held) = self.client.queue.is_held(self.request.key(), now) {
@@ -236,7 +236,7 @@ impl fmt::Debug for Lock {
 /// | --- | --- | --- |
 /// | [`ttl`](Self::ttl) | 30 s | free the lock sooner after a crash, or keep it through longer outages |
 /// | [`timeout`](Self::timeout) | none | limit the wait |
-/// | [`retry`](Self::retry) | as needed | ask the store at other times, or give up after some attempts |
+/// | [`retry_every`](Self::retry_every), [`retry`](Self::retry) | as needed | ask the store at other times, or give up after some attempts |
 /// | [`max_hold`](Self::max_hold) | none | end a hold that takes too long |
 /// | [`watchdog`](Self::watchdog), [`watchdog_interval`](Self::watchdog_interval) | on, adaptive | renew the lock yourself, or at fixed times |
 /// | [`reentrant`](Self::reentrant) | off; 16 for an [owner](crate::Client::owner) | acquire the lock again while you hold it |
@@ -317,11 +317,15 @@ impl LockBuilder {
         }
         let owner = owner.or_else(|| options.reentrant.map(|_| random_owner(&client)));
         let capabilities = client.store.inner.capabilities();
-        // An owner may hold the lock already. It must not wait behind tasks that wait for it.
-        let may_queue = permits == Permits::EXCLUSIVE && owner.is_none() && options.retries.is_none();
-        let queues_locally = options.local_queue && may_queue && capabilities.queue && capabilities.fence;
+        let is_mutex = permits == Permits::EXCLUSIVE && options.retries.is_none();
+        let queueing = match &owner {
+            _ if !options.local_queue => Queueing::Off,
+            Some(_) => Queueing::Owner,
+            None if is_mutex && capabilities.queue && capabilities.fence => Queueing::PassOn,
+            None => Queueing::On,
+        };
         // Other holds are never kept, and need their whole ttl from the start.
-        let may_keep = queues_locally && options.renewal != Renewal::Off;
+        let may_keep = queueing == Queueing::PassOn && options.renewal != Renewal::Off;
         let terms = Terms {
             key,
             permits,
@@ -341,7 +345,7 @@ impl LockBuilder {
             },
             queue_ttl: options.queue_ttl,
             retries: options.retries.clone(),
-            queues_locally,
+            queueing,
             may_be_kept: !options.keep_for.is_zero(),
         };
         Ok(Lock { client, request: request.into(), fallback: options.fallback.clone() })

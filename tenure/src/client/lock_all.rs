@@ -81,7 +81,7 @@ impl Client {
     }
 }
 
-async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: Option<Duration>) -> Result<Guards> {
+pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: Option<Duration>) -> Result<Guards> {
     check(client, locks)?;
     let env = &client.store.env;
     let give_up = timeout.map(|timeout| env.now() + timeout);

@@ -23,7 +23,7 @@ use crate::base::health::Estimate;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::base::sync::{Mutex, MutexGuard, Notify};
-use crate::record::{Micros, Permits, RequestId};
+use crate::record::{Micros, Permits, Reply, RequestId};
 use crate::telemetry::span::{self, HoldSpan};
 
 /// How a hold stands.
@@ -97,10 +97,7 @@ pub(crate) struct State {
     pub(crate) renew_at: Moment,
     /// How many renewals may still reach the store.
     pub(crate) renewals: u32,
-    /// It was passed on to a task, which has to accept it by then. Until it does, the hold is not renewed.
-    pub(crate) accept_by: Option<Moment>,
-    /// Nobody has it: the process keeps it for its next task, until `accept_by`.
-    pub(crate) is_kept: bool,
+    pub(crate) user: User,
     /// Its place in the schedule.
     pub(crate) look_at: Moment,
     /// Counts the renewals that failed in a row.
@@ -113,6 +110,40 @@ pub(crate) struct State {
     /// Who broke the lock.
     pub(crate) broken_by: Option<Box<str>>,
     span: Option<Box<HoldSpan>>,
+}
+
+/// Who has a hold. Only a hold that a task has is renewed. Otherwise it is released, unless a task accepts it in time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum User {
+    Task,
+    /// It was passed on to a task that has not accepted it yet.
+    Offered {
+        until: Moment,
+    },
+    /// The process keeps it for its next task.
+    Kept {
+        until: Moment,
+    },
+}
+
+impl User {
+    pub(crate) fn accept_by(self) -> Option<Moment> {
+        match self {
+            Self::Task => None,
+            Self::Offered { until } | Self::Kept { until } => Some(until),
+        }
+    }
+
+    pub(crate) fn is_kept(self) -> bool {
+        matches!(self, Self::Kept { .. })
+    }
+
+    /// No task may accept the hold from now on.
+    pub(crate) fn withdraw(&mut self, now: Moment) {
+        if let Self::Offered { until } | Self::Kept { until } = self {
+            *until = now;
+        }
+    }
 }
 
 /// How a hold ended.
@@ -138,7 +169,7 @@ pub(crate) struct Granted {
     pub(crate) now: Moment,
     pub(crate) deadline: Moment,
     pub(crate) ambiguous: bool,
-    /// `None` if the store did not tell its time, as in a notification.
+    /// `None` if the store did not tell its time.
     pub(crate) contact: Option<Contact>,
     /// Others are queued in the store.
     pub(crate) is_wanted: bool,
@@ -169,8 +200,7 @@ impl Hold {
             end: None,
             renew_at: NEVER,
             renewals: 0,
-            accept_by: None,
-            is_kept: false,
+            user: User::Task,
             look_at: NEVER,
             backoff: Backoff::default(),
             commits: 0,
@@ -181,7 +211,7 @@ impl Hold {
         };
         state.plan_renewal(&terms, now, estimate);
         if state.renew_at < NEVER {
-            // A hold that came as a notification lasts only for the rest of its time in the queue.
+            // A hold that was a lease lasts only for the rest of its term.
             state.renew_at = state.renew_at.min(now + (state.deadline - now) / 3);
         }
         let (state, changed) = (Mutex::new(state), Notify::new());
@@ -306,7 +336,7 @@ impl State {
 
     /// When the renewal task has to look at the hold.
     pub(crate) fn next_look(&self) -> Option<Moment> {
-        self.end.is_none().then(|| self.accept_by.unwrap_or(self.renew_at).min(self.deadline))
+        self.end.is_none().then(|| self.user.accept_by().unwrap_or(self.renew_at).min(self.deadline))
     }
 
     /// Plans the renewal that follows one that was sent then.
@@ -343,14 +373,14 @@ impl State {
     ///   gets the hold at [`fence_is_passed_at`](Self::fence_is_passed_at).
     ///
     /// It is not kept while a renewal is under way: the store would have it for a whole ttl if the process died.
-    pub(crate) fn pass_on(&mut self, terms: &Terms, now: Moment, accept_by: Moment, is_kept: bool) -> bool {
+    pub(crate) fn pass_on(&mut self, terms: &Terms, now: Moment, next: User) -> bool {
         let is_certain = self.end.is_none() && self.backoff.failures == 0 && now < self.deadline;
         let is_free = terms.renewal != Renewal::Off && self.commits == 0 && !self.is_wanted;
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let is_short = ends_by_max_hold && self.deadline - now < now - self.since;
         let fence = Fence::new(self.fence.get() + 1);
         let is_passed = |contact: Contact| fence.get() < contact.clock(now) + EARLY;
-        let may_be_renewed = is_kept && self.renewals > 0;
+        let may_be_renewed = next.is_kept() && self.renewals > 0;
         if !(is_certain && is_free && self.contact.is_some_and(is_passed)) || is_short || may_be_renewed {
             return false;
         }
@@ -358,15 +388,15 @@ impl State {
             // No renewal was planned, because the hold would have ended by `max_hold`. The next task has its own.
             self.renew_at = now + (self.deadline - now) / 3;
         }
-        (self.fence, self.since, self.accept_by, self.is_kept) = (fence, now, Some(accept_by), is_kept);
+        (self.fence, self.since, self.user) = (fence, now, next);
         true
     }
 
     /// From now on the store decides who is next. If the process only keeps the hold, its release is due.
     pub(crate) fn mark_wanted(&mut self, now: Moment) {
         self.is_wanted = true;
-        if self.is_kept {
-            self.accept_by = Some(now);
+        if self.user.is_kept() {
+            self.user.withdraw(now);
         }
     }
 
@@ -412,6 +442,11 @@ impl Terms {
 }
 
 impl Contact {
+    /// From a reply that arrived at `at`. `None` if the store did not tell its time.
+    pub(crate) fn of(reply: &Reply, at: Moment) -> Option<Self> {
+        (reply.now > 0).then_some(Self { now: reply.now, at })
+    }
+
     /// The store's clock is at least there at `now`.
     pub(crate) fn clock(&self, now: Moment) -> Micros {
         // Two clocks may drift apart by a hundredth. A store may count in milliseconds.

@@ -10,6 +10,7 @@
 //! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards are gone and
 //! everything is released. If its runtime ends before, the next hold starts it again in another runtime.
 
+mod passing;
 pub(crate) mod pending_release;
 pub(crate) mod renewal;
 mod schedule;
@@ -17,7 +18,7 @@ mod schedule;
 use std::fmt::Debug;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
@@ -149,64 +150,10 @@ impl RenewalTask {
         }
     }
 
-    /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time. `None` if the
-    /// store has to decide who is next.
-    pub(crate) fn pass_on(self: &Arc<Self>, hold: &Hold, accept_within: Duration) -> Option<Hold> {
-        self.pass(hold, accept_within, false)
-    }
-
-    fn pass(self: &Arc<Self>, hold: &Hold, accept_within: Duration, is_kept: bool) -> Option<Hold> {
-        let shared = &hold.shared;
-        let (fence, since, span) = self.update(shared, |state, now| {
-            let may_pass = !self.is_closed.load(Ordering::Acquire) && !shared.is_turn_over(now);
-            let is_passed = may_pass && state.pass_on(&shared.terms, now, now + accept_within, is_kept);
-            is_passed.then(|| (state.fence, state.since, state.end_span()))
-        })?;
-        self.report(shared, &span, EventKind::PassedOn { held: since - hold.since, fence });
-        Some(Hold { shared: shared.clone(), fence, since })
-    }
-
-    /// Keeps a released hold for the next task of this process, which needs the time to renew it. `None` if others may want it,
-    /// or if the store would have it for too long after a crash.
-    pub(crate) fn keep(self: &Arc<Self>, hold: &Hold) -> Option<Hold> {
-        let (left, keep_for) = (hold.remaining(self.store.env.now()), hold.shared.terms.keep_for);
-        let time = left.checked_sub(keep_for / 3).filter(|_| left <= keep_for)?;
-        self.pass(hold, time, true)
-    }
-
-    /// Releases all holds that this process only keeps.
-    pub(crate) fn release_kept(self: &Arc<Self>) {
-        let kept: Vec<_> = self.schedule().holds().filter(|hold| hold.lock_state().is_kept).cloned().collect();
-        kept.iter().for_each(|hold| self.decline(&hold.current()));
-    }
-
-    /// Accepts a hold that was passed on. False if that comes too late.
-    pub(crate) fn accept(self: &Arc<Self>, hold: &mut Hold) -> bool {
-        let accepted = self.update(&hold.shared, |state, now| {
-            let is_in_time = state.end.is_none() && now < state.deadline;
-            is_in_time.then(|| {
-                // Nobody held it while it was only kept.
-                if std::mem::take(&mut state.is_kept) {
-                    state.since = now;
-                }
-                state.accept_by = None;
-                state.since
-            })
-        });
-        hold.since = accepted.unwrap_or(hold.since);
-        accepted.is_some()
-    }
-
-    /// Declines a hold that was passed on: it is released.
-    pub(crate) fn decline(self: &Arc<Self>, hold: &Hold) {
-        self.update(&hold.shared, |state, now| state.accept_by = state.accept_by.map(|_| now));
-        self.expire(&hold.shared);
-    }
-
     /// Ends a hold whose time has passed, or that nobody accepted in time.
     pub(crate) fn expire(self: &Arc<Self>, hold: &Arc<SharedHold>) {
         let ended = self.update(hold, |state, now| {
-            let end = match state.accept_by {
+            let end = match state.user.accept_by() {
                 _ if state.end.is_some() => return None,
                 Some(accept_by) if accept_by.min(state.deadline) <= now => End::Released,
                 None if state.deadline <= now => End::Lost(state.loss_by_time(&hold.terms)),
@@ -278,6 +225,8 @@ impl RenewalTask {
         let mut schedule = self.schedule();
         let now = self.store.env.now();
         schedule.pending_releases += 1;
+        // The store may have more of it than the client knows, so each release gets one attempt.
+        schedule.releases_expire = schedule.releases_expire.max(release.expires).max(now + release.terms.op_timeout);
         let is_running = env::has_runtime() && {
             self.ensure_running(&mut schedule);
             // The task could not start if the present runtime is about to end. Then a request would panic.
@@ -302,19 +251,21 @@ impl RenewalTask {
         self.wake_at(schedule, now);
     }
 
-    /// Waits until everything that was dropped is released.
+    /// Waits until everything that was dropped is released, or has expired.
     pub(crate) async fn all_released(self: &Arc<Self>) {
         loop {
             let released = self.all_released.notified();
-            {
+            let left = {
                 let mut schedule = self.schedule();
-                if schedule.pending_releases == 0 {
+                let left = schedule.releases_expire - self.store.env.now();
+                if schedule.pending_releases == 0 || left.is_zero() {
                     return;
                 }
                 self.ensure_running(&mut schedule);
-            }
+                left
+            };
             // If the task's runtime ends meanwhile, the task has to run in this one.
-            self.store.env.timeout(Duration::from_secs(1), released).await;
+            self.store.env.timeout(left.min(Duration::from_secs(1)), released).await;
         }
     }
 

@@ -38,7 +38,7 @@ impl Task {
 
     async fn turn(&mut self) -> Turn {
         let (client, place) = (&self.client, self.place.as_mut().unwrap());
-        while !place.may_ask() {
+        while !place.is_at_front() {
             if let Some(turn) = client.queue.turn(&client.renewals, &self.request, place).await {
                 return turn;
             }
@@ -65,13 +65,13 @@ impl Drop for Task {
 fn held(world: &World) -> HeldLock {
     let (client, hold) = (world.client(), world.hold(world.request()));
     let place = client.queue.join(world.request(), world.now());
-    assert!(place.may_ask());
-    client.queue.front_holds(place.number, &hold);
+    assert!(place.is_at_front());
+    client.queue.holds(&place, &hold);
     HeldLock::new(client.clone(), None, hold, Some(place.number))
 }
 
 fn is_empty(world: &World) -> bool {
-    world.client().queue.lock().by_key.is_empty()
+    world.client().queue.lock().mutexes.is_empty()
 }
 
 fn is_over(hold: &Hold) -> bool {

@@ -18,6 +18,7 @@ fn pending_release(world: &World) -> PendingRelease {
         id: RequestId::new(1),
         fence: Fence::NONE,
         tombstone: Duration::ZERO,
+        expires: world.now() + world.request().terms.ttl,
         give_up: world.now(),
         held: None,
         after: tracing::Span::none(),

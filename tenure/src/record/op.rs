@@ -303,8 +303,8 @@ pub struct Notification {
 pub enum NotificationKind {
     /// The request was granted under this fence.
     ///
-    /// The grant lasts until the waiter's entry in the queue would have expired. The client knows that time without a message:
-    /// it counts from its own last request.
+    /// The grant lasts until the waiter's entry in the queue would have expired. The client asks again, which confirms the
+    /// grant and gives it its whole ttl. Clients of earlier versions rely on the message alone, so never send a false one.
     Granted(u64),
     /// Somebody else asks for the lock that the request holds.
     Wanted,

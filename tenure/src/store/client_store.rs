@@ -110,10 +110,14 @@ impl ClientStore {
         self.telemetry.send(&store, &Span::none(), EventKind::MembersChanged { members });
     }
 
-    /// Whether a working store may take longer than that. Then a missing reply does not mean an outage. A request may take
-    /// several round trips.
-    pub(crate) fn is_short(&self, limit: Duration) -> bool {
-        !self.health.is_down() && limit < 3 * self.health.usual().unwrap_or(Duration::from_millis(50))
+    /// A wait ends without the reply to what was sent then. Returns the error, unless a working store may take so long: a request
+    /// may take several round trips.
+    pub(crate) fn overdue(&self, sent: Moment) -> Option<Error> {
+        let waited = Duration::from_millis((self.env.now() - sent).as_millis() as u64);
+        let is_short = waited < 3 * self.health.usual().unwrap_or(Duration::from_millis(50));
+        let error = no_reply(waited);
+        self.record(sent, Some(&error));
+        (self.health.is_down() || !is_short).then_some(error)
     }
 
     /// Reads a lock's record. The reply may take as long as `limit`.

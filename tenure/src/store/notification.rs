@@ -19,7 +19,7 @@ use crate::record::{Notification, NotificationKind, RequestId};
 /// What a [`Watch`] reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wakeup {
-    /// The request was granted under this fence. The grant lasts until its entry in the queue would have expired.
+    /// The request was probably granted under this fence. Only the store's reply to a further request makes that certain.
     Granted(u64),
     /// Something may have changed: ask the store.
     Changed,

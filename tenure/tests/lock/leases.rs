@@ -188,3 +188,19 @@ async fn a_lease_that_was_waited_for_has_its_whole_term() {
     let error = lock.lease(ms(1)).await.unwrap_err();
     assert_eq!(error.to_string(), "term of 1ms is out of range: give 10ms to 7d");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_whose_release_may_still_arrive_is_never_held_again() {
+    let (locks, store) = client();
+    let mut lease = lease(&locks).await;
+    store.fault(Fault::Refuse);
+    assert!(lease.release().await.is_err() && lease.is_held(), "this one certainly did nothing");
+    store.fault(Fault::Hang);
+    assert!(lease.release().await.unwrap_err().is_ambiguous());
+    store.fault(Fault::None);
+    assert!(lease.refresh().await.unwrap_err().is_lost() && !lease.is_held());
+    assert!(lease.extend(TERM).await.unwrap_err().is_lost());
+    assert!(locks.resume(sent(&lease)).await.unwrap_err().is_lost());
+    lease.release().await.unwrap();
+    assert_eq!(crowd(&store, "a").await, (0, 0));
+}

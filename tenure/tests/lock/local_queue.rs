@@ -220,7 +220,7 @@ async fn a_request_with_other_options_asks_the_store() {
     drop(guard);
     let next = next.await.unwrap().unwrap();
     assert!(next.remaining() <= ms(5_000), "its own ttl: {:?}", next.remaining());
-    assert!(matches!(store.take_ops()[..], [Op::Release(_)]), "it was queued there");
+    assert!(matches!(store.take_ops()[..], [Op::Release(_), Op::Acquire(_)]), "it was queued there");
 }
 
 #[tokio::test(start_paused = true)]
@@ -309,4 +309,21 @@ async fn tasks_with_short_timeouts_keep_the_place_of_their_process() {
     // A third of the time would be enough for 30 holds that take no time between those of the others.
     assert!(granted >= 15, "{granted} of 100");
     others.iter().for_each(|task| task.abort());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hold_that_is_passed_on_starts_with_its_whole_ttl() {
+    for fault in [Fault::None, Fault::Refuse] {
+        let (locks, store) = client();
+        let guard = mutex(&locks).lock().await.unwrap();
+        let next = waiter(&mutex(&locks));
+        tokio::time::sleep(ms(4_000)).await;
+        store.fault(fault);
+        drop(guard);
+        tokio::time::sleep(ms(50)).await;
+        assert_eq!(next.is_finished(), fault == Fault::None);
+        store.fault(Fault::None);
+        let left = next.await.unwrap().unwrap().remaining();
+        assert!(left > ms(29_000), "{fault:?}: {left:?}");
+    }
 }

@@ -6,6 +6,7 @@ mod breaker;
 mod cancel;
 #[path = "../common/mod.rs"]
 mod common;
+mod crowds;
 mod fallback;
 mod holding;
 mod keeping;

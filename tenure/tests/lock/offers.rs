@@ -107,9 +107,7 @@ async fn a_hold_that_is_taken_late_is_renewed_as_any_other() {
     store.take_ops();
     tokio::time::sleep(ms(2_900)).await;
     let guard = wait.await.unwrap();
-    assert_eq!(store.take_ops(), [], "without the store");
-    assert!(guard.is_held() && guard.remaining() <= ms(3_100));
-    run_ready().await;
+    assert!(matches!(store.take_ops()[..], [Op::Renew(_)]), "it is the same hold");
     assert!(guard.remaining() > ms(5_800), "it was overdue: {:?}", guard.remaining());
     tokio::time::sleep(ms(60_000)).await;
     assert!(guard.is_held());

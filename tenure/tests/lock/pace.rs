@@ -39,7 +39,7 @@ async fn a_grant_between_two_retries_is_used_at_once() {
     let start = Instant::now();
     guard.release().await.unwrap();
     let next = waiter.await.unwrap().unwrap();
-    assert_eq!((start.elapsed(), store.acquires()), (ms(0), 0));
+    assert_eq!((start.elapsed(), store.acquires()), (ms(0), 1), "one request confirms the grant");
     assert!(next.is_held());
 }
 
@@ -97,5 +97,17 @@ async fn behind_a_dead_waiter_the_store_is_asked_at_a_third_of_the_queue_ttl() {
             waiter.await.unwrap().unwrap().release().await.unwrap();
         }
         assert_eq!(start.elapsed().as_secs(), 20, "and nobody else waited for anything");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_plain_form_retries_so_many_times_at_the_interval() {
+    let (ours, theirs, store) = two_clients();
+    let _guard = ours.lock("a").await.unwrap();
+    for times in [0, 1, 5] {
+        store.take_ops();
+        let start = Instant::now();
+        assert!(theirs.lock("a").retry_every(times, ms(200)).await.unwrap_err().is_timeout());
+        assert_eq!((store.acquires(), start.elapsed()), (times as usize + 1, times * ms(200)));
     }
 }

@@ -169,3 +169,13 @@ fn an_owners_hold_without_a_runtime_ends_with_its_ttl() {
     std::thread::sleep(ms(10));
     assert!(!runtime().block_on(lock.is_locked()).unwrap());
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_bound_counts_the_guards_of_a_client_and_the_holds_in_the_store() {
+    let (ours, theirs, _store) = two_clients();
+    let lock = |client: &tenure::Client, ttl| client.owner("ann").lock("a").reentrant(2).ttl(ms(ttl));
+    let _shared = (lock(&ours, 9_000).await.unwrap(), lock(&ours, 9_000).await.unwrap());
+    assert_eq!(lock(&ours, 8_000).await.unwrap_err().kind(), ErrorKind::ReentryLimit, "a third guard");
+    let _second_hold = lock(&theirs, 9_000).await.unwrap();
+    assert_eq!(lock(&theirs, 8_000).await.unwrap_err().kind(), ErrorKind::ReentryLimit, "a third hold");
+}

@@ -15,7 +15,7 @@ async fn try_lock_never_waits_and_never_queues() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_grants_the_lock_to_a_waiter_without_another_request() {
+async fn a_lock_that_was_waited_for_starts_with_its_whole_ttl() {
     let (ours, theirs, store) = two_clients();
     let guard = ours.lock("a").await.unwrap();
     let waiter = tokio::spawn(theirs.lock("a").into_future());
@@ -26,10 +26,8 @@ async fn a_release_grants_the_lock_to_a_waiter_without_another_request() {
     let next = waiter.await.unwrap().unwrap();
     assert!(next.fence() > fence);
     assert_eq!(start.elapsed(), ms(0));
-    assert_eq!(store.take_ops().len(), 1, "the release, and no second request for the lock");
-    assert!(next.remaining() < ms(3000), "it is certain for the time of its place: {:?}", next.remaining());
-    tokio::time::sleep(ms(1500)).await;
-    assert!(next.is_held() && next.remaining() > ms(25_000), "the keeper confirmed it: {:?}", next.remaining());
+    assert_eq!(store.take_ops().len(), 2, "the release, and the request that confirms the grant");
+    assert!(next.remaining() > ms(29_000), "{:?}", next.remaining());
 }
 
 #[tokio::test(start_paused = true)]
@@ -46,21 +44,27 @@ async fn a_lost_notification_delays_a_waiter_by_a_third_of_its_queue_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_notification_that_is_older_than_the_last_reply_is_ignored() {
+async fn a_false_notification_never_becomes_a_hold() {
     let (ours, theirs, store) = two_clients();
     let guard = ours.lock("a").await.unwrap();
     tokio::time::sleep(ms(10)).await;
     store.mute();
     store.take_ops();
-    let waiter = tokio::spawn(theirs.lock("a").into_future());
+    let waiters = [(); 2].map(|()| tokio::spawn(theirs.lock("a").into_future()));
     run_ready().await;
     let id = store.take_ops()[0].id();
-    // As if the request had been granted, had expired, and was queued again before the notification arrived.
-    store.push(id, guard.fence().get() + 1);
-    tokio::time::sleep(ms(100)).await;
-    assert!(!waiter.is_finished() && guard.is_held());
-    store.push(id, guard.fence().get() + 200_000);
-    let _next = tokio::time::timeout(ms(1), waiter).await.expect("one from after it is").unwrap().unwrap();
+    // The second task goes on with the request of the first.
+    for waiter in waiters {
+        for fault in [Fault::None, Fault::Refuse] {
+            store.fault(fault);
+            for fence in [1, guard.fence().get() + 1, guard.fence().get() + 10_000_000] {
+                store.push(id, fence);
+                tokio::time::sleep(ms(100)).await;
+                assert!(!waiter.is_finished() && guard.is_held());
+            }
+        }
+        waiter.abort();
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -311,4 +315,36 @@ async fn the_release_of_a_lost_hold_is_an_error() {
     let error = guards.release().await.unwrap_err();
     assert!(error.is_lost() && error.to_string().contains("\"b\""), "{error}");
     assert_eq!((crowd(&store, "a").await, crowd(&store, "c").await), ((0, 0), (0, 0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_the_client_takes_no_longer_than_its_locks_would_last() {
+    let (locks, store) = client();
+    let guard = locks.lock("a").await.unwrap();
+    let start = Instant::now();
+    tokio::time::sleep(ms(5_000)).await;
+    store.fault(Fault::Hang);
+    drop(guard);
+    locks.close().await;
+    assert!((ms(30_000)..ms(30_500)).contains(&start.elapsed()), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_knows_its_owner_and_its_expiry_without_the_store() {
+    let (locks, store) = client();
+    let (guard, plain) = (locks.owner("job-42").lock("a").await.unwrap(), locks.lock("b").await.unwrap());
+    for _ in 0..2 {
+        let in_store = locks.info("a").await.unwrap().holders[0].until.unwrap();
+        assert_eq!(in_store.duration_since(guard.expires_at()).unwrap(), ms(302), "the margin");
+        tokio::time::sleep(ms(11_000)).await;
+    }
+    assert_eq!((guard.owner(), plain.owner(), store.take_reads()), (Some("job-42"), None, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_without_commits_names_what_to_use_before_any_wait() {
+    let (locks, store) = client();
+    let error = crate::mutex(&locks).begin_transaction().await.unwrap_err();
+    assert_eq!((error.kind(), store.acquires()), (ErrorKind::Unsupported, 0));
+    assert!(error.to_string().contains("tenure-fence"), "{error}");
 }

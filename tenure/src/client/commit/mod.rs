@@ -30,6 +30,9 @@ use crate::base::duration::within;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::client::client::Client;
 use crate::client::guard::{Guard, Guards};
+use crate::client::lock::Lock;
+use crate::client::lock_all::lock_all;
+use crate::client::wait::Wait;
 use crate::hold::hold::{Contact, Hold};
 use crate::record::{Txid, micros};
 use crate::store::client_store::ClientStore;
@@ -59,8 +62,27 @@ pub struct Transaction {
     txid: Txid,
     client: Arc<ClientCore>,
     holds: Vec<Hold>,
+    /// The locks that it took itself, and releases at its end.
+    guards: Vec<Guard>,
     steps: Vec<CommitStep>,
     retention: Duration,
+}
+
+impl Lock {
+    /// Waits for the lock, and begins a transaction under it. The end of the transaction releases the lock. [`Wait::timeout`] limits
+    /// the wait.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unsupported`], before any wait, if the store cannot write data. Otherwise as [`Lock::lock`] and
+    /// [`Guard::begin_transaction`].
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`Lock::lock`].
+    pub fn begin_transaction(&self) -> Wait<Transaction> {
+        Transaction::take_locks(self.client.clone(), vec![self.clone()])
+    }
 }
 
 impl Guard {
@@ -87,6 +109,15 @@ impl Guards {
 }
 
 impl Transaction {
+    fn take_locks(client: Arc<ClientCore>, locks: Vec<Lock>) -> Wait<Self> {
+        Wait::new(async move |timeout| {
+            commit_store(&*client.store.inner)?;
+            let guards = lock_all(&client, &locks, timeout).await?.into_vec();
+            let begun = Self::begin(&guards)?;
+            Ok(Self { guards, ..begun })
+        })
+    }
+
     fn begin(guards: &[Guard]) -> Result<Self> {
         let holds: Vec<Hold> = guards.iter().map(|guard| guard.held.hold.clone()).collect();
         let Some(first) = holds.first() else { return Err(invalid("a transaction needs at least one lock")) };
@@ -105,7 +136,7 @@ impl Transaction {
         let clock = now + micros((store.env.now() - at).mul_f64(1.01));
         let (lock, until) = (first.key().clone(), clock + micros(DEFAULT_RETENTION));
         let txid = Txid { lock, until, bits: store.env.bits() };
-        Ok(Self { txid, client, holds, steps: Vec::new(), retention: DEFAULT_RETENTION })
+        Ok(Self { txid, client, holds, guards: Vec::new(), steps: Vec::new(), retention: DEFAULT_RETENTION })
     }
 
     /// How long the store keeps the outcome: 1 h by default, 1 s to 30 days. The transaction has to be committed within
@@ -153,10 +184,14 @@ impl Transaction {
     ///
     /// When the future is dropped, the transaction may have been committed, or may still be until the lock is released.
     /// [`Client::resolve`] returns the outcome.
-    pub async fn commit(self) -> Result<()> {
+    pub async fn commit(mut self) -> Result<()> {
+        let guards = Guards(std::mem::take(&mut self.guards));
         let (mut report, txid) = (Report::begin(&self), self.txid.clone());
         let verdict = self.settle().instrument(report.span.clone()).await;
         report.verdict = Some(verdict.clone());
+        drop(report);
+        // The outcome stands. A release that fails goes on in the background.
+        let _ = guards.release().await;
         match verdict {
             Ok(verdict) => match verdict.refusal() {
                 None => Ok(()),
@@ -174,7 +209,7 @@ impl Transaction {
     pub fn rollback(self) {}
 
     async fn settle(self) -> Result<Verdict> {
-        let Self { txid, client, holds, steps, retention } = self;
+        let Self { txid, client, holds, steps, retention, .. } = self;
         within("outcome_retention", retention, RETENTION_LIMITS)?;
         let (store, now) = (commit_store(&*client.store.inner)?, client.store.env.now());
         // While a commit may still arrive at the store, its hold is not passed on within the process. So the store
@@ -206,6 +241,20 @@ fn is_uncertain(error: &Error) -> bool {
 }
 
 impl Client {
+    /// Waits for all of these locks, as [`lock_all`](Self::lock_all) does, and begins a transaction under them. The end of the
+    /// transaction releases the locks.
+    ///
+    /// # Errors
+    ///
+    /// As [`Lock::begin_transaction`] and [`lock_all`](Self::lock_all).
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`lock_all`](Self::lock_all).
+    pub fn begin_transaction(&self, locks: &[Lock]) -> Wait<Transaction> {
+        Transaction::take_locks(self.client.clone(), locks.to_vec())
+    }
+
     /// Returns whether a transaction was committed. If it is not decided yet, this rolls it back, and the store refuses
     /// a commit that arrives later.
     ///
@@ -286,11 +335,15 @@ async fn ask<'a>(
 fn commit_store(store: &dyn Store) -> Result<&dyn CommitStore> {
     store.commit_store().ok_or_else(|| {
         let kind = store.capabilities().kind;
-        let message = format!(
-            "a {kind} store has no transactions. Take the lock in the Redis that has the data, or check the fence where the data is \
-             (see tenure-fence)"
-        );
-        Error::new(ErrorKind::Unsupported, message)
+        let instead = match kind {
+            "postgres" => "Begin a transaction of the database, and call `guard.verify` in it",
+            "redlock" | "ring" => {
+                "Take the lock in the Redis that has the data, or check the fence there (see tenure-fence)"
+            }
+            _ => "Check the fence where the data is (see tenure-fence)",
+        };
+        let several = "For several databases, use the `Coordinator` of tenure-transactions";
+        Error::new(ErrorKind::Unsupported, format!("a {kind} store has no transactions. {instead}. {several}"))
     })
 }
 

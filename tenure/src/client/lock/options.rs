@@ -107,6 +107,8 @@ macro_rules! option_setters {
         ///
         /// Waiters refresh their entry after a third of this time. If one dies at the head of the queue, the others wait this long at
         /// most. One that was paused for longer is queued again at the back.
+        ///
+        /// A waiter with 16 or more ahead of it asks more rarely the longer it waits. Its entry lasts up to four times as long.
         pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
             self.set().queue_ttl = queue_ttl;
             self
@@ -178,12 +180,20 @@ macro_rules! option_setters {
             self
         }
 
-        /// Whether tasks of this process that want the same lock queue up locally, so that only the first of them asks the
-        /// store: they do by default.
+        /// Asks the store again up to `times` times, each after `interval`, and then gives up: the plain form of
+        /// [`retry`](Self::retry).
+        pub fn retry_every(self, times: u32, interval: Duration) -> Self {
+            self.retry(move || std::iter::repeat_n(interval, times as usize))
+        }
+
+        /// Whether tasks of this process that want the same lock queue up locally, so that only a few of them ask the store: they
+        /// do by default.
         ///
         /// An exclusive lock may then pass from task to task without the store, each time with a later fence, until another process
-        /// asks for it. If the notification of that is lost, the other process waits up to 5 s longer. Requests of an [owner](crate::Client::owner) and those with a [`retry`](Self::retry) do not queue
-        /// locally.
+        /// asks for it. If the notification of that is lost, the other process waits up to 5 s longer. This does not apply to a
+        /// quorum or a ring, to an [owner](crate::Client::owner), and with [`retry`](Self::retry).
+        ///
+        /// If the process has more than eight readers, further ones may share a hold and its fence.
         ///
         /// A task whose turn has come has to be polled. If it is not, the next one gets its turn after
         /// [`queue_ttl`](Self::queue_ttl).
@@ -192,11 +202,19 @@ macro_rules! option_setters {
             self
         }
 
-        /// Allows the owner of the lock to acquire it again, with up to `max` requests at once, granted and waiting.
+        /// Allows the owner of the lock to acquire it again, up to `max` times at once.
         ///
         /// The owner is the one of [`Client::owner`](crate::Client::owner), and otherwise the built [`Lock`](crate::Lock) with its
         /// clones. If this client already holds the lock for the owner with the same options, it is acquired again without asking
-        /// the store.
+        /// the store: the guards share one hold.
+        ///
+        /// Two counts are limited, and a request fails as [`ReentryLimit`](crate::ErrorKind::ReentryLimit) if one of them is at
+        /// `max`:
+        ///
+        /// * the owner's guards of **this client**;
+        /// * the owner's holds and waiters in the store, of all clients. Guards that share a hold count as one there.
+        ///
+        /// So an owner that uses two clients can have `max` guards of each.
         pub fn reentrant(mut self, max: u32) -> Self {
             self.set().reentrant = Some(max);
             self

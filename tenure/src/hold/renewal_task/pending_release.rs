@@ -25,7 +25,9 @@ pub(crate) struct PendingRelease {
     pub(crate) fence: Fence,
     /// How long the store refuses the id from then on; zero if no request for it can be under way.
     pub(crate) tombstone: Duration,
-    /// When everything that the store may have of the request has expired.
+    /// When the store drops the request by itself.
+    pub(crate) expires: Moment,
+    /// The same if an operation for it arrives late.
     pub(crate) give_up: Moment,
     /// For how long it was held, if the release is to be reported.
     pub(crate) held: Option<Duration>,
@@ -48,13 +50,20 @@ impl Hold {
 impl RenewalTask {
     /// Releases a hold in the background that has ended. With `held`, the release is reported.
     pub(crate) fn release_hold(self: &Arc<Self>, hold: &Hold, held: Option<Duration>, after: Span) {
-        let (terms, deadline) = (hold.shared.terms.clone(), hold.shared.lock_state().deadline);
+        let (terms, now) = (hold.shared.terms.clone(), self.store.env.now());
+        let (deadline, renewals) = {
+            let state = hold.shared.lock_state();
+            (state.deadline, state.renewals)
+        };
+        // A renewal that got no reply may have been carried out. The deadline has a margin, and ends with `max_hold`.
+        let expires =
+            if renewals > 0 || terms.max_hold.is_some() { now + terms.ttl } else { deadline + terms.ttl / 50 };
         self.release(PendingRelease {
             id: hold.shared.id,
             fence: hold.local_fence(),
             tombstone: hold.tombstone(),
-            // A renewal that got no reply may have been carried out.
-            give_up: self.store.env.now().max(deadline) + terms.ttl + terms.op_timeout,
+            expires,
+            give_up: now.max(deadline) + terms.ttl + terms.op_timeout,
             terms,
             held,
             after,
@@ -88,6 +97,7 @@ impl RenewalTask {
         let mut schedule = self.schedule();
         schedule.pending_releases -= 1;
         if schedule.pending_releases == 0 {
+            schedule.releases_expire = now;
             self.all_released.notify_waiters();
         }
     }

@@ -86,10 +86,8 @@ impl RenewalTask {
         hold.lock_state().renewals -= u32::from(is_certain);
         let news = self.update(hold, |state, now| match reply {
             _ if state.end.is_some() => None,
-            Ok(Reply { outcome: Outcome::Held { waiting, .. }, now: clock }) => {
-                if clock > 0 {
-                    state.contact = Some(Contact { now: clock, at: now });
-                }
+            Ok(reply @ Reply { outcome: Outcome::Held { waiting, .. }, .. }) => {
+                state.contact = Contact::of(&reply, now).or(state.contact);
                 state.is_wanted |= waiting > 0;
                 let is_in_time = state.extend(certain_until(attempt.sent, attempt.ttl), &hold.terms, now);
                 is_in_time.then(|| {

@@ -28,6 +28,8 @@ pub(crate) struct Schedule {
     last_serial: u64,
     /// How many releases are not certain yet, waiting or under way.
     pub(crate) pending_releases: usize,
+    /// When the store has dropped all that they release by itself.
+    pub(crate) releases_expire: Moment,
     /// When the task looks at the schedule next.
     pub(crate) wakes_at: Moment,
     pub(crate) task: Option<JoinHandle<()>>,
@@ -103,7 +105,7 @@ impl Schedule {
         for hold in due {
             let (is_suspect, deadline) = {
                 let state = hold.lock_state();
-                if state.accept_by.is_some() || state.deadline <= now {
+                if state.user.accept_by().is_some() || state.deadline <= now {
                     drop(state);
                     over.push(hold);
                     continue;
@@ -196,6 +198,6 @@ impl Node {
 /// Whether a hold may be renewed so much sooner than planned. A retry may not.
 fn may_be_early(hold: &SharedHold, early: Duration) -> bool {
     let state = hold.lock_state();
-    let is_renewal = state.accept_by.is_none() && state.look_at < state.deadline;
+    let is_renewal = state.user.accept_by().is_none() && state.look_at < state.deadline;
     is_renewal && state.backoff.failures == 0 && early <= hold.terms.renewed_early()
 }

@@ -10,16 +10,16 @@ fn model_the_last_guard_releases_a_shared_hold_once() {
     World::model(|world| {
         let (client, request) = (world.client(), world.locks.owner("job").lock("a").build().unwrap().request);
         let hold = world.hold(&request);
-        client.reentry.share(&request, &hold);
+        client.sharing.share(&request, &hold);
         let held = HeldLock::new(client.clone(), request.owner.clone(), hold, None);
         let dropping = thread::spawn(move || drop(held));
-        let again = client.reentry.enter(&request, world.now()).unwrap();
+        let again = client.sharing.enter(&request, world.now(), world.now()).unwrap();
         let again = again.map(|hold| HeldLock::new(client.clone(), request.owner.clone(), hold, None));
         dropping.join().unwrap();
         assert_eq!(world.pending_releases(), usize::from(again.is_none()));
         assert!(again.as_ref().is_none_or(|held| held.hold.end().is_none()));
         drop(again);
         assert_eq!(world.pending_releases(), 1);
-        assert!(client.reentry.lock().is_empty());
+        assert!(client.sharing.lock().is_empty());
     });
 }

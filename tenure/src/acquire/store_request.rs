@@ -1,0 +1,289 @@
+//! A request as the store knows it: one id, from the first operation to the grant.
+//!
+//! ```text
+//!   ┌─────┐  ask   ┌──────┐  busy, or failed  ┌─────────┐
+//!   │ due │ ─────▶ │ sent │ ────────────────▶ │ resting │
+//!   └─────┘        └──────┘                   └─────────┘
+//!      ▲               └── granted, or refused ──▶ over │
+//!      └─────────── a notification, or its time ────────┘
+//! ```
+//!
+//! Only a reply of the store makes a hold. A notification may be late or false, so it only ends the rest.
+//!
+//! All operations have the same id. So when a reply is lost, the next one finds out what happened. If a task gives up, the next
+//! one of its process goes on with the request, in any state. A request that is dropped is released in the background.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tenure_fence::Fence;
+use tokio::runtime;
+use tracing::Span;
+
+use crate::acquire::admission::Admission;
+use crate::acquire::request::Request;
+use crate::base::backoff::Backoff;
+use crate::base::env::{self, Moment};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::margin::certain_until;
+use crate::hold::hold::{Contact, Granted};
+use crate::hold::renewal_task::RenewalTask;
+use crate::hold::renewal_task::pending_release::PendingRelease;
+use crate::record::{Outcome, Reply, RequestId};
+use crate::store::Watch;
+
+/// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
+const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// A waiter with so many ahead of it asks rarely.
+const FAR_BACK: u32 = 16;
+
+pub(crate) struct StoreRequest {
+    renewals: Arc<RenewalTask>,
+    pub(crate) request: Arc<Request>,
+    id: RequestId,
+    state: State,
+    begun: Moment,
+    /// When the last operation was sent.
+    pub(crate) sent: Moment,
+    /// How many waiters are ahead of it, if it is in the store's queue.
+    ahead: Option<u32>,
+    /// An operation got no reply, and may still reach the store.
+    is_ambiguous: bool,
+    /// A notification ended its last rest.
+    pub(crate) was_notified: bool,
+    backoff: Backoff,
+    notifications: Option<Watch>,
+    /// The span that its release follows from.
+    span: Span,
+}
+
+enum State {
+    Due,
+    Sent {
+        reply: BoxFuture<'static, Result<Reply>>,
+        queue_ttl: Duration,
+        /// The timers in `reply` work only while this runtime does.
+        runtime: Option<runtime::Id>,
+    },
+    Resting {
+        until: Moment,
+    },
+    Over,
+}
+
+/// What the store does with a request if the lock is busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfBusy {
+    Queue,
+    Leave,
+}
+
+/// What the store answered.
+pub(crate) enum Answer {
+    Granted(Granted),
+    Busy {
+        ahead: u32,
+    },
+    /// The store failed. Asking again may help.
+    Failed(Error),
+}
+
+impl StoreRequest {
+    pub(crate) fn new(renewals: Arc<RenewalTask>, request: Arc<Request>, now: Moment, span: Span) -> Self {
+        Self {
+            id: RequestId::new(renewals.store.env.bits()),
+            renewals,
+            request,
+            state: State::Due,
+            begun: now,
+            sent: now,
+            ahead: None,
+            is_ambiguous: false,
+            was_notified: false,
+            backoff: Backoff::default(),
+            notifications: None,
+            span,
+        }
+    }
+
+    /// Asks the store, or waits for the answer to the operation that is under way.
+    ///
+    /// # Errors
+    ///
+    /// Those after which asking again cannot help.
+    ///
+    /// # Cancel safety
+    ///
+    /// An operation that was sent stays under way.
+    pub(crate) async fn ask(&mut self, admission: &Admission, if_busy: IfBusy) -> Result<Answer> {
+        loop {
+            if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
+                let (queue_ttl, reply) = (*queue_ttl, reply.await);
+                return self.answer(queue_ttl, reply);
+            }
+            let (store, request) = (self.renewals.store.clone(), self.request.clone());
+            let admitted = admission.admit(store.inner.node_of(request.key()), &store.env).await;
+            self.sent = store.env.now();
+            let mut queue_ttl = Duration::ZERO;
+            if if_busy == IfBusy::Queue {
+                // It listens before it asks, because a grant may be notified before the reply arrives.
+                self.notifications.get_or_insert_with(|| store.inner.watch(request.key(), self.id));
+                queue_ttl = self.queue_ttl();
+            }
+            let op = request.op(self.id, queue_ttl);
+            let reply = Box::pin(async move {
+                let _admitted = admitted;
+                store.apply(request.key(), &op, request.terms.op_timeout).await
+            });
+            self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
+        }
+    }
+
+    /// Waits until it is time to ask again, at the latest until `latest`.
+    ///
+    /// # Cancel safety
+    ///
+    /// No notification is lost.
+    pub(crate) async fn rest(&mut self, latest: Moment) {
+        if let (State::Resting { until }, Some(notifications)) = (&self.state, &mut self.notifications) {
+            self.was_notified = tokio::select! {
+                biased;
+                _ = notifications.next() => true,
+                () = self.renewals.store.env.sleep_until(latest.min(*until)) => false,
+            };
+        }
+        if self.rests_until().is_some() {
+            self.state = State::Due;
+        }
+    }
+
+    pub(crate) fn rests_until(&self) -> Option<Moment> {
+        if let State::Resting { until } = self.state { Some(until) } else { None }
+    }
+
+    pub(crate) fn is_sent(&self) -> bool {
+        matches!(self.state, State::Sent { .. })
+    }
+
+    /// Whether the store may have something of it that another task can go on with.
+    pub(crate) fn is_open(&self) -> bool {
+        !matches!(self.state, State::Over) && (self.ahead.is_some() || self.is_late())
+    }
+
+    /// Another task goes on with it.
+    pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Span) {
+        (self.request, self.span) = (request, span);
+        if matches!(self.state, State::Sent { runtime, .. } if runtime != env::runtime_id()) {
+            (self.state, self.is_ambiguous) = (State::Due, true);
+        }
+    }
+
+    fn answer(&mut self, queue_ttl: Duration, reply: Result<Reply>) -> Result<Answer> {
+        let (now, key) = (self.renewals.store.env.now(), self.request.key());
+        self.state = State::Over;
+        let reply = match reply {
+            Err(error) if error.is_transient() => return Ok(self.failed(error, now)),
+            reply => reply?,
+        };
+        match reply.outcome {
+            Outcome::Held { fence, waiting, .. } => {
+                // The time counts from when the request was sent: the store cannot have granted it earlier.
+                let deadline = certain_until(self.sent, self.request.terms.ttl_after(Duration::ZERO));
+                if deadline <= now {
+                    // As if there had been no reply: what the store may still have is released.
+                    let message = format!("the store took longer than the ttl to grant the lock {key:?}");
+                    return Ok(self.failed(Error::new(ErrorKind::NoReply, message), now));
+                }
+                // From here on the hold has to release it.
+                self.ahead = None;
+                let (id, ambiguous) = (self.id, std::mem::take(&mut self.is_ambiguous));
+                let (fence, contact, is_wanted) = (Fence::new(fence), Contact::of(&reply, now), waiting > 0);
+                Ok(Answer::Granted(Granted { id, fence, now, deadline, ambiguous, contact, is_wanted }))
+            }
+            Outcome::Busy { ahead, retry_in } => {
+                self.backoff = Backoff::default();
+                (self.ahead, self.state) = match queue_ttl {
+                    Duration::ZERO => (None, State::Due),
+                    _ => (Some(ahead), State::Resting { until: now + self.pause(queue_ttl, ahead, retry_in) }),
+                };
+                Ok(Answer::Busy { ahead })
+            }
+            Outcome::Refused(refusal) => {
+                self.ahead = None;
+                Err(self.request.refused(refusal))
+            }
+            Outcome::NotHeld { .. } => {
+                let message = format!("the store answered a request for the lock {key:?} as if it were a release");
+                Err(Error::new(ErrorKind::Corrupt, message))
+            }
+        }
+    }
+
+    fn failed(&mut self, error: Error, now: Moment) -> Answer {
+        self.is_ambiguous |= error.is_ambiguous();
+        self.state = State::Resting { until: now + self.backoff.failed(&self.renewals.store.env) };
+        Answer::Failed(error)
+    }
+
+    /// How long its entry in the store's queue is to last. Far back in a slow queue it lasts longer, so that the waiter can ask
+    /// rarely. But if the waiter dies, others may have to wait for that time.
+    fn queue_ttl(&self) -> Duration {
+        let Request { queue_ttl, terms, .. } = &*self.request;
+        match self.ahead {
+            Some(FAR_BACK..) => {
+                (*queue_ttl + (self.sent - self.begun)).min(4 * *queue_ttl).min(terms.ttl).max(*queue_ttl)
+            }
+            _ => *queue_ttl,
+        }
+    }
+
+    /// The pause before a queued request is sent again. The first in the queue asks when somebody's time has passed, because then
+    /// nobody may be left who would notify it.
+    fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
+        let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
+        let poll = ((self.sent - self.begun) / 8).clamp(POLL.0, POLL.1);
+        match (self.renewals.store.inner.capabilities().notifications, ahead) {
+            (false, _) => refresh.min(poll * (1 + ahead / FAR_BACK)),
+            (true, 0) => refresh.min(retry_in + Duration::from_millis(1)),
+            (true, ..FAR_BACK) => refresh,
+            (true, _) => queue_ttl - 2 * refresh,
+        }
+    }
+
+    /// Whether an operation may still reach the store.
+    fn is_late(&self) -> bool {
+        self.is_ambiguous || self.is_sent()
+    }
+}
+
+impl Drop for StoreRequest {
+    fn drop(&mut self) {
+        let is_late = self.is_late();
+        if self.ahead.is_none() && !is_late {
+            return;
+        }
+        // The store has to see the end of the operation under way before the release.
+        (self.state, self.notifications) = (State::Over, None);
+        let Request { terms, queue_ttl, .. } = &*self.request;
+        let (now, longest) = (self.renewals.store.env.now(), terms.ttl.max(*queue_ttl));
+        self.renewals.release(PendingRelease {
+            terms: terms.clone(),
+            id: self.id,
+            fence: Fence::NONE,
+            tombstone: if is_late { longest } else { Duration::ZERO },
+            expires: now + if is_late { longest } else { self.queue_ttl() },
+            give_up: now + longest + terms.op_timeout,
+            held: None,
+            after: self.span.clone(),
+            backoff: Backoff::default(),
+        });
+    }
+}
+
+impl fmt::Debug for StoreRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreRequest").field("ahead", &self.ahead).finish_non_exhaustive()
+    }
+}
