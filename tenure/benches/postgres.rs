@@ -79,7 +79,6 @@ async fn compare() {
         hand_overs.push(start.elapsed().as_secs_f64() * 1e6 / WAITERS as f64);
     }
     let hand_over = median(hand_overs);
-    // The client that releases needs two round trips, and the one that waits needs none.
     let name = "hand-over of a lock in Postgres to the next of 32 clients, against an UPDATE and a NOTIFY";
     figure(name, hand_over / chain, Limit::AtMost(2.0), &format!("{hand_over:.0} against {chain:.0} µs"));
 }

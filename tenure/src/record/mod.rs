@@ -22,10 +22,9 @@ pub use op::{
     Acquire, Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Refusal, Release, Renew, Reply,
     RequestId, Role,
 };
-#[cfg(not(any(feature = "redis", feature = "internals")))]
+#[allow(unused_imports, reason = "not every store names it")]
+pub use rule::Tombstone;
 pub use rule::{Entry, Record};
-#[cfg(any(feature = "redis", feature = "internals"))]
-pub use rule::{Entry, Record, Tombstone};
 pub use txid::Txid;
 
 /// A duration in whole microseconds. It is rounded up, so that only zero becomes zero, and at most a year, so that sums
