@@ -12,7 +12,7 @@ use clap_complete::engine::ArgValueCandidates;
 
 use crate::complete::lock_names;
 use crate::doctor::Options;
-use crate::exit::{NO_SUBCOMMAND, USAGE};
+use crate::exit::{Failure, NO_SUBCOMMAND, USAGE};
 use crate::exporter::Exporter;
 use crate::output::{Output, print};
 use crate::quorum::Action;
@@ -53,6 +53,9 @@ pub(crate) enum Command {
     /// Run a command while holding a lock
     #[command(after_help = help!("run", "run_short"), after_long_help = help!("run", "run_details", "exit_codes"))]
     Run(Run),
+    /// Say whether a lock is free; with a command, the same as `run -n`
+    #[command(hide = true, mut_arg("command", |command| command.required(false)))]
+    Try(Run),
     /// List all locks that are held or waited for
     #[command(after_help = help!("ls"))]
     Ls,
@@ -119,27 +122,61 @@ pub(crate) enum Command {
     },
 }
 
+// Which lock to take, and how to wait for it. The aliases are the names of flock(1).
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct Request {
     /// The lock's name
     #[arg(add = ArgValueCandidates::new(lock_names))]
     pub(crate) name: String,
 
     /// Wait at most this long for the lock [default: for ever]
-    #[arg(short, long, value_name = "DUR", value_parser = duration::parse)]
+    #[arg(short, long, alias = "timeout", value_name = "DUR", value_parser = duration::parse)]
     wait: Option<Duration>,
 
     /// Do not wait: if the lock is busy, exit with code 75, or that of -E
-    #[arg(short, long, conflicts_with = "wait")]
-    no_wait: bool,
+    #[arg(short, long, aliases = ["nb", "nonblock", "nonblocking"], conflicts_with = "wait")]
+    pub(crate) no_wait: bool,
 
     /// Share the lock with others that use -s, and exclude those that do not
     #[arg(short, long)]
     pub(crate) shared: bool,
 
+    /// Exclude all others, which is the default
+    #[arg(short = 'x', short_alias = 'e', long = "exclusive", overrides_with = "shared", conflicts_with = "slots")]
+    _exclusive: bool,
+
     /// Allow N holders at once; everybody must give the same N
     #[arg(long, value_name = "N", conflicts_with = "shared", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
+
+    /// The exit code if the lock is busy
+    #[arg(short = 'E', long, alias = "conflict-exit-code", value_name = "CODE", default_value_t = exit::BUSY)]
+    pub(crate) busy_code: u8,
+
+    /// Why the lock is held, in a few words that others see
+    #[arg(long, value_name = "TEXT", value_parser = purpose)]
+    pub(crate) purpose: Option<String>,
+
+    /// Print only errors
+    #[arg(short, long, conflicts_with = "verbose")]
+    pub(crate) quiet: bool,
+
+    /// Print when the lock is waited for, acquired and released
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
+}
+
+impl Request {
+    /// How long to wait for the lock; `None`: for ever.
+    pub(crate) fn wait(&self) -> Option<Duration> {
+        if self.no_wait { Some(Duration::ZERO) } else { self.wait }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    pub(crate) request: Request,
 
     /// How long others wait if this machine dies or cannot reach the store; the lock is renewed every third of it
     #[arg(long, value_name = "DUR", default_value = "30s", value_parser = duration::parse)]
@@ -157,31 +194,49 @@ pub(crate) struct Run {
     #[arg(long, value_name = "ACTION", default_value = "kill")]
     pub(crate) on_lost: OnLost,
 
-    /// The exit code if the lock is busy
-    #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::BUSY)]
-    pub(crate) busy_code: u8,
+    /// Run this text with $SHELL, or else with /bin/sh, instead of a command after `--`
+    #[arg(short = 'c', long = "command", value_name = "TEXT", conflicts_with = "command")]
+    script: Option<OsString>,
 
-    /// Why the lock is held, in a few words that others see
-    #[arg(long, value_name = "TEXT", value_parser = purpose)]
-    pub(crate) purpose: Option<String>,
+    /// As in flock(1). The command never inherits a file of the lock
+    #[arg(short = 'o', long = "close", hide = true)]
+    _close: bool,
 
-    /// Print only errors
-    #[arg(short, long, conflicts_with = "verbose")]
-    pub(crate) quiet: bool,
+    /// As in flock(1). We stay to renew the lock, but pass signals on
+    #[arg(short = 'F', long = "no-fork", hide = true)]
+    _no_fork: bool,
 
-    /// Print when the lock is waited for, acquired and released
-    #[arg(short, long)]
-    pub(crate) verbose: bool,
+    /// As in flock(1), to name the subcommand for it
+    #[arg(short, long, hide = true, conflicts_with = "command")]
+    unlock: bool,
 
     /// The command, after `--`
     #[arg(last = true, required = true, value_name = "CMD")]
-    pub(crate) command: Vec<OsString>,
+    command: Vec<OsString>,
 }
 
 impl Run {
-    /// How long to wait for the lock; `None`: for ever.
-    pub(crate) fn wait(&self) -> Option<Duration> {
-        if self.no_wait { Some(Duration::ZERO) } else { self.wait }
+    /// The program and its arguments. It is only empty for `tenure try`.
+    pub(crate) fn command(&self) -> Vec<OsString> {
+        let Some(script) = &self.script else { return self.command.clone() };
+        let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
+        vec![shell.unwrap_or_else(|| "/bin/sh".into()), "-c".into(), script.clone()]
+    }
+
+    /// Refuses what clap cannot check.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if self.unlock {
+            return Err(Failure::usage(
+                "-u has nothing to unlock, because the lock ends with its command. For a lock across several commands, use \
+                 `tenure acquire` and `tenure release`",
+            ));
+        }
+        if self.grace() > self.ttl / 2 {
+            return Err(Failure::usage(
+                "--grace is more than half of --ttl, so the command would be stopped between two renewals: give less",
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) fn grace(&self) -> Duration {

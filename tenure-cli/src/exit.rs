@@ -18,7 +18,7 @@ pub(crate) const USAGE: u8 = 64;
 pub(crate) const STORE: u8 = 69;
 /// The operating system refused something, such as a new process (EX_OSERR).
 pub(crate) const SYSTEM: u8 = 71;
-/// The lock is busy (EX_TEMPFAIL).
+/// The lock is busy, or its queue is full (EX_TEMPFAIL).
 pub(crate) const BUSY: u8 = 75;
 /// The lock was lost before the command ended (EX_PROTOCOL).
 pub(crate) const LOST: u8 = 76;
@@ -67,13 +67,15 @@ impl End {
 pub(crate) struct Failure {
     pub(crate) code: u8,
     pub(crate) message: String,
+    /// The store failed, and may work a moment later.
+    pub(crate) is_transient: bool,
 }
 
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), is_transient: false }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
@@ -89,10 +91,10 @@ impl From<tenure::Error> for Failure {
     fn from(error: tenure::Error) -> Self {
         let code = match error.kind() {
             ErrorKind::Invalid | ErrorKind::Mismatch => USAGE,
-            ErrorKind::Timeout => BUSY,
+            ErrorKind::Timeout | ErrorKind::Overloaded => BUSY,
             ErrorKind::Lost => LOST,
             _ => STORE,
         };
-        Self::new(code, error.to_string())
+        Self { code, message: error.to_string(), is_transient: error.is_transient() }
     }
 }

@@ -34,6 +34,7 @@ use tenure::store::Postgres;
 use crate::args::{Cli, Command};
 use crate::exit::{End, Result};
 use crate::output::Output;
+use crate::run::probe::probe;
 use crate::run::{exec, watchdog};
 use crate::store::Choice;
 
@@ -51,7 +52,7 @@ fn main() -> ExitCode {
         Err(error) => return args::explain(error),
     };
     let out = Output { json: cli.json };
-    let code = tenure::block_on(run(&cli, out)).unwrap_or_else(|failure| {
+    let code = tenure::block_on(run(cli, out)).unwrap_or_else(|failure| {
         out.error(&failure.message, Some(failure.code));
         failure.code
     });
@@ -59,10 +60,14 @@ fn main() -> ExitCode {
 }
 
 /// Runs the subcommand and returns the exit code.
-async fn run(cli: &Cli, out: Output) -> Result<u8> {
+async fn run(mut cli: Cli, out: Output) -> Result<u8> {
+    if let Command::Try(options) = &mut cli.command {
+        options.request.no_wait = true;
+    }
     let store = || Choice::of(cli.store.as_deref());
     match &cli.command {
-        Command::Run(options) => run::run(&store()?, options, out).await.map(End::imitate),
+        Command::Try(options) if options.command().is_empty() => probe(&store()?, &options.request, out).await,
+        Command::Run(options) | Command::Try(options) => run::run(&store()?, options, out).await.map(End::imitate),
         Command::Ls => inspect::ls(&store()?, out).await,
         Command::Show { name } => inspect::show(&store()?, name, out).await,
         Command::Break { name, yes } => inspect::break_lock(&store()?, name, *yes, out).await,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   tenure run NAME -- CMD
-//!     ├── acquire the lock and report the wait        mod.rs, waiting.rs
+//!     ├── acquire the lock and report the wait        acquire.rs, waiting.rs
 //!     ├── tenure __exec … CMD ──exec──▶ CMD           child.rs, exec.rs: dies with us
 //!     │                                               processes.rs: all processes that it has started
 //!     ├── tenure __watchdog                           watchdog.rs: kills them and releases if we cannot
@@ -10,9 +10,11 @@
 //!     └── release the lock, exit with CMD's code
 //! ```
 
+pub(crate) mod acquire;
 mod child;
 mod deadline;
 pub(crate) mod exec;
+pub(crate) mod probe;
 mod processes;
 pub(crate) mod report;
 pub(crate) mod signals;
@@ -25,6 +27,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 use tenure::{Client, Error, ErrorKind, Guard, Lock};
 
+use self::acquire::{Stop, unless_signalled};
 use self::child::Child;
 use self::report::{Event, Level, Reporter};
 use self::signals::{OnLost, Signals};
@@ -32,68 +35,32 @@ use self::supervise::Supervisor;
 use self::watchdog::Watchdog;
 use crate::args::Run;
 use crate::clock::{self, ms, unix_ms};
-use crate::duration;
-use crate::exit::{End, Failure, LOST, Result, STORE};
+use crate::exit::{End, Failure, LOST, Result};
 use crate::identity;
-use crate::inspect::holders;
 use crate::output::Output;
 use crate::store::Choice;
 
-/// The longest time for which a dead waiter blocks the queue.
-const QUEUE_TTL: Duration = Duration::from_secs(3);
-/// How long we try to leave the queue, or to ask who holds the lock, before we exit.
-const LAST_WORDS: Duration = Duration::from_millis(500);
 /// How long we try to release the lock again.
 const RELEASE: Duration = Duration::from_secs(10);
-/// The store gets at least this long to accept a connection, however short --wait is.
-const CONNECT: Duration = Duration::from_secs(1);
 
 /// Runs the command under the lock.
 pub(crate) async fn run(store: &Choice, options: &Run, out: Output) -> Result<End> {
-    let (name, wait) = (&options.name, options.wait());
-    if options.grace() > options.ttl / 2 {
-        return Err(Failure::usage(
-            "--grace is more than half of --ttl, so the command would be stopped between two renewals: give less",
-        ));
-    }
-    let mut reporter = Reporter::new(options, out);
-    reporter.say(&Event::Store(store.name()));
-    if store.is_default() {
-        reporter.say(&Event::MachineOnly);
-    }
+    lock_and_run(store, options, out).await.or_else(Stop::end)
+}
+
+async fn lock_and_run(store: &Choice, options: &Run, out: Output) -> Result<End, Stop> {
+    options.check()?;
+    let (request, ttl, wait) = (&options.request, options.ttl, options.request.wait());
+    let mut reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
     let (sender, writer) = report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let start = clock::now();
 
-    let client = tokio::select! {
-        biased;
-        signal = signals.next_fatal() => return Ok(End::Signal(signal as i32)),
-        client = open(store, wait) => client?,
-    };
-    let lock = lock(&client, options)?;
-    let acquired = tokio::select! {
-        biased;
-        signal = signals.next_fatal() => Err(signal),
-        acquired = acquire(&lock, wait, options.ttl / 2) => Ok(acquired),
-        never = waiting::report(&client, name, reporter) => match never {},
-    };
-    let guard = match acquired {
-        Ok(Ok(Some(guard))) => guard,
-        not_acquired => {
-            let has_left = leave_queue(&client, options, reporter).await;
-            return match not_acquired {
-                Err(signal) => Ok(End::Signal(signal as i32)),
-                Ok(Err(failure)) => Err(failure),
-                Ok(Ok(_)) if has_left => {
-                    let held_by = clock::timeout(LAST_WORDS, holders(&client, name)).await;
-                    reporter.say(&Event::Busy { held_by: held_by.and_then(Result::ok).unwrap_or_default() });
-                    Ok(End::Code(options.busy_code))
-                }
-                // The exit code for a busy lock would hide that the store has failed.
-                Ok(Ok(_)) => Err(Failure::new(STORE, format!("{name} was busy, and then the store stopped answering"))),
-            };
-        }
-    };
+    let client = unless_signalled(&mut signals, acquire::open(store, wait, reporter)).await??;
+    let wait = acquire::left(wait, clock::now() - start);
+    let metadata = identity::metadata(&options.command()[0], request.purpose.as_deref());
+    let lock = acquire::lock(&client, request, ttl).meta(metadata).build()?;
+    let guard = acquire::wait_for(guard(&lock, wait, ttl / 2), &client, request, ttl, reporter, &mut signals).await?;
     reporter.writer = Some(&sender);
     let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + guard.remaining()));
     reporter.say(&Event::Acquired { fence: guard.fence().get(), waited_ms, deadline_ms });
@@ -102,38 +69,11 @@ pub(crate) async fn run(store: &Choice, options: &Run, out: Output) -> Result<En
     let was_held = release(&client, guard, options, reporter).await;
     drop(sender);
     let _ = writer.join();
-    end.map(|end| if was_held { end } else { End::Code(LOST) })
-}
-
-/// Opens the store, within the time that there is for waiting.
-async fn open(store: &Choice, wait: Option<Duration>) -> Result<Client> {
-    let Some(wait) = wait.filter(|wait| !wait.is_zero()) else { return store.open().await };
-    let limit = wait.max(CONNECT);
-    clock::timeout(limit, store.open()).await.unwrap_or_else(|| {
-        let message = format!("the store did not accept a connection within {}", duration::text(limit));
-        Err(Failure::new(STORE, message))
-    })
-}
-
-/// The lock as the options describe it.
-fn lock(client: &Client, options: &Run) -> Result<Lock> {
-    let name = options.name.as_str();
-    let builder = match options.slots {
-        Some(limit) => client.semaphore(name, limit),
-        None if options.shared => client.read(name),
-        None => client.lock(name),
-    };
-    let metadata = identity::metadata(&options.command[0], options.purpose.as_deref());
-    Ok(builder.ttl(options.ttl).queue_ttl(queue_ttl(options)).meta(metadata).build()?)
-}
-
-/// A process that dies while it waits must not delay the others longer than one that dies while it holds.
-fn queue_ttl(options: &Run) -> Duration {
-    options.ttl.min(QUEUE_TTL)
+    Ok(end.map(|end| if was_held { end } else { End::Code(LOST) })?)
 }
 
 /// Acquires the lock for at least `least`; `None` if it is busy.
-async fn acquire(lock: &Lock, wait: Option<Duration>, least: Duration) -> Result<Option<Guard>> {
+async fn guard(lock: &Lock, wait: Option<Duration>, least: Duration) -> tenure::Result<Option<Guard>> {
     let start = clock::now();
     loop {
         let acquired = match wait {
@@ -141,13 +81,8 @@ async fn acquire(lock: &Lock, wait: Option<Duration>, least: Duration) -> Result
             Some(limit) => lock.lock().timeout(limit.saturating_sub(clock::now() - start)).await.map(Some),
             None => lock.lock().await.map(Some),
         };
-        let guard = match acquired {
-            Ok(Some(guard)) => guard,
-            Ok(None) => return Ok(None),
-            Err(error) if error.is_timeout() => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        // A waiter is granted the lock for the rest of its queue ttl. The command should start with more.
+        let Some(guard) = acquired? else { return Ok(None) };
+        // A slow reply, or a pause of this process, may have used up most of the ttl.
         if guard.remaining() >= least {
             return Ok(Some(guard));
         }
@@ -157,16 +92,6 @@ async fn acquire(lock: &Lock, wait: Option<Duration>, least: Duration) -> Result
             _ => return Ok(Some(guard)),
         }
     }
-}
-
-/// Removes our entry from the queue; `false` if the store did not confirm that in time. Further signals do not shorten this:
-/// timeout(1) sends each signal twice.
-async fn leave_queue(client: &Client, options: &Run, reporter: Reporter<'_>) -> bool {
-    let has_left = clock::timeout(LAST_WORDS, client.close()).await.is_some();
-    if !has_left {
-        reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(options)), ttl_ms: ms(options.ttl) });
-    }
-    has_left
 }
 
 /// Runs the command until it ends.
@@ -195,7 +120,7 @@ async fn run_command(
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(End::Signal(signal as i32));
     }
-    let child = Child::spawn(&options.command, guard.id(), environment, reporter.out).map_err(cannot_start)?;
+    let child = Child::spawn(&options.command(), guard.id(), environment, reporter.out).map_err(cannot_start)?;
     Supervisor::new(child, watchdog, guard, options, reporter).run(signals).await
 }
 
@@ -217,7 +142,7 @@ async fn release(client: &Client, guard: Guard, options: &Run, reporter: Reporte
             return true;
         }
     };
-    let event = Event::Released { held_ms, was_held };
+    let event = Event::Released { held_ms, was_held, was_ours: was_held };
     // A loss that was noticed earlier was reported then.
     if was_known_lost {
         reporter.say_at(Level::Info, &event)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 use serde::Serialize;
 
-use crate::args::Run;
+use crate::args::Request;
 use crate::duration;
 use crate::inspect::by;
 use crate::output::Output;
@@ -21,6 +21,8 @@ pub(crate) enum Event {
     Store(StoreName),
     /// No store is configured, so a file of this user is used.
     MachineOnly,
+    /// `tenure try` found the lock free.
+    Free,
     /// The lock is busy, and we do not wait any longer.
     Busy { held_by: Vec<String> },
     /// We wait for the lock.
@@ -47,8 +49,8 @@ pub(crate) enum Event {
     SignalSent { signal: &'static str },
     /// A signal has ended the command, but processes that it started still run.
     ProcessesLeft { command: String },
-    /// The lock was released. If it was not held any more, it had been lost.
-    Released { held_ms: u64, was_held: bool },
+    /// The lock was released. If it was not held any more, it had been lost. Older scripts read `was_ours`.
+    Released { held_ms: u64, was_held: bool, was_ours: bool },
     /// The lock could not be released, so it will expire.
     ReleaseFailed { error: String },
 }
@@ -87,7 +89,7 @@ pub(crate) fn start_writer() -> io::Result<(Sender<String>, JoinHandle<()>)> {
 }
 
 impl<'a> Reporter<'a> {
-    pub(crate) fn new(options: &'a Run, out: Output) -> Self {
+    pub(crate) fn new(options: &'a Request, out: Output) -> Self {
         let least = match () {
             () if options.quiet => Level::Error,
             () if options.verbose || out.json => Level::Info,
@@ -128,7 +130,7 @@ impl Event {
         match self {
             Event::Nested { .. } | Event::RenewalFailing { .. } | Event::ReleaseFailed { .. } => Level::Error,
             Event::Lost { .. } | Event::Stopped { .. } | Event::Released { was_held: false, .. } => Level::Error,
-            Event::Store(_) | Event::Waiting { .. } | Event::Acquired { .. } => Level::Info,
+            Event::Store(_) | Event::Free | Event::Waiting { .. } | Event::Acquired { .. } => Level::Info,
             Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
             _ => Level::Warning,
         }
@@ -144,6 +146,7 @@ impl Event {
                                    `tenure --help`"
                     .to_owned()
             }
+            Event::Free => format!("{name} is free"),
             Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
             Event::Busy { held_by } => format!("{name} is busy: held{}", by(held_by)),
             Event::Waiting { held_by, held_ms, ahead } => {
@@ -184,8 +187,8 @@ impl Event {
                      them TERM"
                 )
             }
-            Event::Released { held_ms, was_held: true } => format!("released {name} after {}", time(held_ms)),
-            Event::Released { held_ms, was_held: false } => {
+            Event::Released { held_ms, was_held: true, .. } => format!("released {name} after {}", time(held_ms)),
+            Event::Released { held_ms, was_held: false, .. } => {
                 format!("lost the lock \"{name}\" before it was released after {}", time(held_ms))
             }
             Event::ReleaseFailed { error } => format!("cannot release {name}, so it will expire: {error}"),

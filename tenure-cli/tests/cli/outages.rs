@@ -206,3 +206,17 @@ fn the_lock_is_released_after_a_short_outage_at_the_end() {
     assert_eq!(running.code(), 0);
     assert_eq!(direct.counts("x").0, 0);
 }
+
+#[test]
+fn a_wait_with_a_limit_also_waits_for_the_connection() {
+    let mut store = Store::redis();
+    store.redis.as_mut().unwrap().kill();
+    let impatient = store.start(&["run", "-w", "1s", "x", "--", "true"]);
+    let mut waiter = store.start(&["run", "-w", "1m", "x", "--", "echo", "ran"]);
+    let mut said = BufReader::new(waiter.child().stderr.take().unwrap()).lines();
+    assert!(said.next().unwrap().unwrap().contains("the store is down"));
+    let output = impatient.output();
+    assert!(code(output.status) == 69 && text(&output.stderr).contains("127.0.0.1"), "{output:?}");
+    store.redis.as_mut().unwrap().restart();
+    assert_eq!(text(&waiter.output().stdout), "ran\n");
+}

@@ -241,3 +241,48 @@ fn an_exit_code_above_128_is_no_signal() {
         assert_eq!(status.code(), Some(code));
     }
 }
+
+#[test]
+fn try_says_whether_a_lock_is_free_and_is_hidden_from_help() {
+    let store = Store::sqlite();
+    let answer = |name| serde_json::from_slice::<Value>(&store.output(&["try", "--json", name]).stdout).unwrap();
+    assert_eq!(answer("x"), serde_json::json!({ "event": "free", "name": "x" }));
+    assert!(!store.path("locks.db").exists(), "it takes nothing");
+    assert_eq!(store.code(&["try", "x", "--", "sh", "-c", "exit 7"]), 7);
+    let _holders = [store.hold(&["x"]), store.hold(&["-s", "data"]), store.hold(&["--slots", "2", "crawl"])];
+    assert_eq!(answer("x")["event"], "busy");
+    for (line, expected) in [
+        ("try x", 75),
+        ("try -s x", 75),
+        ("try -E 3 x -- true", 3),
+        ("try -s data", 0),
+        ("try data", 75),
+        ("try --slots 2 crawl", 0),
+        ("try --slots 3 crawl", 64),
+    ] {
+        assert_eq!(store.code(&line.split(' ').collect::<Vec<_>>()), expected, "{line}");
+    }
+    assert!(!text(&store.output(&["--help"]).stdout).contains("\n  try "));
+}
+
+#[test]
+fn the_options_of_flock_work() {
+    let store = Store::sqlite();
+    let _reader = store.hold(&["-s", "x"]);
+    for (options, expected) in [
+        ("-x --nonblock", 75),
+        ("-s -e --nb", 75),
+        ("--exclusive --timeout 0 --conflict-exit-code 1", 1),
+        ("-x -s -n -o -F", 7),
+        ("--shared --close --no-fork --verbose", 7),
+        ("-u", 64),
+    ] {
+        let mut command = store.tenure(&["run"]);
+        command.args(options.split(' ')).args(["x", "-c", "true && exit 7"]).env_remove("SHELL");
+        let output = command.output().unwrap();
+        assert_eq!(code(output.status), expected, "{options}: {output:?}");
+    }
+    let output = store.tenure(&["run", "y", "--command", "a b"]).env("SHELL", "echo").output().unwrap();
+    assert_eq!(text(&output.stdout), "-c a b\n");
+    assert_eq!(store.code(&["run", "y", "-c", "true", "--", "true"]), 64);
+}

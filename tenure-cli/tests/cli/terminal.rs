@@ -64,13 +64,18 @@ fn after_ctrl_c_the_lock_is_held_until_all_processes_have_ended() {
 #[test]
 fn a_second_ctrl_c_ends_background_jobs_which_ignore_it() {
     let store = Store::sqlite();
-    let of_an_inner_run =
-        concat!(env!("CARGO_BIN_EXE_tenure"), " run y -- sh -c 'sleep 60 &'; echo ready; exec sleep 60");
+    let file = store.path("job");
+    let job = format!("sleep 60 & echo $! > {}", file.display());
+    let plain = format!("{job}; echo ready; wait");
+    let of_an_inner_run = format!("{} run y -- sh -c '{job}'; echo ready; read line", env!("CARGO_BIN_EXE_tenure"));
     // The first Ctrl-C is caught.
-    let with_a_trap = "trap 'exit 130' INT; sleep 60 & echo ready; while :; do sleep 0.02; done";
-    for script in ["sleep 60 & echo ready; exec sleep 60", of_an_inner_run, with_a_trap] {
-        let mut pty = on_terminal(&store, &["run", "x", "--", "sh", "-c", script]);
+    let with_a_trap = format!("trap 'exit 130' INT; {job}; echo ready; while :; do sleep 0.02; done");
+    for script in [plain, of_an_inner_run, with_a_trap] {
+        let mut pty = on_terminal(&store, &["run", "x", "--", "sh", "-c", &script]);
         pty.expect("ready");
+        // Right after the fork, the job does not ignore Ctrl-C yet.
+        let stat = format!("/proc/{}/stat", number_in(&file));
+        eventually("the job sleeps", || std::fs::read_to_string(&stat).unwrap().contains("(sleep) S"));
         pty.type_in("\x03");
         pty.expect("sh has ended, but processes that it started have not");
         pty.type_in("\x03");

@@ -216,8 +216,12 @@ pub(crate) fn with_mounts(script: &str, check: impl FnOnce(Output)) {
         return;
     };
     let tenure = store.tenure(&[]);
-    let mut command = Command::new("unshare");
-    command.args(flags.split(' ')).args(["sh", "-c", script]).current_dir(store.dir.path());
+    let mut command = Command::new("env");
+    command
+        .args(["--default-signal", "unshare"])
+        .args(flags.split(' '))
+        .args(["sh", "-c", script])
+        .current_dir(store.dir.path());
     command.env("TENURE", tenure.get_program()).env("TENURE_STORE", "sqlite:locks.db").stdin(Stdio::null());
     check(command.output().unwrap());
 }
