@@ -18,9 +18,14 @@ const FORWARDED: [Signal; 10] =
 /// The signals that do not end a process by default.
 const HARMLESS: [Signal; 4] = [SIGCHLD, SIGWINCH, SIGCONT, SIGURG];
 
-/// The signals that we receive, and whether a process sent them. Otherwise the terminal did.
+/// The signals that we receive.
 #[derive(Debug)]
-pub(crate) struct Signals(UnboundedReceiver<(Signal, bool)>);
+pub(crate) struct Signals {
+    /// Each signal, and whether a process sent it. Otherwise the terminal did.
+    receiver: UnboundedReceiver<(Signal, bool)>,
+    /// How many INT and QUIT were taken from it.
+    pub(crate) interrupts: usize,
+}
 
 impl Signals {
     /// Listens for the signals to forward, and for SIGCHLD. Those that are ignored already (by nohup, or in a shell's background
@@ -35,15 +40,14 @@ impl Signals {
                 let _ = Signal::try_from(origin.signal).map(|signal| sender.send((signal, origin.process.is_some())));
             }
         })?;
-        Ok(Self(receiver))
+        Ok(Self { receiver, interrupts: 0 })
     }
 
     /// None is lost if the future is dropped.
     async fn next(&mut self) -> (Signal, bool) {
-        match self.0.recv().await {
-            Some(signal) => signal,
-            None => pending().await,
-        }
+        let Some((signal, is_sent)) = self.receiver.recv().await else { return pending().await };
+        self.interrupts += usize::from(matches!(signal, SIGINT | SIGQUIT));
+        (signal, is_sent)
     }
 
     /// The next signal that `command` has not got yet. The terminal sends Ctrl-C and Ctrl-\ to our whole group.

@@ -209,6 +209,7 @@ impl<'a> Supervisor<'a> {
         }
         let mut report_at = Some(clock::now() + PATIENCE);
         while !self.child.processes.are_gone() {
+            let is_first = signals.interrupts == 0 && report_at.is_some();
             let is_held = self.guard.is_held();
             if is_held {
                 self.feed_watchdog();
@@ -227,6 +228,8 @@ impl<'a> Supervisor<'a> {
             let poll = if report_at.is_some() { POLL } else { POLL_RARELY };
             let poll = self.kill_at.map_or(poll, |kill_at| poll.min(kill_at.saturating_duration_since(clock::now())));
             match clock::timeout(poll, signals.next_fatal()).await {
+                // On a busy machine, we can learn of the command's end before the Ctrl-C that caused it. That is no second one.
+                signal @ Some(Signal::SIGINT | Signal::SIGQUIT) if is_first && signal == self.end_signal => {}
                 // Shells start background jobs with INT and QUIT ignored.
                 Some(Signal::SIGINT | Signal::SIGQUIT) => self.terminate(),
                 Some(signal) => self.child.processes.signal(signal),
