@@ -33,14 +33,16 @@ use futures_util::future::BoxFuture;
 
 use self::grants::*;
 use self::holds::*;
+use self::notes::*;
 use self::owners::*;
 use self::queue::*;
 use self::store::*;
-use crate::store::{Capabilities, Store};
+use crate::store::Store;
 
 mod grants;
 mod holds;
 mod lock;
+mod notes;
 mod owners;
 mod queue;
 mod store;
@@ -70,11 +72,12 @@ impl fmt::Debug for Subject {
     }
 }
 
-/// A promise that every store keeps whose [`Capabilities`] include it.
+/// A promise that every store keeps whose [`Capabilities`](crate::store::Capabilities) include it. Those about notes are
+/// for stores with a [`note_store`](Store::note_store).
 #[derive(Clone, Copy)]
 pub struct Promise {
     name: &'static str,
-    is_made_by: fn(Capabilities) -> bool,
+    is_made_by: fn(&dyn Store) -> bool,
     check: fn(Subject) -> BoxFuture<'static, ()>,
 }
 
@@ -94,7 +97,7 @@ impl Promise {
     ///
     /// When the future is dropped, some locks with new names stay in the store until they expire.
     pub async fn check(&self, subject: Subject) -> bool {
-        let is_made = (self.is_made_by)(subject.open().await.capabilities());
+        let is_made = (self.is_made_by)(&*subject.open().await);
         if is_made {
             (self.check)(subject).await;
         }
@@ -109,10 +112,13 @@ impl fmt::Debug for Promise {
 }
 
 macro_rules! promise {
+    ($name:ident if notes) => {
+        Promise { is_made_by: |store| store.note_store().is_some(), ..promise!($name) }
+    };
     ($name:ident $(if $capability:ident)*) => {
         Promise {
             name: stringify!($name),
-            is_made_by: |_capabilities| true $(&& _capabilities.$capability)*,
+            is_made_by: |_store| true $(&& _store.capabilities().$capability)*,
             check: |subject| Box::pin($name(subject)),
         }
     };
@@ -154,4 +160,8 @@ pub const PROMISES: &[Promise] = &[
     promise!(scanning_lists_every_name),
     promise!(an_unused_lock_is_forgotten),
     promise!(many_tasks_never_exceed_the_limit if queue),
+    promise!(only_a_higher_version_replaces_a_note if notes),
+    promise!(at_most_one_writer_gets_a_version_of_a_note if notes),
+    promise!(notes_of_any_name_are_listed_and_removed if notes),
+    promise!(a_note_and_its_lock_leave_each_other_alone if notes),
 ];

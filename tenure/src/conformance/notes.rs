@@ -1,0 +1,106 @@
+//! Notes, for the stores that have them.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use super::Subject;
+use super::grants::odd_names;
+use super::lock::{Lock, mutex, new_key};
+use crate::base::key::Key;
+use crate::store::{Note, NoteStore, Store};
+
+fn notes(store: &Arc<dyn Store>) -> &dyn NoteStore {
+    store.note_store().expect("each handle of the store has notes")
+}
+
+fn note(version: u128, value: impl AsRef<[u8]>) -> Note {
+    Note::new(version, value.as_ref().to_vec()).expect("it is short enough")
+}
+
+async fn get(store: &Arc<dyn Store>, key: &Key) -> Option<Note> {
+    notes(store).get(key).await.expect("the note can be read")
+}
+
+async fn raise(store: &Arc<dyn Store>, key: &Key, note: &Note) -> Note {
+    notes(store).raise(key, note).await.expect("the note can be written")
+}
+
+async fn remove(store: &Arc<dyn Store>, key: &Key) {
+    notes(store).remove(key).await.expect("the note can be removed");
+}
+
+/// The versions are neighbours where text, doubles or signed numbers would have another order.
+///
+/// It fails if an equal version replaces the note.
+pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
+    let (here, there, key) = (subject.open().await, subject.open().await, new_key(""));
+    assert_eq!(get(&here, &key).await, None);
+    for version in
+        [1, 10, 16, (1 << 53) + 1, 1 << 63, 1 << 64, 1 << 127, u128::MAX].into_iter().flat_map(|n| [n - 1, n])
+    {
+        let higher = note(version, version.to_string());
+        assert_eq!(raise(&here, &key, &higher).await, higher);
+        assert_eq!(raise(&here, &key, &higher).await, higher, "a write can be repeated");
+        assert_eq!(raise(&there, &key, &note(version, "equal")).await, higher);
+        assert_eq!(raise(&there, &key, &note(version.saturating_sub(1), "lower")).await, higher);
+        assert_eq!(get(&there, &key).await, Some(higher));
+    }
+    remove(&here, &key).await;
+}
+
+/// The writers may split the nodes of a quorum, so that none of them wins.
+///
+/// It fails if an equal version replaces the note.
+pub(super) async fn at_most_one_writer_gets_a_version_of_a_note(subject: Subject) {
+    let (stores, key) = (join_all((0..3).map(|_| subject.open())).await, &new_key(""));
+    for version in 1..=10 {
+        let writers = stores.iter().zip(0_u8..).map(|(store, writer)| async move {
+            let own = note(version, [writer]);
+            notes(store).raise(key, &own).await.is_ok_and(|stored| stored == own)
+        });
+        let winners = join_all(writers).await.into_iter().filter(|has_won| *has_won).count();
+        assert!(winners <= 1, "{winners} writers got version {version}");
+        assert_eq!(get(&stores[0], key).await.map(|note| note.version), Some(version));
+    }
+    remove(&stores[0], key).await;
+}
+
+/// It fails if `remove` does nothing.
+pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
+    let (here, there, names) = (subject.open().await, subject.open().await, odd_names());
+    for key in &names {
+        raise(&here, key, &note(7, key.as_str())).await;
+    }
+    let listed = notes(&there).list().await.expect("the notes can be listed");
+    assert!(listed.is_sorted_by(|one, next| one < next), "the list is sorted, and has each name once");
+    for key in &names {
+        assert!(listed.contains(key), "{key:?} is listed");
+        assert_eq!(get(&there, key).await, Some(note(7, key.as_str())));
+        remove(&there, key).await;
+    }
+    remove(&there, &names[0]).await;
+    let listed = notes(&here).list().await.expect("the notes can be listed");
+    assert!(!names.iter().any(|key| listed.contains(key)), "removed notes are not listed");
+    assert_eq!(raise(&here, &names[0], &note(1, "")).await, note(1, ""), "the version begins anew");
+    remove(&here, &names[0]).await;
+}
+
+/// It fails if `remove` does nothing.
+pub(super) async fn a_note_and_its_lock_leave_each_other_alone(subject: Subject) {
+    let lock = Lock::new(&subject).await;
+    let (store, key) = (&lock.store, &lock.key);
+    let longest = note(1, (0..=u8::MAX).cycle().take(Note::MAX).collect::<Vec<_>>());
+    raise(store, key, &longest).await;
+    let locks = store.scan().await.expect("the locks can be listed");
+    assert!(!locks.iter().any(|name| name.as_str().contains(key.as_str())), "a note is no lock");
+    let (first, second) = (mutex(), mutex());
+    lock.must_get(&first).await;
+    lock.release(first.id).await;
+    assert_eq!(get(store, key).await, Some(longest));
+    lock.must_get(&second).await;
+    remove(store, key).await;
+    assert_eq!(get(store, key).await, None);
+    lock.must_not_get(&mutex()).await;
+    lock.release(second.id).await;
+}
