@@ -1,7 +1,7 @@
 //! Recipes: complete pieces of work under locks. Each checks itself what it promises.
 //!
 //! ```sh
-//! cargo run -p tenure --example recipes -- nightly-job redis://127.0.0.1
+//! cargo run -p tenure --example recipes -- order redis://127.0.0.1
 //! cargo run -p tenure --example recipes                                     # all of them, in this process's memory
 //! ```
 //!
@@ -10,9 +10,7 @@
 #![allow(clippy::disallowed_methods, reason = "an example uses tokio's time and tasks")]
 
 mod failover_drill;
-mod leader;
 mod migration;
-mod nightly_job;
 mod order;
 mod resource;
 #[cfg(feature = "redis")]
@@ -26,12 +24,6 @@ async fn main() -> tenure::Result<()> {
     let is = |name: &str| which.as_deref().is_none_or(|which| which == name);
     // All clients of a recipe use one store, because each memory store has locks of its own.
     let store = tenure::store::open(&url).await?;
-    if is("nightly-job") {
-        nightly_job::show(&store).await?;
-    }
-    if is("leader") {
-        leader::show(&store).await?;
-    }
     if is("order") {
         order::show(&store).await?;
     }

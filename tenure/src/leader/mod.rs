@@ -1,1 +1,291 @@
-//! Leader election.
+//! Leader election: of all candidates, one at a time does the work, and another takes over when it is gone.
+//!
+//! Begin at [`Client::leader`]. The leader is the holder of the lock of that name, so this works on every store. It is a layer
+//! above the client.
+
+mod observe;
+pub(crate) mod work;
+
+use std::future::pending;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::FusedFuture;
+use tenure_fence::Fence;
+use tokio::sync::{Notify, watch};
+
+pub use self::observe::{Changes, Leader, Leadership};
+pub use self::work::WorkError;
+use self::work::{exclusive, pause_after};
+use crate::base::duration::within;
+use crate::base::error::{ErrorKind, Result};
+use crate::client::client::Client;
+use crate::client::guard::Guard;
+use crate::client::lock::Lock;
+
+impl Client {
+    /// The election of that name, to take part in it or to observe it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> tenure::Result<()> {
+    /// # let client = tenure::open("memory:").await?;
+    /// # let shutdown = tokio::time::sleep(std::time::Duration::from_millis(10));
+    /// let election = client.leader("scheduler").address("10.0.0.7:8080");
+    /// election.run_until(shutdown, |term| async move {
+    ///     println!("leading with fence {}", term.fence());
+    ///     term.ending().await;
+    ///     Ok(())
+    /// }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn leader(&self, name: impl Into<Arc<str>>) -> Election {
+        Election {
+            client: self.clone(),
+            name: name.into(),
+            address: None,
+            ttl: self.options.ttl,
+            grace: None,
+            poll_interval: Duration::from_millis(500),
+            step_down: Arc::default(),
+        }
+    }
+}
+
+/// An election. Each call of [`run`](Self::run) is a candidate of its own.
+///
+/// Of the client's options it uses `ttl`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others, and the owner: they
+/// would allow two leaders, end the campaign, or delay the hand-over.
+#[derive(Clone, Debug)]
+#[must_use = "nobody campaigns before `run`"]
+pub struct Election {
+    client: Client,
+    name: Arc<str>,
+    address: Option<String>,
+    ttl: Duration,
+    grace: Option<Duration>,
+    poll_interval: Duration,
+    step_down: Arc<Notify>,
+}
+
+impl Election {
+    /// Where others reach this candidate while it leads, in any form. Observers get it as [`Leader::address`]. At most 256 bytes.
+    pub fn address(mut self, address: impl Into<String>) -> Self {
+        self.address = Some(address.into());
+        self
+    }
+
+    /// How long nobody leads after the leader has crashed: the client's [`ttl`](crate::ClientBuilder::ttl) by default.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// How long the work has between [`Term::ending`] and being dropped: a fifth of the ttl by default, and at most half of it.
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.grace = Some(grace);
+        self
+    }
+
+    /// How often [`changes`](Self::changes) reads the store: every 500 ms by default, and at most every 10 ms.
+    pub fn poll_interval(mut self, interval: Duration) -> Self {
+        self.poll_interval = interval.max(Duration::from_millis(10));
+        self
+    }
+
+    /// Campaigns for ever, also through outages of the store, and runs `work` in each term.
+    ///
+    /// The work has ended or was dropped before the lock is released or expires. If it returns by itself, the candidate steps down,
+    /// and campaigns again after about a second. With each failure in a row, that pause doubles, up to a minute. Failures are
+    /// logged by `tracing`.
+    ///
+    /// # Errors
+    ///
+    /// Those that waiting cannot help with, such as [`ErrorKind::Invalid`], [`ErrorKind::Denied`] and [`ErrorKind::Closed`].
+    ///
+    /// # Panics
+    ///
+    /// If the work panics. The lock is released in the background.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the work without a grace, and then releases the lock in the background.
+    pub async fn run<F>(&self, work: impl FnMut(Term) -> F) -> Result<()>
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
+        self.run_until(pending::<()>(), work).await
+    }
+
+    /// The same until `shutdown` completes. Then a leader ends its work, hands over at once, and returns.
+    ///
+    /// # Errors
+    ///
+    /// As [`run`](Self::run).
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`run`](Self::run).
+    pub async fn run_until<F>(&self, shutdown: impl Future, mut work: impl FnMut(Term) -> F) -> Result<()>
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
+        let meta = observe::metadata(self.client.options.purpose.clone(), self.address.clone())?;
+        let lock = exclusive(&self.client, &self.name, self.ttl, None).meta(meta).build()?;
+        let grace = self.grace.unwrap_or(self.ttl / 5);
+        within("grace", grace, (Duration::ZERO, self.ttl / 2))?;
+        let (env, mut shutdown) = (&self.client.client.store.env, pin!(shutdown.map(drop).fuse()));
+        let (mut pause, mut failures) = (Duration::ZERO, 0_u32);
+        while !shutdown.is_terminated() {
+            let guard = tokio::select! {
+                biased;
+                () = &mut shutdown => break,
+                guard = self.campaign(&lock, pause) => Arc::new(guard?),
+            };
+            let end = self.lead(&guard, grace, shutdown.as_mut(), &mut work).await;
+            if end != TermEnd::Failed || guard.held_for() > pause_after(u32::MAX) {
+                failures = 0;
+            }
+            failures = failures.saturating_add(u32::from(end == TermEnd::Failed));
+            pause = if end == TermEnd::Told { Duration::ZERO } else { env.jitter(pause_after(failures)) };
+            // If another thread is just looking at the guard, or the store fails, the release goes on in the background.
+            if let Some(guard) = Arc::into_inner(guard) {
+                let _ = guard.release().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the lock, after a pause.
+    async fn campaign(&self, lock: &Lock, mut pause: Duration) -> Result<Guard> {
+        loop {
+            self.client.client.store.env.sleep(pause).await;
+            match lock.lock().await {
+                // After a slow reply or a pause of this process, the term would end as it begins.
+                Ok(guard) if guard.remaining() > self.ttl / 2 || guard.refresh().await.is_ok() => return Ok(guard),
+                Ok(_) => pause = Duration::ZERO,
+                Err(error) if error.is_transient() || error.kind() == ErrorKind::Overloaded => pause = pause_after(1),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Runs the work of one term. It is gone when this returns.
+    async fn lead<F>(
+        &self,
+        guard: &Arc<Guard>,
+        grace: Duration,
+        shutdown: Pin<&mut impl Future<Output = ()>>,
+        work: &mut impl FnMut(Term) -> F,
+    ) -> TermEnd
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
+        let (env, name) = (&self.client.client.store.env, &*self.name);
+        let (signal, ending) = watch::channel(());
+        let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
+        let mut work = pin!(guard.protect(async { work(term).await }));
+        let expires_soon = async {
+            while guard.remaining() > grace {
+                env.sleep(guard.remaining().saturating_sub(grace)).await;
+            }
+        };
+        let early = tokio::select! {
+            biased;
+            () = shutdown => None,
+            () = self.step_down.notified() => None,
+            () = expires_soon => None,
+            result = &mut work => Some(result),
+        };
+        drop(signal);
+        let end = if early.is_some() { TermEnd::Returned } else { TermEnd::Told };
+        match if early.is_some() { early } else { env.timeout(grace, work).await } {
+            Some(Ok(Ok(()))) => end,
+            Some(Ok(Err(error))) => {
+                tracing::warn!(lock = name, %error, "the leader's work failed, so it steps down");
+                TermEnd::Failed
+            }
+            // The client reports the loss.
+            Some(Err(_)) => TermEnd::Told,
+            None => {
+                tracing::warn!(lock = name, "the leader's work did not end within {grace:?}, so it was dropped");
+                TermEnd::Told
+            }
+        }
+    }
+
+    /// Ends the term of the candidate that runs on this value or on a clone of it, if it leads. It then queues behind the other
+    /// candidates. This does not wait for the end of the work.
+    pub fn step_down(&self) {
+        self.step_down.notify_waiters();
+    }
+
+    /// The leader, as the store has it now. A leader that has crashed is still there until its ttl has passed.
+    ///
+    /// # Errors
+    ///
+    /// If the name is invalid, or the store does not answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn current(&self) -> Result<Option<Leader>> {
+        Ok(Leader::of(&self.client.info(&self.name).await?))
+    }
+
+    /// Who leads now, and then each change. It polls, so it can miss a term that is shorter than the
+    /// [`poll_interval`](Self::poll_interval).
+    pub fn changes(&self) -> Changes {
+        Changes::new(self.clone())
+    }
+}
+
+/// Why a term ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TermEnd {
+    /// By a request, a shutdown, or the loss of the lock.
+    Told,
+    /// The work returned by itself.
+    Returned,
+    Failed,
+}
+
+/// The time for which one candidate leads. It is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Term {
+    fence: Fence,
+    guard: Weak<Guard>,
+    /// Its sender is dropped when the work has to end.
+    ending: watch::Receiver<()>,
+}
+
+impl Term {
+    /// The fence, which rises with each term. Send it with every access to what the leader changes.
+    pub fn fence(&self) -> Fence {
+        self.fence
+    }
+
+    /// Whether this candidate certainly still leads, also during the grace. Work on other threads or tasks is not dropped, so it
+    /// has to check this before each step. Does not ask the store.
+    pub fn is_leader(&self) -> bool {
+        self.guard.upgrade().is_some_and(|guard| guard.is_held())
+    }
+
+    /// Whether the work has to end; see [`ending`](Self::ending).
+    pub fn is_ending(&self) -> bool {
+        self.ending.has_changed().is_err() || !self.is_leader()
+    }
+
+    /// Completes when the work has to end: at a shutdown, after [`Election::step_down`], or when renewals have failed and only
+    /// the [grace](Election::grace) is left. If somebody breaks the lock, there is no grace.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is lost when the future is dropped.
+    pub async fn ending(&self) {
+        let _ = self.ending.clone().changed().await;
+    }
+}

@@ -7,16 +7,10 @@ use std::time::Duration;
 
 use testkit::Redis;
 
-use crate::common;
-
 #[path = "../../examples/recipes/failover_drill.rs"]
 mod failover_drill;
-#[path = "../../examples/recipes/leader.rs"]
-mod leader;
 #[path = "../../examples/recipes/migration.rs"]
 mod migration;
-#[path = "../../examples/recipes/nightly_job.rs"]
-mod nightly_job;
 #[path = "../../examples/recipes/order.rs"]
 mod order;
 #[path = "../../examples/recipes/resource.rs"]
@@ -36,8 +30,6 @@ macro_rules! recipe {
     };
 }
 
-recipe!(a_nightly_job_is_done_once_also_when_its_machine_dies, nightly_job);
-recipe!(a_leader_is_followed_by_another, leader);
 recipe!(what_happens_to_one_order_happens_one_after_the_other, order);
 recipe!(no_more_workers_than_there_are_slots, workers);
 recipe!(a_migration_is_applied_once_and_not_under_those_that_serve, migration);
@@ -59,31 +51,6 @@ async fn work_goes_on_after_a_failover() {
         server.lock().unwrap().restart();
     };
     failover_drill::show(&tenure::store::open(&url).await.unwrap(), outage).await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_leader_campaigns_again_after_an_outage_longer_than_its_ttl() {
-    let (locks, store) = common::client();
-    let lock = locks.lock("leader").ttl(Duration::from_secs(5)).build().unwrap();
-    let terms = std::sync::Arc::new(Mutex::new(Vec::new()));
-    let theirs = terms.clone();
-    let leader = tokio::spawn(leader::lead(lock, async move |fence| {
-        theirs.lock().unwrap().push(fence);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        Ok(())
-    }));
-    let done = async |time| {
-        terms.lock().unwrap().clear();
-        tokio::time::sleep(Duration::from_secs(time)).await;
-        terms.lock().unwrap().clone()
-    };
-    let before = done(1).await;
-    store.fault(common::Fault::Refuse);
-    done(6).await;
-    assert_eq!(done(60).await, [], "the work has ended");
-    store.fault(common::Fault::None);
-    let after = done(3).await;
-    assert!(after.first() > before.last() && !leader.is_finished(), "{before:?} {after:?}");
 }
 
 /// The lines of a text, without what they are indented by.

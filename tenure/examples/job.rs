@@ -1,0 +1,28 @@
+//! A job that runs once a second, however many processes have it. Start it in several terminals, and end it with Ctrl-C:
+//!
+//! ```sh
+//! cargo run -p tenure --example job -- redis://127.0.0.1
+//! ```
+
+use std::time::Duration;
+
+use tenure::{Client, Result};
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let client = tenure::open(std::env::args().nth(1).as_deref().unwrap_or("memory:")).await?;
+    clean_up(&client, tokio::signal::ctrl_c()).await?;
+    client.close().await;
+    Ok(())
+}
+
+pub(crate) async fn clean_up(client: &Client, shutdown: impl Future) -> Result<()> {
+    let job = client.job("cleanup").every(Duration::from_secs(1)).attempts(3);
+    job.run_until(shutdown, |run| async move {
+        println!("slot {:?}, attempt {}, fence {}", run.slot(), run.attempt(), run.fence());
+        Ok(())
+    })
+    .await?;
+    println!("{:#?}", job.info().await?);
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! How to test your own code: `cargo test -p tenure --example testing`.
+
+#![allow(clippy::disallowed_methods, reason = "an example uses tokio's time and tasks")]
+
+use std::time::Duration;
+
+use tenure::{Client, Result};
+use tokio::time::sleep;
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    pay(&tenure::open("memory:").await?).await
+}
+
+async fn pay(client: &Client) -> Result<()> {
+    let guard = client.lock("invoice-42").timeout(Duration::from_secs(600)).await?;
+    guard.protect(sleep(Duration::from_secs(2))).await?;
+    guard.release().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn paying_gives_up_if_another_machine_has_the_lock() -> Result<()> {
+    let machine = tenure::testing::builder();
+    let (ours, theirs) = (machine.clone().build()?, machine.build()?);
+    let _guard = theirs.lock("invoice-42").await?;
+    assert!(pay(&ours).await.is_err_and(|error| error.is_timeout()));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn paying_stops_if_the_lock_is_lost() -> Result<()> {
+    let client = tenure::testing::builder().build()?;
+    let (paid, _) = tokio::join!(pay(&client), async {
+        sleep(Duration::from_secs(1)).await;
+        client.break_lock("invoice-42").await
+    });
+    assert!(paid.is_err_and(|error| error.is_lost()));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_job_runs_four_times_an_hour() -> Result<()> {
+    let job = tenure::testing::builder().build()?.job("cleanup").every(Duration::from_secs(900));
+    let mut runs = 0;
+    let work = |_| {
+        runs += 1;
+        async { Ok(()) }
+    };
+    job.run_until(sleep(Duration::from_secs(3_601)), work).await?;
+    assert_eq!(runs, 4);
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! The clock that all machines of a job share.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::base::env::{Env, Moment};
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::client::client::Client;
+use crate::record::Micros;
+
+/// How far two clocks may be apart.
+pub(super) const MAX_SKEW: Duration = Duration::from_secs(300);
+
+/// A wall clock that was read once, and goes on by the time that passes here.
+#[derive(Clone, Debug)]
+pub(super) struct Clock {
+    env: Env,
+    time: Micros,
+    read_at: Moment,
+}
+
+impl Clock {
+    pub(super) fn at(env: &Env, time: Micros) -> Self {
+        Self { env: env.clone(), time, read_at: env.now() }
+    }
+
+    /// The wall clock of this machine.
+    pub(super) fn own(client: &Client) -> Self {
+        let env = &client.client.store.env;
+        Self::at(env, env.wall())
+    }
+
+    /// The store's clock, which is never ahead of the real one there. It is `own` for stores without a wall clock: the time of
+    /// etcd comes from its clients, and SQLite and memory ignore when the wall clock is set.
+    pub(super) async fn shared(client: &Client, key: &Key, own: Self) -> Result<Self> {
+        let store = &client.client.store;
+        if matches!(store.kind, "etcd" | "sqlite" | "memory") {
+            return Ok(own);
+        }
+        Ok(Self::at(&store.env, store.read(key, client.options.op_timeout).await?.now))
+    }
+
+    pub(super) fn now(&self) -> Micros {
+        self.time + (self.env.now() - self.read_at).as_micros() as Micros
+    }
+
+    /// Zero if that time has passed.
+    pub(super) fn until(&self, time: Micros) -> Duration {
+        Duration::from_micros(time.saturating_sub(self.now()))
+    }
+
+    /// Zero if that time is still to come.
+    pub(super) fn since(&self, time: Micros) -> Duration {
+        Duration::from_micros(self.now().saturating_sub(time))
+    }
+}
+
+pub(super) fn micros(time: SystemTime) -> Micros {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as Micros
+}

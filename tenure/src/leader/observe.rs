@@ -1,0 +1,116 @@
+//! Who leads, as anybody can read it from the lock's metadata.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use serde::{Deserialize, Serialize};
+use tenure_fence::Fence;
+
+use super::Election;
+use crate::base::error::{Error, Result, invalid};
+use crate::client::codec::Json;
+use crate::client::info::{LockInfo, Meta};
+
+/// The longest address, in bytes.
+const ADDRESS_MAX: usize = 256;
+
+/// The metadata of a candidate.
+#[derive(Serialize, Deserialize)]
+struct Candidate {
+    #[serde(flatten)]
+    process: Meta,
+    leader: bool,
+    address: Option<String>,
+}
+
+pub(super) fn metadata(purpose: Option<String>, address: Option<String>) -> Result<Vec<u8>> {
+    if let Some(n) = address.as_ref().map(String::len).filter(|n| *n > ADDRESS_MAX) {
+        return Err(invalid(format!("an address of {n} bytes: give at most {ADDRESS_MAX}")));
+    }
+    let candidate = Candidate { process: Meta::here(purpose), leader: true, address };
+    Ok(serde_json::to_vec(&candidate).expect("text and numbers can be encoded"))
+}
+
+/// The candidate that leads. Anybody who can write to the store can have written this.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leader {
+    /// The fence of its term.
+    pub fence: Fence,
+    /// Its [address](Election::address).
+    pub address: Option<String>,
+    /// The machine that it runs on.
+    pub host: String,
+    /// Its process id.
+    pub pid: u32,
+}
+
+impl Leader {
+    /// The leader that holds this lock; `None` if the lock is free, or its holder is no candidate.
+    pub fn of(lock: &LockInfo) -> Option<Self> {
+        let holder = lock.holders.first()?;
+        let Candidate { process: Meta { host, pid, .. }, leader, address } = holder.meta_as(&Json).ok()?;
+        leader.then_some(Self { fence: holder.fence?, address, host, pid })
+    }
+}
+
+/// What an observer knows about an election.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Leadership {
+    /// This candidate leads.
+    Leader(Leader),
+    /// Nobody leads.
+    Nobody,
+    /// The store cannot be read. The last leader may still lead.
+    Unknown(Error),
+}
+
+/// The stream of [`Election::changes`]. It never ends.
+#[must_use = "nothing is read before it is polled"]
+pub struct Changes(BoxStream<'static, Leadership>);
+
+impl Changes {
+    pub(super) fn new(election: Election) -> Self {
+        let changes = stream::unfold((election, None), |(election, last)| async move {
+            loop {
+                if last.is_some() {
+                    election.client.client.store.env.sleep(election.poll_interval).await;
+                }
+                let read = election.current().await;
+                // One outage is one change, whatever its errors are.
+                let seen = Some(read.clone().ok());
+                if seen != last {
+                    let known = |leader: Option<Leader>| leader.map_or(Leadership::Nobody, Leadership::Leader);
+                    return Some((read.map_or_else(Leadership::Unknown, known), (election, seen)));
+                }
+            }
+        });
+        Self(changes.boxed())
+    }
+
+    /// Waits for the next change. The first call returns the present state.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is lost when the future is dropped.
+    pub async fn recv(&mut self) -> Leadership {
+        self.0.next().await.expect("the stream never ends")
+    }
+}
+
+impl Stream for Changes {
+    type Item = Leadership;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Leadership>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+impl fmt::Debug for Changes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,229 @@
+//! Each slot runs once, and everybody can see how it went.
+
+use std::future::pending;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::future::{BoxFuture, join_all};
+use tenure::job::{Job, JobInfo, Outcome, Run, RunResult, Skip, WorkError};
+use tenure::store::{Note, NoteStore};
+use tenure::{Client, ErrorKind, Key, Result};
+use tokio::task::JoinHandle;
+
+use crate::world::{Fault, Log, World, second, secs, sleep};
+
+/// Slot and attempt of each start.
+type Starts = Log<(u64, u32)>;
+
+fn minutely(client: &Client) -> Job {
+    client.job("x").every(secs(60))
+}
+
+/// Work of 5 s, whose first attempts fail.
+fn work(log: &Starts, failures: u32) -> impl Fn(Run) -> BoxFuture<'static, Result<(), WorkError>> + use<> {
+    let log = log.clone();
+    move |run| {
+        let runs = log.begin((second(run.slot()), run.attempt()));
+        Box::pin(async move {
+            sleep(5).await;
+            drop(runs);
+            if run.attempt() > failures { Ok(()) } else { Err("no luck".into()) }
+        })
+    }
+}
+
+fn schedule(job: Job, log: &Starts, failures: u32) -> JoinHandle<Result<()>> {
+    let work = work(log, failures);
+    tokio::spawn(async move { job.run(work).await })
+}
+
+async fn once(job: Job) -> Result<Option<Skip>> {
+    let outcome = job.run_once(|_| async { Ok(()) }).await?;
+    Ok(if let Outcome::Skipped(skip) = outcome { Some(skip) } else { None })
+}
+
+async fn info(world: &World) -> JobInfo {
+    let client = world.client();
+    tokio::spawn(async move { client.jobs().await }).await.unwrap().unwrap().pop().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn twenty_machines_with_different_clocks_run_each_of_sixty_slots_once_and_never_early() {
+    let (world, log) = (World::new(1), Starts::new());
+    let mut firings = Vec::new();
+    for ahead in (0..20).map(|n| n * 60 / 19 - 30) {
+        let job = world.machine(ahead).0.job("x").every(secs(10));
+        for slot in (30..630).step_by(10) {
+            let (job, work, env) = (job.clone(), work(&log, 0), world.env.clone());
+            firings.push(tokio::spawn(async move {
+                sleep((slot - ahead) as u64).await;
+                let in_time = |run: Run| {
+                    assert!(run.slot() <= UNIX_EPOCH + Duration::from_micros(env.wall()));
+                    work(run)
+                };
+                drop(job.run_once(in_time).await.unwrap());
+            }));
+        }
+    }
+    join_all(firings).await.into_iter().for_each(Result::unwrap);
+    assert_eq!(log.all(), (30..630).step_by(10).map(|slot| (slot, 1)).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
+async fn crashes_and_outages_cause_no_overlap_and_no_more_starts_than_attempts() {
+    for seed in 0..3 {
+        let (world, log) = (World::new(seed), Starts::new());
+        let boot = || {
+            let (client, link) = world.machine(world.below(61) as i64 - 30);
+            (schedule(client.job("x").every(secs(20)).attempts(2).ttl(secs(3)), &log, 0), link)
+        };
+        let mut machines: Vec<_> = (0..4).map(|_| boot()).collect();
+        for _ in 0..300 {
+            let machine = &mut machines[world.below(4)];
+            match world.below(8) {
+                0 => {
+                    machine.1.set(Fault::Hang);
+                    std::mem::replace(machine, boot()).0.abort();
+                }
+                n @ 1..5 => {
+                    machine.1.set([Fault::Refuse, Fault::Hang, Fault::LoseReplies, Fault::LoseNoteReplies][n - 1])
+                }
+                _ => machine.1.set(Fault::None),
+            }
+            sleep(2).await;
+        }
+        machines.iter().for_each(|(_, link)| link.set(Fault::None));
+        sleep(50).await;
+        let starts = log.all();
+        assert!(starts.is_sorted_by(|one, next| one < next), "seed {seed}: {starts:?}");
+        assert_eq!(starts.iter().map(|start| start.1).max(), Some(2), "seed {seed}");
+        assert!(starts.ends_with(&[(620, 1), (640, 1)]), "seed {seed}: {starts:?}");
+        assert!(machines.iter().all(|(task, _)| !task.is_finished()));
+        machines.iter().for_each(|(task, _)| task.abort());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_machine_wins_an_attempt_even_if_the_lock_fails() {
+    let (world, log) = (World::new(1), Starts::new());
+    let runs = (0..5).map(|_| async {
+        let (client, link) = world.machine(0);
+        link.set(Fault::NoExclusion);
+        minutely(&client).run_once(work(&log, 0)).await.unwrap()
+    });
+    join_all(runs).await;
+    assert_eq!(log.all(), [(0, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_reply_costs_no_attempt_and_a_result_outlasts_an_outage() {
+    let (world, log) = (World::new(1), Starts::new());
+    let (client, link) = world.machine(0);
+    let faults = async {
+        for (fault, time) in [(Fault::LoseNoteReplies, 2), (Fault::None, 3), (Fault::Refuse, 10), (Fault::None, 0)] {
+            link.set(fault);
+            sleep(time).await;
+        }
+    };
+    let job = minutely(&client);
+    assert!(matches!(tokio::join!(faults, job.run_once(work(&log, 0))).1, Ok(Outcome::Succeeded)));
+    let run = info(&world).await.last_run.unwrap();
+    assert_eq!((run.attempt, run.result, run.duration.unwrap().as_secs()), (1, RunResult::Succeeded, 2 + 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_or_changed_schedule_begins_with_the_next_slot_and_a_restart_catches_up_the_latest() {
+    let (world, log) = (World::new(1), Starts::new());
+    let run_for = async |time, job: Job| job.run_until(sleep(time), work(&log, 0)).await.unwrap();
+    run_for(10, minutely(&world.client())).await;
+    run_for(10, minutely(&world.client())).await;
+    assert_eq!((log.all(), info(&world).await.next_slot.map(second)), (vec![], Some(60)));
+    sleep(180).await;
+    assert!(info(&world).await.overdue);
+    run_for(1, minutely(&world.client())).await;
+    assert_eq!(log.all(), [(180, 1)]);
+    assert_eq!(info(&world).await.last_success.map(second), Some(205), "a shutdown lets the run finish");
+
+    // The present slot of the first is before the last run, and that of the second after it.
+    for (period, text, next) in [(3_600, "every 1h", 3_600), (100, "every 100s", 300)] {
+        run_for(10, world.client().job("x").every(secs(period))).await;
+        let JobInfo { schedule, next_slot, last_success, .. } = info(&world).await;
+        assert_eq!((&*schedule, next_slot.map(second), last_success.map(second)), (text, Some(next), Some(205)));
+    }
+    run_for(100, world.client().job("x").every(secs(100))).await;
+    assert_eq!(log.all(), [(180, 1), (300, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_is_tried_again_until_it_succeeds_or_no_attempts_are_left() {
+    for (attempts, failures, starts) in [(1, 9, 1), (3, 9, 3), (3, 1, 2)] {
+        let (world, log) = (World::new(1), Starts::new());
+        minutely(&world.client()).attempts(attempts).run_until(sleep(119), work(&log, failures)).await.unwrap();
+        assert_eq!(log.all(), (1..=starts).map(|attempt| (60, attempt)).collect::<Vec<_>>());
+        assert_eq!(info(&world).await.has_failed(), failures == 9);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_loses_its_lock_panics_or_fails_at_length_is_recorded_as_failed() {
+    let world = World::new(1);
+    let (job, operator) = (minutely(&world.client()).attempts(9), world.client());
+    let error = async || info(&world).await.last_run.unwrap().error.unwrap();
+    let broken = job.run_once(|_| async {
+        operator.break_lock("x").await?;
+        pending().await
+    });
+    assert!(broken.await.unwrap_err().is_lost());
+    assert!(job.clone().max_hold(secs(1)).run_once(|_| pending()).await.unwrap_err().is_lost());
+    assert!(error().await.contains("max_hold"));
+    let long = job.run_once(|_| async { Err("\0é\0\0\0\0".repeat(9_999).into()) }).await;
+    assert!(matches!(long, Ok(Outcome::Failed(_))) && error().await.starts_with("\0é"));
+    let panicked = tokio::spawn(async move { job.run_once(|_| async { panic!("on purpose") }).await });
+    assert!(panicked.await.unwrap_err().is_panic() && error().await.contains("panicked"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_waits_for_the_lock_for_one_period_and_is_skipped_if_it_is_late_or_superseded() {
+    let world = World::new(1);
+    let job = || minutely(&world.client());
+    let by_hand = world.client().lock("x").max_hold(secs(80)).await.unwrap();
+    assert!(once(job()).await.unwrap_err().is_timeout());
+    assert_eq!(by_hand.held_for().as_secs(), 60);
+    assert_eq!(once(job().late(secs(10))).await.unwrap(), Some(Skip::TooLate));
+    assert_eq!(once(job().timeout(Duration::ZERO)).await.unwrap(), None);
+    assert_eq!(once(job()).await.unwrap(), Some(Skip::Done));
+    assert_eq!(once(minutely(&world.machine(-30).0)).await.unwrap(), Some(Skip::Superseded));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_cron_starts_late_in_its_period_is_only_overdue_after_that_time() {
+    let world = World::new(1);
+    sleep(17 * 60).await;
+    once(world.client().job("x").every(secs(3_600))).await.unwrap();
+    sleep(64 * 60).await;
+    assert!(!info(&world).await.overdue);
+    sleep(2 * 60).await;
+    assert!(info(&world).await.overdue);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_clocks_damaged_state_and_a_store_without_notes_are_errors() {
+    let world = World::new(1);
+    let kind = async |client: Client| once(minutely(&client)).await.unwrap_err().kind();
+    assert_eq!(kind(world.machine(400).0).await, ErrorKind::Mismatch);
+    assert_eq!(kind(world.machine(-400).0).await, ErrorKind::Mismatch);
+    // The memory store has no clock that would refuse this run, which is years after the simulated time.
+    once(minutely(&Client::new(world.memory.clone()))).await.unwrap();
+    assert!(once(minutely(&world.client())).await.unwrap_err().to_string().contains("in the future"));
+
+    world.memory.raise(&Key::new("x").unwrap(), &Note::new(u128::MAX, "?").unwrap()).await.unwrap();
+    assert_eq!(kind(world.client()).await, ErrorKind::Corrupt);
+    assert!(info(&world).await.unreadable.is_some());
+    world.client().job("x").forget().await.unwrap();
+    assert_eq!(once(minutely(&world.client())).await.unwrap(), None);
+
+    for (fault, expected) in [(Fault::NoNotes, ErrorKind::Unsupported), (Fault::Deny, ErrorKind::Denied)] {
+        let (client, link) = world.machine(0);
+        link.set(fault);
+        assert_eq!(minutely(&client).run(|_| pending()).await.unwrap_err().kind(), expected);
+    }
+}
