@@ -6,15 +6,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Args, Parser, Subcommand};
+use clap::{ArgGroup, Args, Parser, Subcommand};
 use clap_complete::Shell;
 use clap_complete::engine::ArgValueCandidates;
+use tenure::job::internals::Schedule;
 
 use crate::complete::lock_names;
 use crate::doctor::Options;
 use crate::exit::{Failure, NO_SUBCOMMAND, USAGE};
 use crate::exporter::Exporter;
-use crate::output::{Output, print};
+use crate::jobs::JobsAction;
+use crate::output::{Output, excerpt, print};
 use crate::quorum::Action;
 use crate::run::signals::OnLost;
 use crate::store::without_password;
@@ -50,12 +52,38 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a command while holding a lock
+    /// Run a command while holding a lock, or once per period
     #[command(after_help = help!("run", "run_short"), after_long_help = help!("run", "run_details", "exit_codes"))]
     Run(Run),
     /// Say whether a lock is free; with a command, the same as `run -n`
     #[command(hide = true, mut_arg("command", |command| command.required(false)))]
     Try(Run),
+    /// List the jobs: last run, result, next slot
+    #[command(after_help = help!("jobs"))]
+    Jobs {
+        #[command(subcommand)]
+        action: Option<JobsAction>,
+    },
+    /// Take a lock for several steps, and print its ticket
+    #[command(after_help = help!("acquire"))]
+    Acquire(Acquire),
+    /// Keep the lock of a ticket for longer
+    #[command(after_help = help!("acquire"))]
+    Extend {
+        /// Keep it for at least this long from now [default: as `acquire` did]
+        #[arg(long = "for", value_name = "DUR", value_parser = term)]
+        term: Option<Duration>,
+        /// Read the ticket from this file [default: from TENURE_TICKET]
+        #[arg(long, value_name = "PATH")]
+        ticket_file: Option<PathBuf>,
+    },
+    /// Release the lock of a ticket
+    #[command(after_help = help!("acquire"))]
+    Release {
+        /// Read the ticket from this file [default: from TENURE_TICKET]
+        #[arg(long, value_name = "PATH")]
+        ticket_file: Option<PathBuf>,
+    },
     /// List all locks that are held or waited for
     #[command(after_help = help!("ls"))]
     Ls,
@@ -213,6 +241,9 @@ pub(crate) struct Run {
     /// The command, after `--`
     #[arg(last = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
+
+    #[command(flatten)]
+    pub(crate) job: Job,
 }
 
 impl Run {
@@ -244,6 +275,59 @@ impl Run {
     }
 }
 
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Once per period")]
+#[command(group = ArgGroup::new("schedule").args(["every", "cron"]).conflicts_with_all(["shared", "slots"]))]
+pub(crate) struct Job {
+    /// Run the command only if no machine has run it in this period; otherwise exit with 0
+    #[arg(long, value_name = "DUR", value_parser = duration::parse)]
+    every: Option<Duration>,
+
+    /// The same for the latest time of a cron expression, such as '30 1 * * *'
+    #[arg(long, value_name = "EXPR")]
+    cron: Option<String>,
+
+    /// The time zone of --cron and of whole days, such as Europe/Berlin or UTC
+    #[arg(long, value_name = "ZONE", requires = "schedule")]
+    tz: Option<String>,
+
+    /// Let another machine take over after a failure or a crash, up to N starts in all
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "schedule")]
+    pub(crate) attempts: u32,
+
+    /// Skip the run if its scheduled time is longer ago than this
+    #[arg(long, value_name = "DUR", value_parser = duration::parse, requires = "schedule")]
+    pub(crate) late: Option<Duration>,
+}
+
+impl Job {
+    /// `None` if the command is no job.
+    pub(crate) fn schedule(&self) -> tenure::Result<Option<Schedule>> {
+        let zone = self.tz.as_deref();
+        let cron = || self.cron.as_ref().map(|expression| Schedule::cron(expression, zone));
+        self.every.map(|period| Schedule::every(period, zone)).or_else(cron).transpose()
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Acquire {
+    /// The lock expires after this time, unless it is extended
+    #[arg(long = "for", value_name = "DUR", value_parser = term)]
+    pub(crate) term: Duration,
+
+    /// Write the ticket to this file, which only you can read, instead of printing it
+    #[arg(long, value_name = "PATH")]
+    pub(crate) ticket_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(crate) request: Request,
+}
+
+fn term(text: &str) -> Result<Duration, String> {
+    let valid = Duration::from_millis(10)..=Duration::from_secs(7 * 86_400);
+    Some(duration::parse(text)?).filter(|term| valid.contains(term)).ok_or_else(|| "give 10ms to 7d".to_owned())
+}
+
 fn purpose(text: &str) -> Result<String, &'static str> {
     if text.len() > 256 { Err("give at most 256 bytes") } else { Ok(text.to_owned()) }
 }
@@ -271,8 +355,12 @@ fn explain_word(error: &mut clap::Error) {
     let takes_command = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("-- <CMD>"));
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
         let Some(ContextValue::String(word)) = error.get(kind) else { continue };
-        let word = without_password(word);
+        let is_ticket = word.starts_with('{');
+        let word = if is_ticket { "{…}".to_owned() } else { excerpt(&without_password(word)) };
         let tip = match error.kind() {
+            ErrorKind::UnknownArgument if is_ticket => {
+                Some("other users can read arguments, so give a ticket by TENURE_TICKET or --ticket-file".to_owned())
+            }
             ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand if word.contains("://") => {
                 Some("write `--store` before the URL of a store".to_owned())
             }

@@ -3,8 +3,9 @@
 //! | file | subcommands |
 //! | --- | --- |
 //! | `run/` | `run` |
+//! | `lease/` | `acquire`, `extend`, `release` |
 //! | `inspect/` | `ls`, `show`, `watch`, `break` |
-//! | `doctor/`, `exporter/`, `quorum.rs`, `tx/` | the subcommand of that name |
+//! | `doctor/`, `exporter/`, `jobs.rs`, `quorum.rs`, `tx/`, `ui/` | the subcommand of that name |
 //!
 //! `args.rs` defines the options, `help/` has the texts below them, `store/` finds the store to use, `exit.rs` has the exit
 //! codes, and `output.rs` prints.
@@ -18,6 +19,8 @@ mod exit;
 mod exporter;
 mod identity;
 mod inspect;
+mod jobs;
+mod lease;
 mod migrate;
 mod output;
 mod quorum;
@@ -33,6 +36,7 @@ use tenure::store::Postgres;
 
 use crate::args::{Cli, Command};
 use crate::exit::{End, Result};
+use crate::jobs::JobsAction;
 use crate::output::Output;
 use crate::run::probe::probe;
 use crate::run::{exec, watchdog};
@@ -68,6 +72,11 @@ async fn run(mut cli: Cli, out: Output) -> Result<u8> {
     match &cli.command {
         Command::Try(options) if options.command().is_empty() => probe(&store()?, &options.request, out).await,
         Command::Run(options) | Command::Try(options) => run::run(&store()?, options, out).await.map(End::imitate),
+        Command::Jobs { action: None } => jobs::list(&store()?, out).await,
+        Command::Jobs { action: Some(JobsAction::Forget { name }) } => jobs::forget(&store()?, name, out).await,
+        Command::Acquire(options) => lease::acquire(&store()?, options, out).await.map(End::imitate),
+        Command::Extend { term, ticket_file } => lease::extend(&store()?, ticket_file.as_deref(), *term, out).await,
+        Command::Release { ticket_file } => lease::release(&store()?, ticket_file.as_deref(), out).await,
         Command::Ls => inspect::ls(&store()?, out).await,
         Command::Show { name } => inspect::show(&store()?, name, out).await,
         Command::Break { name, yes } => inspect::break_lock(&store()?, name, *yes, out).await,

@@ -62,8 +62,8 @@ impl Clock {
         (self.told(real) - real) / 1_000
     }
 
-    /// What the server's environment has to have.
-    pub(crate) fn environment(&self) -> [(&'static str, PathBuf); 2] {
+    /// The environment of a process that is to use this clock.
+    pub fn environment(&self) -> [(&'static str, PathBuf); 2] {
         [("LD_PRELOAD", self.dir.path().join("clock.so")), ("TESTKIT_CLOCK", self.dir.path().join("clock"))]
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
 pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
     reporter.say(&Event::Store(store.name()));
     if store.is_default() {
-        reporter.say(&Event::MachineOnly);
+        reporter.say(&Event::MachineOnly { ignored: store.ignored().map(str::to_owned) });
     }
     let Some(wait) = wait.filter(|wait| !wait.is_zero()) else { return store.open().await };
     let (limit, mut pause, mut cause) = (wait.max(CONNECT), RECONNECT.0, None);

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   tenure run NAME -- CMD
+//!     ├── for a job: is its slot still to be run?     job.rs
 //!     ├── acquire the lock and report the wait        acquire.rs, waiting.rs
 //!     ├── tenure __exec … CMD ──exec──▶ CMD           child.rs, exec.rs: dies with us
 //!     │                                               processes.rs: all processes that it has started
@@ -14,6 +15,7 @@ pub(crate) mod acquire;
 mod child;
 mod deadline;
 pub(crate) mod exec;
+mod job;
 pub(crate) mod probe;
 mod processes;
 pub(crate) mod report;
@@ -25,6 +27,7 @@ pub(crate) mod watchdog;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
+use tenure::job::internals::{Plan, Slot};
 use tenure::{Client, Error, ErrorKind, Guard, Lock};
 
 use self::acquire::{Stop, unless_signalled};
@@ -50,26 +53,39 @@ pub(crate) async fn run(store: &Choice, options: &Run, out: Output) -> Result<En
 
 async fn lock_and_run(store: &Choice, options: &Run, out: Output) -> Result<End, Stop> {
     options.check()?;
-    let (request, ttl, wait) = (&options.request, options.ttl, options.request.wait());
+    let (request, ttl, started) = (&options.request, options.ttl, clock::wall());
+    let schedule = options.job.schedule()?;
+    // A job waits for one period at most, so that waiters do not pile up.
+    let period = schedule.as_ref().map(|schedule| schedule.period_at(started)).transpose()?;
+    let outage = request.wait().or(period.map(|period| period.min(job::OUTAGE)));
     let mut reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
     let (sender, writer) = report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let start = clock::now();
 
-    let client = unless_signalled(&mut signals, acquire::open(store, wait, reporter)).await??;
-    let wait = acquire::left(wait, clock::now() - start);
+    let client = unless_signalled(&mut signals, acquire::open(store, outage, reporter)).await??;
+    let wait = acquire::left(request.wait().or(period), clock::now() - start);
     let metadata = identity::metadata(&options.command()[0], request.purpose.as_deref());
     let lock = acquire::lock(&client, request, ttl).meta(metadata).build()?;
+    let plan = |schedule| Plan::new(&client, &request.name, schedule, options.job.attempts, options.job.late);
+    let plan = schedule.map(plan).transpose()?;
+    let slot = match plan.as_ref().map(|plan| job::due(plan, started, outage.unwrap_or_default(), reporter)) {
+        Some(due) => Some(unless_signalled(&mut signals, due).await??),
+        None => None,
+    };
     let guard = acquire::wait_for(guard(&lock, wait, ttl / 2), &client, request, ttl, reporter, &mut signals).await?;
     reporter.writer = Some(&sender);
     let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + guard.remaining()));
     reporter.say(&Event::Acquired { fence: guard.fence().get(), waited_ms, deadline_ms });
 
-    let end = run_command(&guard, store, options, reporter, &mut signals).await;
+    let end = match &slot {
+        Some(slot) => run_slot(slot, &guard, store, options, reporter, &mut signals).await,
+        None => run_command(&guard, store, options, reporter, &mut signals, Vec::new()).await.map_err(Stop::from),
+    };
     let was_held = release(&client, guard, options, reporter).await;
     drop(sender);
     let _ = writer.join();
-    Ok(end.map(|end| if was_held { end } else { End::Code(LOST) })?)
+    end.map(|end| if was_held { end } else { End::Code(LOST) })
 }
 
 /// Acquires the lock for at least `least`; `None` if it is busy.
@@ -94,31 +110,52 @@ async fn guard(lock: &Lock, wait: Option<Duration>, least: Duration) -> tenure::
     }
 }
 
-/// Runs the command until it ends.
+/// Runs the command as the slot's next attempt, unless another machine has dealt with the slot while we waited.
+async fn run_slot(
+    slot: &Slot<'_>,
+    guard: &Guard,
+    store: &Choice,
+    options: &Run,
+    reporter: Reporter<'_>,
+    signals: &mut Signals,
+) -> Result<End, Stop> {
+    let attempt = unless_signalled(signals, job::begin(slot, guard, reporter)).await??;
+    let environment = vec![("TENURE_SLOT", job::name(slot)), ("TENURE_ATTEMPT", attempt.number().to_string())];
+    let end = run_command(guard, store, options, reporter, signals, environment).await;
+    job::end(attempt, &end, reporter).await;
+    Ok(end?)
+}
+
+/// Runs the command until it ends. It gets the variables of the lock besides `environment`.
 async fn run_command(
     guard: &Guard,
     store: &Choice,
     options: &Run,
     reporter: Reporter<'_>,
     signals: &mut Signals,
+    mut environment: Vec<(&str, String)>,
 ) -> Result<End> {
     let cannot_start = |error| Failure::system("cannot start the command", error);
     // We may have inherited it blocked, and would not notice the command's end.
     SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|error| cannot_start(error.into()))?;
     let fences = waiting::inherited_fences().into_iter().chain([guard.fence().get()]);
-    let mut environment = vec![
+    environment.extend([
         ("TENURE_NAME", guard.name().to_owned()),
         ("TENURE_FENCE", guard.fence().to_string()),
         ("TENURE_DEADLINE", unix_ms(clock::wall() + guard.remaining()).to_string()),
         ("TENURE_OWNER", format!("{}:{}", identity::host(), std::process::id())),
         (waiting::FENCES, fences.map(|fence| fence.to_string()).collect::<Vec<_>>().join(" ")),
-    ];
+    ]);
     environment.extend(store.url_for_command().map(|url| ("TENURE_STORE", url)));
     // Before the command, which could start other processes and be killed at once.
     let watchdog = if options.on_lost == OnLost::Kill { Watchdog::start(store, guard).ok() } else { None };
     // A Ctrl-C from before the command starts does not reach it.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(End::Signal(signal as i32));
+    }
+    // This process may have been paused since it got the lock.
+    if !guard.is_held() {
+        return Err(Failure::new(LOST, format!("lost the lock {:?} before the command was started", guard.name())));
     }
     let child = Child::spawn(&options.command(), guard.id(), environment, reporter.out).map_err(cannot_start)?;
     Supervisor::new(child, watchdog, guard, options, reporter).run(signals).await

@@ -19,8 +19,11 @@ use crate::store::StoreName;
 pub(crate) enum Event {
     /// Which store is used.
     Store(StoreName),
-    /// No store is configured, so a file of this user is used.
-    MachineOnly,
+    /// No store is configured, so a file of this user is used. `ignored` names a setting that was probably meant to give one.
+    MachineOnly {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ignored: Option<String>,
+    },
     /// `tenure try` found the lock free.
     Free,
     /// The lock is busy, and we do not wait any longer.
@@ -37,6 +40,14 @@ pub(crate) enum Event {
     StillQueued { queue_ttl_ms: u64, ttl_ms: u64 },
     /// We hold the lock.
     Acquired { fence: u64, waited_ms: u64, deadline_ms: u64 },
+    /// The store has another schedule for the job.
+    OtherSchedule { message: String },
+    /// The job's slot is not ours to run.
+    Skipped { slot: String, reason: String },
+    /// An attempt at the job's slot is ours.
+    Began { slot: String, attempt: u32 },
+    /// The job's result could not be written.
+    NotRecorded { error: String },
     /// Renewals fail, and the lock expires soon.
     RenewalFailing { remaining_ms: u64 },
     /// The lock was lost.
@@ -132,6 +143,9 @@ impl Event {
             Event::Lost { .. } | Event::Stopped { .. } | Event::Released { was_held: false, .. } => Level::Error,
             Event::Store(_) | Event::Free | Event::Waiting { .. } | Event::Acquired { .. } => Level::Info,
             Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
+            Event::Skipped { .. } | Event::Began { .. } => Level::Info,
+            Event::OtherSchedule { .. } | Event::NotRecorded { .. } => Level::Error,
+            Event::MachineOnly { ignored: Some(_) } => Level::Error,
             _ => Level::Warning,
         }
     }
@@ -141,11 +155,10 @@ impl Event {
         let time = |ms: &u64| duration::text(Duration::from_millis(*ms));
         match self {
             Event::Store(store) => format!("using {store}"),
-            Event::MachineOnly => {
-                "no store configured: this lock only excludes your own processes on this machine; see \
-                                   `tenure --help`"
-                    .to_owned()
-            }
+            Event::MachineOnly { ignored } => format!(
+                "no store configured: this lock only excludes your own processes on this machine{}; see `tenure --help`",
+                ignored.as_ref().map(|why| format!(", because {why}")).unwrap_or_default()
+            ),
             Event::Free => format!("{name} is free"),
             Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
             Event::Busy { held_by } => format!("{name} is busy: held{}", by(held_by)),
@@ -171,6 +184,12 @@ impl Event {
             ),
             Event::Acquired { fence, waited_ms, .. } => {
                 format!("acquired {name} with fence {fence} after {}", time(waited_ms))
+            }
+            Event::OtherSchedule { message } => message.clone(),
+            Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
+            Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
+            Event::NotRecorded { error } => {
+                format!("cannot record the result of {name}, so it counts as interrupted: {error}")
             }
             Event::RenewalFailing { remaining_ms } => {
                 format!("cannot renew {name}; the lock expires in {}", time(remaining_ms))

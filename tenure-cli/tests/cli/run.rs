@@ -84,16 +84,18 @@ fn a_waiter_gets_the_lock_when_it_is_released() {
     let holder = store.hold(&["x"]);
     let waiter = store.start(&["run", "x", "--", "sh", "-c", "date +%s%N; echo $TENURE_DEADLINE"]);
     eventually("it waits", || store.counts("x") == (1, 1));
-    let released = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let signalled = now();
     holder.signal(rustix::process::Signal::TERM);
     assert_eq!(holder.code(), 128 + 15);
+    let released = now();
     let output = waiter.output();
     assert_eq!(code(output.status), 0);
     let said = text(&output.stdout);
     let (ran, deadline) = said.trim().split_once('\n').unwrap();
     let ran = Duration::from_nanos(ran.parse().unwrap());
     // Without a notification, a waiter asks again after a second.
-    assert!(ran > released && ran - released < Duration::from_millis(700), "{:?} after it", ran - released);
+    assert!(ran > signalled && ran < released + Duration::from_millis(700), "at {ran:?}, released at {released:?}");
     let left = Duration::from_millis(deadline.parse().unwrap()) - ran;
     assert!(left > Duration::from_secs(28), "it begins with the whole of its ttl, not with {left:?}");
 }
@@ -285,4 +287,22 @@ fn the_options_of_flock_work() {
     let output = store.tenure(&["run", "y", "--command", "a b"]).env("SHELL", "echo").output().unwrap();
     assert_eq!(text(&output.stdout), "-c a b\n");
     assert_eq!(store.code(&["run", "y", "-c", "true", "--", "true"]), 64);
+}
+
+#[test]
+fn a_setting_that_names_no_store_is_reported_despite_quiet() {
+    let store = Store::sqlite();
+    let said = |setup: &str| {
+        let home = "unset TENURE_STORE; export XDG_CONFIG_HOME=$PWD XDG_STATE_HOME=$PWD; mkdir -p tenure";
+        text(&store.shell(&format!("{home}; {setup}; tenure run -q x -- true")).stderr)
+    };
+    assert_eq!(said("true"), "");
+    for (setup, cause) in [
+        ("export TENURE_STORE=", "TENURE_STORE"),
+        ("touch tenure/config.toml", "config.toml"),
+        ("ln -sf nothing tenure/config.toml", "config.toml"),
+    ] {
+        let said = said(setup);
+        assert!(said.contains("only excludes your own processes") && said.contains(cause), "{setup}: {said}");
+    }
 }

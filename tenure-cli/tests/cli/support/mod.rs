@@ -19,7 +19,9 @@ pub(crate) struct Store {
     pub(crate) dir: TempDir,
     pub(crate) redis: Option<testkit::Redis>,
     postgres: Option<testkit::Postgres>,
-    url: String,
+    /// Servers that keep their data through a restart.
+    nodes: Vec<testkit::Redis>,
+    pub(crate) url: String,
 }
 
 impl Store {
@@ -27,7 +29,7 @@ impl Store {
     pub(crate) fn sqlite() -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder can be made");
         let url = format!("sqlite:{}", dir.path().join("locks.db").display());
-        Self { dir, redis: None, postgres: None, url }
+        Self { dir, redis: None, postgres: None, nodes: Vec::new(), url }
     }
 
     /// In a Redis server of its own.
@@ -38,22 +40,58 @@ impl Store {
             dir: tempfile::tempdir().expect("a temporary folder can be made"),
             redis: Some(redis),
             postgres: None,
+            nodes: Vec::new(),
             url,
         }
     }
 
     /// In a Postgres server of its own, with the table for locks.
     pub(crate) fn postgres() -> Self {
-        let postgres = testkit::Postgres::start_fast();
+        let postgres = testkit::Postgres::start_with(&["fsync=off", "max_connections=300"]);
         let store = Self { postgres: Some(postgres), ..Self::at(String::new()) };
         let store = Self { url: store.postgres.as_ref().map(testkit::Postgres::url).unwrap_or_default(), ..store };
         assert_eq!(store.code(&["migrate"]), 0);
         store
     }
 
+    /// In a Redis server that keeps its data through a restart.
+    pub(crate) fn durable_redis() -> Self {
+        let redis = testkit::Redis::start_durable();
+        let url = redis.url();
+        Self { nodes: vec![redis], ..Self::at(url) }
+    }
+
+    /// In three such servers, which have a vote from the start.
+    pub(crate) fn quorum() -> Self {
+        let nodes: Vec<_> = (0..3).map(|_| testkit::Redis::start_durable()).collect();
+        let hosts: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
+        let store =
+            Self { nodes, ..Self::at(format!("redlock://{}?longest_ttl=60m&node_timeout=2s", hosts.join(","))) };
+        assert_eq!(store.code(&["quorum", "init"]), 0);
+        store
+    }
+
+    /// Kills the servers that keep their data.
+    pub(crate) fn kill(&mut self) {
+        self.nodes.iter_mut().for_each(testkit::Redis::kill);
+        self.postgres.iter_mut().for_each(testkit::Postgres::kill);
+    }
+
+    /// Starts them again.
+    pub(crate) fn restart(&mut self) {
+        self.nodes.iter_mut().for_each(testkit::Redis::restart);
+        self.postgres.iter_mut().for_each(testkit::Postgres::restart);
+    }
+
     /// The store at that URL.
     pub(crate) fn at(url: String) -> Self {
-        Self { dir: tempfile::tempdir().expect("a temporary folder can be made"), redis: None, postgres: None, url }
+        Self {
+            dir: tempfile::tempdir().expect("a temporary folder can be made"),
+            redis: None,
+            postgres: None,
+            nodes: Vec::new(),
+            url,
+        }
     }
 
     /// A file in the test's folder.
@@ -64,6 +102,29 @@ impl Store {
     /// `tenure` with those arguments, on this store.
     pub(crate) fn tenure(&self, args: &[&str]) -> Command {
         tenure(&self.url, args)
+    }
+
+    /// The same in the test's folder, with arguments that are separated by spaces.
+    pub(crate) fn line(&self, line: &str) -> Command {
+        let mut command = self.tenure(&line.trim_end().split(' ').collect::<Vec<_>>());
+        command.current_dir(self.dir.path());
+        command
+    }
+
+    /// Runs a script in the test's folder. It finds `tenure` and this store.
+    pub(crate) fn shell(&self, script: &str) -> Output {
+        let folder = Path::new(env!("CARGO_BIN_EXE_tenure")).parent().expect("it is in a folder");
+        let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).env("PATH", path).env("TENURE_STORE", &self.url).current_dir(self.dir.path());
+        shell.output().expect("sh starts")
+    }
+
+    /// Writes a program into the test's folder. A shell does it: a file that this process has open for writing may be inherited by
+    /// another test's child, and cannot be run then.
+    pub(crate) fn script(&self, name: &str, text: &str) {
+        let output = self.shell(&format!("cat > {name} <<'END'\n#!/bin/sh\n{text}\nEND\nchmod +x {name}"));
+        assert!(output.status.success(), "{output:?}");
     }
 
     /// The output and the exit code.
