@@ -152,7 +152,8 @@ impl Postgres {
         String::from_utf8_lossy(&psql.stdout).trim_end().to_owned()
     }
 
-    fn password(&self) -> String {
+    /// The password of the user `postgres`.
+    pub fn password(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("password")).expect("the password is in the folder")
     }
 

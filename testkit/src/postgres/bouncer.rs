@@ -22,13 +22,19 @@ pub struct PgBouncer {
 impl PgBouncer {
     /// Starts it, and waits until it answers.
     pub fn start(server: &Postgres) -> Self {
+        Self::start_with(server, "")
+    }
+
+    /// The same with further lines of settings, such as `pool_mode = session`.
+    pub fn start_with(server: &Postgres, more: &str) -> Self {
         let dir =
             tempfile::Builder::new().prefix("tenure-pgbouncer-").tempdir().expect("a temporary folder can be made");
         let (port, path) = (free_port(), dir.path().join("pgbouncer.ini"));
         let (to, password) = (server.port(), server.password());
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={to} user=postgres password={password}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-             listen_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 4\n"
+             listen_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 4\n\
+             ignore_startup_parameters = extra_float_digits\n{more}\n"
         );
         std::fs::write(&path, settings).expect("a file can be written");
         give(dir.path());

@@ -42,7 +42,7 @@ pub(super) fn template() -> PathBuf {
         String::from_utf8_lossy(&version).chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let tests = std::env::current_exe().expect("this program has a path");
     let owner = account().map_or_else(|| geteuid().as_raw(), |(uid, _)| uid);
-    let template = tests.with_file_name(format!("testkit-{}-{owner}", version.trim_matches('-')));
+    let template = tests.with_file_name(format!("testkit-2-{}-{owner}", version.trim_matches('-')));
     if template.is_dir() {
         return template;
     }
@@ -59,7 +59,8 @@ pub(super) fn template() -> PathBuf {
     let initdb = program_output(
         program("initdb", dir.path())
             .args(["--no-sync", "--no-locale", "--encoding=UTF8", "--wal-segsize=1", "--username=postgres"])
-            .args(["--auth=scram-sha-256", "--pwfile=password", "--pgdata=data"]),
+            // Over TCP the server hashes the password. SCRAM would take an unoptimised client long for each connection.
+            .args(["--auth-local=scram-sha-256", "--auth-host=password", "--pwfile=password", "--pgdata=data"]),
     );
     assert!(dir.path().join("data/PG_VERSION").exists(), "initdb failed: {initdb}");
     // Other test programs may be at the same: the first one wins.
