@@ -5,17 +5,31 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod connections;
+mod crowd;
+mod migration;
 mod store;
+mod twins;
 mod verify;
 
+use std::sync::Arc;
+
 use common::requests::*;
-use tenure::Client;
+use tenure::record::{Acquire, Op, Permits};
 use tenure::store::Postgres;
+use tenure::{Client, ErrorKind};
+
+/// The migration of the previous release.
+const EARLIER: &str = include_str!("b513435.sql");
 
 /// A server with the table for locks.
 fn server() -> testkit::Postgres {
+    server_with(Postgres::MIGRATION)
+}
+
+fn server_with(statements: &str) -> testkit::Postgres {
     let server = testkit::Postgres::start_fast();
-    server.psql(Postgres::MIGRATION);
+    server.psql(statements);
     server
 }
 
@@ -28,4 +42,34 @@ async fn database(server: &testkit::Postgres) -> tokio_postgres::Client {
     let (client, connection) = tokio_postgres::connect(&server.url(), tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     client
+}
+
+async fn store(url: &str) -> Postgres {
+    within(Postgres::connect(url)).await.unwrap()
+}
+
+async fn assert_refused(url: &str, kind: ErrorKind, words: &str) {
+    let error = within(Postgres::connect(url)).await.unwrap_err();
+    assert!(error.kind() == kind && error.to_string().contains(words), "{error:?}");
+}
+
+/// Returns the URL of a user with rights on `tenure_lock` alone. Its clients apply the rule themselves, as earlier versions do.
+fn add_user(server: &testkit::Postgres, name: &str, rights: &str) -> String {
+    server.psql(&format!("CREATE USER {name} PASSWORD '{name}'; GRANT {rights} ON tenure_lock TO {name}"));
+    format!("postgres://{name}:{name}@127.0.0.1:{}/postgres", server.port())
+}
+
+/// Queues requests with ids from 1,001 behind a lone holder, faster than operations would.
+fn add_waiters(server: &testkit::Postgres, name: &str, count: usize) {
+    server.psql(&format!(
+        "INSERT INTO tenure_request
+         SELECT id || '{name}', '{name}', id, 'waiter', tenure_now() + 600000000, false, n, NULL, {all}, {all}, 1, 0, '', ''
+         FROM generate_series(1, {count}) n, lpad(to_hex(1000 + n), 32, '0') id",
+        all = Permits::ALL
+    ));
+}
+
+/// Asks for a read lock, and does not queue.
+fn read(id: u128) -> Op {
+    Op::Acquire(Acquire { permits: Permits::SHARED, ..request(id) })
 }

@@ -89,7 +89,7 @@ async fn a_missing_table_and_missing_rights_are_explained() {
     let url = server.url();
     let migrations = futures_util::future::join_all((0..4).map(|_| Postgres::migrate(&url))).await;
     assert!(migrations.iter().all(Result::is_ok), "{migrations:?}");
-    server.psql("CREATE ROLE app LOGIN PASSWORD 'app'; GRANT SELECT ON tenure_lock TO app");
+    server.psql("CREATE ROLE app LOGIN PASSWORD 'app'");
     let url = format!("postgres://app:app@127.0.0.1:{}/postgres", server.port());
     assert_eq!(Postgres::connect(&url).await.unwrap_err().kind(), ErrorKind::Denied);
     server.psql("GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock TO app");

@@ -178,3 +178,88 @@ async fn no_update_is_lost_wherever_a_task_pauses() {
     assert_eq!(server.psql("SELECT value FROM number"), commits.to_string());
     assert!(commits > 20, "{commits} of 72 transactions were committed");
 }
+
+#[tokio::test]
+async fn a_transaction_keeps_only_its_own_permit_and_is_shown_as_its_holder() {
+    let server = server();
+    let (holder, other, mut database) = (client(&server).await, client(&server).await, database(&server).await);
+    let old = Client::new(super::store(&super::add_user(&server, "old", "ALL")).await);
+    let pid: i32 = database.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+    for name in ["released", "expired"] {
+        let permit = async |client: &Client| client.semaphore(name, 2).try_lock().await.unwrap();
+        let guard = holder.semaphore(name, 2).ttl(secs(2)).watchdog(false).await.unwrap();
+        let mut transaction = database.transaction().await.unwrap();
+        guard.verify(&mut transaction).await.unwrap();
+        permit(&other).await.expect("the other permit is free").release().await.unwrap();
+        if name == "released" {
+            guard.release().await.unwrap();
+        }
+        let advice = format!("pg_terminate_backend({pid})");
+        let is_named = |one: &tenure::Holder| one.permits == 1 && one.meta.ends_with(advice.as_bytes());
+        until("it is shown", async || other.info(name).await.unwrap().holders.iter().any(is_named)).await;
+        assert!(other.store().scan().await.unwrap().contains(&super::key(name)));
+        let _second = permit(&other).await.expect("the other permit is still free");
+        assert!(permit(&other).await.is_none() && permit(&old).await.is_none(), "{name}");
+        transaction.commit().await.unwrap();
+        assert!(permit(&other).await.is_some(), "{name}");
+    }
+}
+
+/// Beside a verified transaction, a grant cannot mark the lock's own row as taken by somebody else.
+#[tokio::test]
+async fn an_old_snapshot_cannot_verify_a_permit_that_passed_on_beside_another_transaction() {
+    use tenure::record::{Op, Release};
+    let server = server();
+    let (client, mut one, mut other) = (client(&server).await, database(&server).await, database(&server).await);
+    let permit = async || within(client.semaphore("a", 2).local_queue(false).ttl(secs(600))).await.unwrap();
+    let (kept, late) = (permit().await, permit().await);
+    let mut first = one.transaction().await.unwrap();
+    kept.verify(&mut first).await.unwrap();
+    let mut second = other.build_transaction().isolation_level(IsolationLevel::RepeatableRead).start().await.unwrap();
+    second.execute("SELECT 1", &[]).await.unwrap();
+    let id = client.info("a").await.unwrap().holders[1].id;
+    client.store().apply(&super::key("a"), &Op::Release(Release { id, tombstone: ms(0), fence: 0 })).await.unwrap();
+    let _next = permit().await;
+    assert!(late.verify(&mut second).await.is_err());
+}
+
+#[tokio::test]
+async fn a_permit_stays_verified_after_the_migration_of_an_earlier_version() {
+    let server = server();
+    let (client, mut database) = (client(&server).await, database(&server).await);
+    let guard = client.read("a").await.unwrap();
+    server.psql(super::EARLIER);
+    let mut transaction = database.transaction().await.unwrap();
+    guard.verify(&mut transaction).await.unwrap();
+    guard.release().await.unwrap();
+    assert!(client.write("a").try_lock().await.unwrap().is_none());
+}
+
+/// One of the waiters has no channel for notifications.
+#[tokio::test]
+async fn waiters_behind_a_transaction_are_woken_but_hear_of_no_grant() {
+    use super::{Postgres, acquire, done, is_held, key, release};
+    use tenure::store::{RequestId, Store, Wakeup};
+    for migration in [super::EARLIER, Postgres::MIGRATION] {
+        let server = super::server_with(migration);
+        let (store, mut connection) = (super::store(&server.url()).await, database(&server).await);
+        let polling = Postgres::over(Arc::new(database(&server).await)).open().await.unwrap();
+        let guard = client(&server).await.lock("a").await.unwrap();
+        let mut transaction = connection.transaction().await.unwrap();
+        guard.verify(&mut transaction).await.unwrap();
+        guard.release().await.unwrap();
+        assert!(!is_held(done(&polling, "a", acquire(1)).await));
+        assert!(!is_held(done(&store, "a", acquire(2)).await));
+        let mut watch = store.watch(&key("a"), RequestId::new(2));
+        done(&polling, "a", release(1)).await;
+        assert_eq!(within(watch.next()).await, Wakeup::Changed);
+
+        // An earlier version sends this in its place.
+        let inbox = store.read(&key("a")).await.unwrap().record.queue[0].inbox.clone();
+        server.psql(&format!("NOTIFY {inbox}, 'granted {} 1'", RequestId::new(2)));
+        assert_eq!(within(watch.next()).await, Wakeup::Changed);
+        assert!(!is_held(done(&store, "a", acquire(2)).await));
+        transaction.commit().await.unwrap();
+        assert!(is_held(done(&store, "a", acquire(2)).await));
+    }
+}

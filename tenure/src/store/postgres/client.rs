@@ -6,13 +6,14 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio_postgres::types::{ToSql, Type};
 
+use super::error::{is_away, refused};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A way to run statements on a Postgres server: a connection, a pool or a transaction that the program has.
 ///
 /// `tokio-postgres` has it for its client and its transactions. With the feature `sqlx`, so have the pool, the connection and the
-/// transactions of sqlx 0.8. For others, write a type with this one method. `examples/postgres_pool.rs` has one for
-/// `deadpool-postgres`.
+/// transactions of sqlx 0.8, and with `sqlx-09` those of 0.9. For others, write a type with this one method.
+/// `examples/postgres_pool.rs` has one for `deadpool-postgres`.
 #[async_trait]
 pub trait PostgresClient: Send {
     /// Runs a statement once. All parameters have the type `text`, and so has the only column of the result.
@@ -110,89 +111,7 @@ pub(super) fn first_column(
     Ok(rows?.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
 }
 
-/// An error that the server answered: it has changed nothing.
-pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
-    let (kind, what) = match code {
-        "28P01" => (ErrorKind::Denied, "refuses this user and password: correct them in the URL"),
-        "28000" => (ErrorKind::Denied, "does not accept this user from here"),
-        "42501" => (
-            ErrorKind::Denied,
-            "does not allow this user to do that. Locks need SELECT, INSERT, UPDATE and DELETE on tenure_lock",
-        ),
-        "3D000" => (ErrorKind::Missing, "has no such database: create it, or correct the URL"),
-        "42P01" | "42883" => (
-            ErrorKind::Missing,
-            "lacks a table or function. `tenure migrate` creates those for locks, and `tenure tx migration --dialect postgres` \
-             prints the SQL for transactions",
-        ),
-        "40001" | "40P01" | "55P03" | "57014" | "53300" => (ErrorKind::Unavailable, "could not do it now: try again"),
-        "25006" => (ErrorKind::Unavailable, "accepts no writes: it is a replica, or the transaction is read-only"),
-        _ if is_away(code) => (ErrorKind::Unavailable, "is not available"),
-        _ if code.starts_with("53") || code.starts_with("58") => {
-            (ErrorKind::Unavailable, "has not enough resources, or a system error")
-        }
-        _ => (ErrorKind::Unsupported, "refused the statement"),
-    };
-    Error::new(kind, format!("{location} {what} ({code} {text})"))
-}
-
-/// Whether the server may have carried out the statement. A connection pooler sends such codes when it has lost the server.
-pub(super) fn is_away(code: &str) -> bool {
-    code.starts_with("08") || code.starts_with("57P")
-}
-
-#[cfg(feature = "sqlx")]
-mod sqlx {
-    use async_trait::async_trait;
-    use sqlx_core::error::Error;
-    use sqlx_core::executor::Executor;
-    use sqlx_core::query_scalar::query_scalar;
-    use sqlx_postgres::{PgConnection, PgPool, Postgres};
-
-    use super::{PostgresClient, PostgresError, PostgresTransaction};
-
-    impl PostgresTransaction for sqlx_core::transaction::Transaction<'_, Postgres> {}
-
-    impl From<Error> for PostgresError {
-        fn from(error: Error) -> Self {
-            match &error {
-                Error::Database(answer) => Self::Refused {
-                    code: answer.code().unwrap_or_default().into_owned(),
-                    message: answer.message().to_owned(),
-                },
-                Error::PoolTimedOut | Error::PoolClosed => Self::NotSent(error.into()),
-                _ => Self::NoReply(error.into()),
-            }
-        }
-    }
-
-    async fn query<'c>(
-        executor: impl Executor<'c, Database = Postgres>,
-        statement: &str,
-        parameters: &[&str],
-    ) -> Result<Vec<String>, PostgresError> {
-        let query = parameters.iter().fold(query_scalar(statement), |query, parameter| query.bind(*parameter));
-        Ok(query.fetch_all(executor).await?)
-    }
-
-    #[async_trait]
-    impl PostgresClient for PgPool {
-        async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-            query(&*self, statement, parameters).await
-        }
-    }
-
-    #[async_trait]
-    impl PostgresClient for PgConnection {
-        async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-            query(self, statement, parameters).await
-        }
-    }
-
-    #[async_trait]
-    impl PostgresClient for sqlx_core::transaction::Transaction<'_, Postgres> {
-        async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-            query(&mut **self, statement, parameters).await
-        }
-    }
+/// A text as a constant in SQL, whatever `standard_conforming_strings` is. The server refuses a zero byte.
+pub(super) fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''").replace('\0', "\\000"))
 }

@@ -1,12 +1,13 @@
-//! A lock's record as a row of the table `tenure_lock`; `schema.sql` describes the columns.
+//! A lock's record as a row of the table `tenure_lock`; `sql/tables.sql` describes the columns.
 
 use bytes::Bytes;
 
-use crate::base::error::{Error, ErrorKind, Result};
+use super::error::{damaged, unexpected};
+use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Inbox, Micros, Op, Permits, Record, RequestId};
 
-/// The answer of the functions in `schema.sql`: whether it is done, and the row as it is now.
+/// The answer of the functions in `sql/row.sql`: whether it is done, and the row as it is now.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) done: bool,
@@ -45,7 +46,7 @@ impl Answer {
                 data: data.to_owned(),
             })
         };
-        read().ok_or_else(|| Error::new(ErrorKind::Corrupt, format!("unexpected answer of Postgres: {text:?}")))
+        read().ok_or_else(|| unexpected(text))
     }
 
     /// The lock's record, without what has expired.
@@ -59,13 +60,7 @@ impl Answer {
             "-" => Record::from_bytes(&data),
             holder => RequestId::parse(holder).map(|id| self.held(id, data)),
         };
-        let unreadable = || {
-            let message = format!(
-                "lock {key:?}: its row in the table tenure_lock is damaged, or of another version. Use another name, or delete the row"
-            );
-            Error::new(ErrorKind::Foreign, message)
-        };
-        record.map(|record| record.snapshot_at(self.now)).ok_or_else(unreadable)
+        record.map(|record| record.snapshot_at(self.now)).ok_or_else(|| damaged(key))
     }
 
     fn held(&self, id: RequestId, data: Vec<u8>) -> Record {
@@ -126,16 +121,25 @@ pub(super) fn is_extension(op: &Op) -> bool {
 }
 
 /// The text form of `bytea`.
-fn to_hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold("\\x".to_owned(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+pub(super) fn to_hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|n| b"0123456789abcdef"[usize::from(n)]);
+    "\\x".chars().chain(digits.map(char::from)).collect()
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digits = text.strip_prefix("\\x")?.as_bytes();
     let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     digits.chunks(2).map(byte).collect()
+}
+
+/// The lock's name in the table. Postgres has no text with a zero byte.
+pub(super) fn encode(key: &Key) -> String {
+    key.as_str().replace('%', "%25").replace('\0', "%00")
+}
+
+pub(super) fn sorted_keys(names: &[String]) -> Result<Vec<Key>> {
+    let keys = names.iter().map(|name| Key::new(name.replace("%00", "\0").replace("%25", "%")));
+    let mut keys = keys.collect::<Result<Vec<_>>>()?;
+    keys.sort();
+    Ok(keys)
 }

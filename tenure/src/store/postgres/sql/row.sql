@@ -1,0 +1,189 @@
+-- Functions on a lock's row alone. Clients of earlier versions call them too, so their parameters and replies stay as they are.
+
+-- Functions in `plpgsql` are several times as fast as those in `sql`, because the server keeps their plans.
+CREATE OR REPLACE FUNCTION tenure_now() RETURNS bigint LANGUAGE plpgsql VOLATILE AS
+$$ BEGIN RETURN (extract(epoch FROM clock_timestamp()) * 1000000)::bigint; END $$;
+
+-- The last fence of all deleted locks is in the row with the empty name, so that fences also rise after the clock was set back.
+CREATE OR REPLACE FUNCTION tenure_deleted_fence() RETURNS bigint LANGUAGE sql VOLATILE AS
+$$ SELECT coalesce((SELECT fence FROM tenure_lock WHERE name = ''), 0) $$;
+
+-- Whether the operation was done, the server's clock, and the row: seven words.
+CREATE OR REPLACE FUNCTION tenure_reply(done boolean, clock bigint, entry tenure_lock) RETURNS text
+LANGUAGE plpgsql VOLATILE AS $$
+BEGIN
+    RETURN concat_ws(' ', done, clock, coalesce(entry.version, 0), coalesce(entry.fence, tenure_deleted_fence()),
+                     coalesce(entry.until, 0), coalesce(entry.holder, '-'), coalesce(E'\\x' || encode(entry.data, 'hex'), '-'));
+END $$;
+
+CREATE OR REPLACE FUNCTION tenure_read(lock_name text) RETURNS text
+LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET lock_timeout = '3s' AS $$
+DECLARE
+    entry tenure_lock;
+    clock bigint := tenure_now();
+BEGIN
+    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
+    RETURN tenure_reply(false, clock, entry);
+END $$;
+
+-- A fence that a process has given out itself, unless it is not from one of our clients.
+CREATE OR REPLACE FUNCTION tenure_fence(last bigint, new bigint, clock bigint) RETURNS bigint
+LANGUAGE plpgsql VOLATILE AS
+$$ BEGIN RETURN CASE WHEN new > last AND new <= greatest(clock, last + 1000000) THEN new ELSE last END; END $$;
+
+-- Takes a free lock for one exclusive holder. A transaction that has verified the lock keeps it from being free.
+CREATE OR REPLACE FUNCTION tenure_acquire(lock_name text, id text, ttl bigint, new_data bytea) RETURNS text
+LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '3s' AS $$
+DECLARE
+    entry tenure_lock;
+    clock bigint := tenure_now();
+BEGIN
+    PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+    PERFORM FROM tenure_lock WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED;
+    IF FOUND THEN
+        UPDATE tenure_lock
+        SET version = version + 1, fence = greatest(fence + 1, clock), until = clock + ttl, holder = id,
+            data = new_data
+        WHERE name = lock_name RETURNING * INTO entry;
+        RETURN tenure_reply(true, clock, entry);
+    END IF;
+    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
+    IF NOT FOUND THEN
+        INSERT INTO tenure_lock VALUES (lock_name, clock, greatest(clock, tenure_deleted_fence() + 1),
+                                        clock + ttl, id, new_data)
+        ON CONFLICT DO NOTHING RETURNING * INTO entry;
+        IF FOUND THEN
+            RETURN tenure_reply(true, clock, entry);
+        END IF;
+        SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
+    END IF;
+    RETURN tenure_reply(false, clock, entry);
+END $$;
+
+-- Renews the hold of the only holder, or releases it if `ttl` is -1.
+CREATE OR REPLACE FUNCTION tenure_renew_or_release(lock_name text, id text, ttl bigint, new_fence bigint) RETURNS text
+LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '3s' AS $$
+DECLARE
+    entry tenure_lock;
+    clock bigint := tenure_now();
+BEGIN
+    IF ttl < 0 THEN
+        UPDATE tenure_lock
+        SET version = version + 1, fence = tenure_fence(fence, new_fence, clock), until = 0, holder = NULL, data = NULL
+        WHERE name = lock_name AND holder = id AND until > clock RETURNING * INTO entry;
+    ELSE
+        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+        UPDATE tenure_lock
+        SET version = version + 1, fence = tenure_fence(fence, new_fence, clock), until = greatest(until, clock + ttl)
+        WHERE name = lock_name AND holder = id AND until > clock RETURNING * INTO entry;
+    END IF;
+    IF FOUND THEN
+        RETURN tenure_reply(true, clock, entry);
+    END IF;
+    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
+    RETURN tenure_reply(false, clock, entry);
+END $$;
+
+-- Whether a transaction has verified the lock. The caller has locked the row against all other writers.
+--
+-- If none has, the caller's update counts as one of the key, and no transaction with an earlier snapshot can verify the lock.
+-- Postgres records that reliably only if the caller was the row's only locker, which `xmax` shows.
+CREATE OR REPLACE FUNCTION tenure_is_verified(lock_name text) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM tenure_lock WHERE name = lock_name AND xmax::text::bigint = txid_current() % 4294967296 FOR UPDATE SKIP LOCKED;
+    RETURN NOT FOUND;
+END $$;
+
+-- Replaces a row that still has the version `old`, 0 for a missing row. It does not if the new row has a new holder and
+-- a transaction has verified the lock: then the reply has the same version.
+CREATE OR REPLACE FUNCTION tenure_replace(lock_name text, old bigint, new_fence bigint, new_until bigint, new_holder text,
+                                          new_data bytea, has_new_holder boolean, notifications json) RETURNS text
+LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '3s' AS $$
+DECLARE
+    entry tenure_lock;
+    clock bigint := tenure_now();
+    is_open boolean := false;
+BEGIN
+    PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+    IF old = 0 THEN
+        -- The row may have been deleted since it was looked for, with a later fence.
+        IF new_fence >= tenure_deleted_fence() + has_new_holder::int THEN
+            INSERT INTO tenure_lock VALUES (lock_name, clock, new_fence, new_until, new_holder, new_data)
+            ON CONFLICT DO NOTHING RETURNING * INTO entry;
+            is_open := FOUND;
+        END IF;
+    ELSE
+        SELECT * INTO entry FROM tenure_lock WHERE name = lock_name FOR NO KEY UPDATE;
+        IF entry.version = old THEN
+            is_open := CASE WHEN has_new_holder THEN NOT tenure_is_verified(lock_name) ELSE true END;
+        ELSIF entry.holder IS NULL AND substr(entry.data, 1, 2) = E'\\x02dc' THEN
+            -- This client would always lose against `tenure_apply`. So it sets `yield_until`, at the end of the record.
+            UPDATE tenure_lock SET data = overlay(data PLACING int8send(tenure_now() + 250000) FROM length(data) - 7)
+            WHERE name = lock_name;
+        END IF;
+        IF is_open THEN
+            UPDATE tenure_lock
+            SET version = version + 1, fence = new_fence, until = new_until, holder = new_holder, data = new_data
+            WHERE name = lock_name RETURNING * INTO entry;
+        END IF;
+    END IF;
+    IF is_open THEN
+        -- Earlier versions wake a waiter with a grant of the fence 1, which it could take for a hold.
+        PERFORM pg_notify(one->>0, CASE WHEN one->>1 LIKE 'granted % 1' THEN 'wake ' || split_part(one->>1, ' ', 2) ELSE one->>1 END)
+        FROM json_array_elements(notifications) one WHERE one->>0 <> '';
+        RETURN tenure_reply(true, clock, entry);
+    END IF;
+    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
+    RETURN tenure_reply(false, clock, entry);
+END $$;
+
+-- Keeps the permits of this holder from everybody else until the transaction ends.
+CREATE OR REPLACE FUNCTION tenure_verify(lock_name text, id text) RETURNS text
+LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE
+    entry tenure_lock;
+    clock bigint := tenure_now();
+    marks text := coalesce(current_setting('tenure.marks', true), '');
+BEGIN
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+        -- The transaction sees no renewal since its first statement, so the time of its beginning counts. If others had the
+        -- lock since then, the row cannot be locked: the server reports a serialization failure.
+        clock := (extract(epoch FROM transaction_timestamp()) * 1000000)::bigint;
+    END IF;
+    SELECT * INTO entry FROM tenure_lock
+    WHERE name = lock_name AND until > clock AND (holder = id OR holder IS NULL) FOR KEY SHARE;
+    IF FOUND AND entry.holder IS NULL AND substr(entry.data, 1, 2) = E'\\x02dc' THEN
+        -- `tenure_apply` grants the other permits meanwhile. It finds those that it must not grant by their locked rows.
+        -- An exclusive holder needs no such lock. It may have become the lone holder just now, and lost its row.
+        PERFORM WHERE EXISTS (SELECT FROM tenure_request WHERE key = tenure_verify.id || lock_name AND permits = capacity)
+            OR EXISTS (SELECT FROM tenure_lock WHERE name = lock_name AND holder = id);
+        IF NOT FOUND THEN
+            PERFORM FROM tenure_request WHERE key = tenure_verify.id || lock_name AND fence > 0 FOR KEY SHARE;
+        END IF;
+    END IF;
+    IF NOT FOUND THEN
+        RETURN tenure_reply(false, clock, entry);
+    END IF;
+    -- Row locks are not in pg_locks, so an advisory lock shows `tenure_show` the backend. The server has room for few of them.
+    IF length(marks) < 32 THEN
+        PERFORM set_config('tenure.marks', marks || '.', true),
+            pg_try_advisory_xact_lock_shared(hashtext('tenure_lock'::regclass::oid || lock_name), ('x' || right(id, 8))::bit(32)::int);
+    END IF;
+    RETURN tenure_reply(true, clock, entry);
+END $$;
+
+-- Deletes locks that have not been used for a minute, among the first 1,000 after that name. Returns the last of these names.
+CREATE OR REPLACE FUNCTION tenure_clean(after text) RETURNS text LANGUAGE sql VOLATILE SET lock_timeout = '3s' AS $$
+    WITH names AS MATERIALIZED (
+        SELECT name FROM tenure_lock WHERE name > after ORDER BY name LIMIT 1000
+    ), unused AS MATERIALIZED (
+        SELECT entry.name FROM names JOIN tenure_lock entry USING (name)
+        WHERE until < tenure_now() - 60000000 AND fence < tenure_now() - 60000000 FOR UPDATE OF entry SKIP LOCKED
+    ), deleted AS (
+        DELETE FROM tenure_lock USING unused WHERE tenure_lock.name = unused.name RETURNING fence
+    ), last AS (
+        INSERT INTO tenure_lock SELECT '', 0, max(fence), 0 FROM deleted HAVING count(*) > 0
+        ON CONFLICT (name) DO UPDATE SET fence = greatest(tenure_lock.fence, excluded.fence)
+    )
+    SELECT coalesce(max(name), '') FROM names
+$$;

@@ -1,0 +1,301 @@
+
+-- The rule, with the steps of record/rule.rs. `tenure_apply` locks the lock's row first, so the server orders all operations.
+
+-- Step 1: removes what has expired. A holder's row stays for as long as a verified transaction has locked it.
+CREATE OR REPLACE FUNCTION tenure_sweep(INOUT state tenure_state) LANGUAGE plpgsql AS $$
+BEGIN
+    WITH gone AS (
+        DELETE FROM tenure_request
+        WHERE name = state.name AND until > 0 AND until BETWEEN state.swept AND state.clock AND role <> 'holder' RETURNING role
+    )
+    SELECT state.waiters - count(*) INTO state.waiters FROM gone WHERE role = 'waiter';
+    DELETE FROM tenure_request WHERE key = ANY (ARRAY(
+        SELECT key FROM tenure_request WHERE name = state.name AND role = 'holder' AND until <= state.clock FOR UPDATE SKIP LOCKED
+    ));
+    UPDATE tenure_request SET until = 0, owner = NULL WHERE name = state.name AND role = 'holder' AND until <= state.clock;
+    state.is_stalled := FOUND;
+END $$;
+
+-- Sets `granted_fence` and `granted_place` for a new holder, or the fence to NULL if its permits are not free.
+CREATE OR REPLACE FUNCTION tenure_admit(INOUT state tenure_state, new_owner bytea, wanted bigint, least_fence bigint)
+LANGUAGE plpgsql AS $$
+DECLARE
+    one record;
+    previous bytea;
+    taken bigint := 0;
+    own_permits bigint;
+    own_fence bigint;
+BEGIN
+    state.granted_fence := NULL;
+    state.granted_place := 1;
+    FOR one IN SELECT owner, permits, fence, place FROM tenure_request WHERE name = state.name AND role = 'holder'
+               ORDER BY owner, permits DESC LOOP
+        IF one.owner = new_owner THEN
+            own_permits := greatest(own_permits, one.permits);
+            own_fence := greatest(own_fence, one.fence);
+        ELSIF (one.owner = previous) IS NOT TRUE THEN
+            -- The holds of one owner take as many permits as the largest of them.
+            taken := taken + one.permits;
+        END IF;
+        previous := one.owner;
+        state.granted_place := greatest(state.granted_place, one.place + 1);
+    END LOOP;
+    IF taken + wanted > state.capacity THEN
+        RETURN;
+    ELSIF own_permits >= wanted THEN
+        state.granted_fence := own_fence;
+        RETURN;
+    ELSIF NOT tenure_is_verified(state.name) THEN
+        state.is_whole := false;
+    -- The migration of an earlier version brings back a `tenure_verify` that does not lock its request.
+    ELSIF state.is_whole OR (SELECT prosrc NOT LIKE '%tenure_request%' FROM pg_proc WHERE oid = 'tenure_verify'::regproc) THEN
+        state.is_whole := true;
+        state.is_stalled := true;
+        RETURN;
+    END IF;
+    state.fence := greatest(state.fence + 1, least_fence);
+    state.granted_fence := state.fence;
+END $$;
+
+-- Step 2: grants the lock to waiters for as long as the first one fits.
+CREATE OR REPLACE FUNCTION tenure_grant(INOUT state tenure_state, caller text) LANGUAGE plpgsql AS $$
+DECLARE
+    head tenure_request;
+BEGIN
+    WHILE state.waiters > 0 LOOP
+        SELECT * INTO head FROM tenure_request WHERE name = state.name AND role = 'waiter' AND place >= state.first_place
+        ORDER BY place LIMIT 1;
+        IF NOT FOUND THEN
+            -- Somebody has deleted the rows by hand.
+            state.waiters := 0;
+            RETURN;
+        END IF;
+        state := tenure_admit(state, head.owner, head.permits, state.clock);
+        EXIT WHEN state.granted_fence IS NULL;
+        UPDATE tenure_request SET role = 'holder', since = state.clock, fence = state.granted_fence, place = state.granted_place
+        WHERE key = head.key;
+        state.waiters := state.waiters - 1;
+        state.first_place := head.place;
+        -- A client of an earlier version relies on the notification alone. Others confirm it, and wait for the disk then.
+        state.needs_disk := state.needs_disk OR head.is_copied;
+        IF head.id <> caller AND head.inbox <> '' THEN
+            PERFORM pg_notify(head.inbox, concat_ws(' ', 'granted', head.id, state.granted_fence));
+        END IF;
+        EXIT WHEN head.permits = state.capacity AND head.owner IS NULL;
+    END LOOP;
+END $$;
+
+-- The outcome for a request at that place behind at most `others`. Far back in the queue, an upper bound saves the counting.
+CREATE OR REPLACE FUNCTION tenure_busy(state tenure_state, own_place bigint, others bigint) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    ahead bigint := others;
+    next_expiry bigint;
+BEGIN
+    IF own_place < state.last_place THEN
+        SELECT CASE WHEN count(*) < 32 THEN count(*) ELSE least(others, own_place - state.first_place) END INTO ahead FROM (
+            SELECT FROM tenure_request WHERE name = state.name AND role = 'waiter' AND place >= state.first_place AND place < own_place
+            LIMIT 32
+        ) front;
+    END IF;
+    SELECT until INTO next_expiry FROM tenure_request WHERE name = state.name AND until > 0 AND until > state.clock
+    ORDER BY until LIMIT 1;
+    RETURN concat_ws(' ', 'busy', ahead, coalesce(least(next_expiry - state.clock, CASE WHEN state.is_stalled THEN 20000 END), 0));
+END $$;
+
+-- Step 3, for a request that does not hold the lock. `own` is its row, if it waits.
+CREATE OR REPLACE FUNCTION tenure_on_acquire(INOUT state tenure_state, op tenure_op, own tenure_request) LANGUAGE plpgsql AS $$
+DECLARE
+    holders bigint;
+    owners bytea[];
+    is_reentry boolean;
+    other tenure_request;
+    fresh tenure_request := ROW(op.id || op.name, op.name, op.id, 'waiter', greatest(own.until, state.clock + op.queue_ttl), false,
+                                coalesce(own.place, state.last_place + 1), op.owner, op.permits, op.capacity,
+                                coalesce(own.since, state.clock), 0, op.inbox, op.meta)::tenure_request;
+BEGIN
+    SELECT count(*), array_agg(owner) INTO holders, owners FROM tenure_request
+    WHERE name = state.name AND role = 'holder' AND until <> 0;
+    is_reentry := (op.owner = ANY (owners)) IS TRUE;
+    IF holders + state.waiters > 0 AND state.capacity <> op.capacity THEN
+        state.outcome := 'mismatch ' || state.capacity;
+    ELSIF own.key IS NULL AND holders + state.waiters >= 10000 THEN
+        state.outcome := 'full';
+    ELSIF own.key IS NULL AND op.owner IS NOT NULL THEN
+        SELECT 'owner_limit' INTO state.outcome FROM tenure_request WHERE name = state.name AND owner = op.owner
+        HAVING count(*) >= op.owner_limit;
+    END IF;
+    IF state.outcome IS NOT NULL THEN
+        RETURN;
+    END IF;
+    -- The permits that a transaction keeps mean nothing to another kind of lock.
+    state.is_whole := state.is_whole OR state.capacity <> op.capacity;
+    state.capacity := op.capacity;
+    state.granted_fence := NULL;
+    IF is_reentry OR state.waiters = 0 THEN
+        state := tenure_admit(state, op.owner, op.permits, coalesce(nullif(op.fence, 0), state.clock));
+    END IF;
+    IF own.key IS NOT NULL THEN
+        DELETE FROM tenure_request WHERE key = own.key;
+        state.waiters := state.waiters - 1;
+    END IF;
+    IF state.granted_fence IS NOT NULL THEN
+        INSERT INTO tenure_request VALUES (fresh.key, op.name, op.id, 'holder', state.clock + op.ttl, false, state.granted_place,
+                                           op.owner, op.permits, op.capacity, state.clock, state.granted_fence, op.inbox, op.meta);
+        state.retention := op.retention;
+        state.outcome := concat_ws(' ', 'held', state.granted_fence, state.clock + op.ttl, state.waiters);
+        RETURN;
+    END IF;
+
+    IF is_reentry THEN
+        SELECT * INTO other FROM tenure_request WHERE name = state.name AND role = 'waiter' AND place >= state.first_place
+        ORDER BY place LIMIT 1;
+        IF other.owner <> op.owner AND other.owner = ANY (owners) THEN
+            state.outcome := 'deadlock';
+            RETURN;
+        END IF;
+        state.first_place := state.first_place - 1;
+        fresh.place := state.first_place;
+    END IF;
+    IF op.queue_ttl > 0 THEN
+        INSERT INTO tenure_request SELECT fresh.*;
+        state.retention := op.retention;
+        state.last_place := greatest(state.last_place, fresh.place);
+    END IF;
+    state.outcome := tenure_busy(state, fresh.place, state.waiters);
+    state.waiters := state.waiters + (op.queue_ttl > 0)::int;
+    -- Each notification wakes all listeners of the database. The holder knows of a longer queue already.
+    IF state.outcome LIKE 'busy 0 %' THEN
+        SELECT * INTO other FROM tenure_request WHERE name = state.name AND role = 'holder' ORDER BY place LIMIT 1;
+        IF other.permits = state.capacity AND other.inbox <> '' THEN
+            PERFORM pg_notify(other.inbox, 'wanted ' || other.id);
+        END IF;
+    END IF;
+END $$;
+
+-- Step 3, for a holder that renews, or asks for the lock again.
+CREATE OR REPLACE FUNCTION tenure_on_extend(INOUT state tenure_state, op tenure_op, own tenure_request) LANGUAGE plpgsql AS $$
+BEGIN
+    IF op.verb = 'acquire' AND op.fence > state.fence
+        OR op.verb = 'renew' AND op.fence > own.fence AND op.fence <= greatest(state.clock, state.fence + 1000000) THEN
+        own.fence := op.fence;
+        state.fence := greatest(state.fence, op.fence);
+    END IF;
+    own.until := greatest(own.until, state.clock + op.ttl);
+    UPDATE tenure_request SET fence = own.fence, until = own.until WHERE key = own.key;
+    state.retention := coalesce(op.retention, state.retention);
+    state.outcome := concat_ws(' ', 'held', own.fence, own.until, state.waiters);
+END $$;
+
+-- Step 3, for a release.
+CREATE OR REPLACE FUNCTION tenure_on_release(INOUT state tenure_state, op tenure_op, own tenure_request) LANGUAGE plpgsql AS $$
+BEGIN
+    IF own.role = 'holder' THEN
+        state.fence := tenure_fence(state.fence, op.fence, state.clock);
+        -- A crash must not bring back a lock that somebody broke.
+        state.needs_disk := state.needs_disk OR op.ttl > 0;
+        DELETE FROM tenure_request WHERE key = (SELECT key FROM tenure_request WHERE key = own.key FOR UPDATE SKIP LOCKED);
+        IF NOT FOUND THEN
+            UPDATE tenure_request SET until = 0, owner = NULL WHERE key = own.key;
+            state.is_stalled := true;
+        END IF;
+    ELSIF own.role = 'waiter' THEN
+        DELETE FROM tenure_request WHERE key = own.key;
+        state.waiters := state.waiters - 1;
+    END IF;
+    IF op.ttl > 0 THEN
+        INSERT INTO tenure_request VALUES ('-' || op.id || op.name, op.name, op.id, 'tombstone', state.clock + op.ttl, own.is_copied IS TRUE)
+        ON CONFLICT (key) DO UPDATE SET until = greatest(tenure_request.until, excluded.until);
+        state.has_copies := state.has_copies OR own.is_copied IS TRUE;
+    END IF;
+    state.outcome := 'not_held ' || coalesce(own.role, 'none');
+END $$;
+
+-- The outcome for a client that polls a busy lock, if nothing has to be written. Else NULL.
+CREATE OR REPLACE FUNCTION tenure_on_poll(op tenure_op, clock bigint) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    entry tenure_lock;
+    state tenure_state;
+    own tenure_request;
+BEGIN
+    SELECT * INTO entry FROM tenure_lock WHERE name = op.name AND until > clock;
+    IF op.queue_ttl = 0 AND entry.holder <> op.id AND op.capacity = 4294967295 AND op.owner IS NULL THEN
+        PERFORM pg_notify(inbox, 'wanted ' || entry.holder) FROM split_part(encode(entry.data, 'escape'), E'\n', 1) inbox
+        WHERE inbox <> '';
+        RETURN 'busy 0 ' || entry.until - clock;
+    END IF;
+    SELECT * INTO own FROM tenure_request WHERE key = op.id || op.name;
+    IF own.role = 'waiter' AND op.queue_ttl > 0 AND own.until > clock + op.queue_ttl / 2 AND op.owner IS NULL THEN
+        state := tenure_load(entry, clock);
+        PERFORM FROM tenure_request WHERE name = op.name AND until > 0 AND until BETWEEN state.swept AND clock LIMIT 1;
+        IF NOT FOUND AND state.waiters > 0 AND NOT state.is_stalled THEN
+            RETURN tenure_busy(state, own.place, state.waiters - 1);
+        END IF;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Carries out a `tenure_op`. Returns the clock and the outcome, or `later` or `damaged` if it did nothing.
+CREATE OR REPLACE FUNCTION tenure_apply(request json) RETURNS text LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = '3s' AS $$
+DECLARE
+    op tenure_op := json_populate_record(NULL::tenure_op, request);
+    entry tenure_lock;
+    state tenure_state;
+    own tenure_request;
+BEGIN
+    IF op.queue_ttl = 0 OR op.inbox = '' THEN
+        state.clock := tenure_now();
+        state.outcome := tenure_on_poll(op, state.clock);
+        IF state.outcome IS NOT NULL THEN
+            RETURN state.clock || ' ' || state.outcome;
+        END IF;
+    END IF;
+    LOOP
+        SELECT * INTO entry FROM tenure_lock WHERE name = op.name FOR NO KEY UPDATE;
+        EXIT WHEN FOUND;
+        INSERT INTO tenure_lock VALUES (op.name, tenure_now(), tenure_deleted_fence(), 0) ON CONFLICT DO NOTHING;
+    END LOOP;
+    state := tenure_load(entry, tenure_now());
+    IF op.may_yield AND state.clock < state.yield_until THEN
+        RETURN 'later';
+    ELSIF state.waiters IS NULL THEN
+        state := tenure_import(state, entry);
+        IF state.waiters IS NULL THEN
+            RETURN 'damaged';
+        END IF;
+    END IF;
+
+    PERFORM FROM tenure_request WHERE name = op.name AND until > 0 AND until BETWEEN state.swept AND state.clock LIMIT 1;
+    IF FOUND OR state.is_stalled OR entry.until <= state.clock THEN
+        state := tenure_grant(tenure_sweep(state), op.id);
+    END IF;
+
+    SELECT * INTO own FROM tenure_request WHERE key = op.id || op.name;
+    IF own.until = 0 THEN
+        own.role := NULL;
+    END IF;
+    IF op.verb = 'release' THEN
+        state := tenure_on_release(state, op, own);
+    ELSIF op.verb = 'acquire' AND (own.until = 0 OR EXISTS (SELECT FROM tenure_request WHERE key = '-' || op.id || op.name)) THEN
+        state.outcome := 'released';
+    ELSIF own.role = 'holder' THEN
+        state := tenure_on_extend(state, op, own);
+    ELSIF op.verb = 'acquire' THEN
+        state := tenure_on_acquire(state, op, own);
+    ELSE
+        state.outcome := 'not_held ' || coalesce(own.role, 'none');
+    END IF;
+    -- The operation may have made room for others.
+    IF op.verb = 'release' OR own.role = 'waiter' THEN
+        state := tenure_grant(state, op.id);
+    END IF;
+    PERFORM tenure_save(state, op.id);
+
+    -- The row stays locked while the commit waits for the disk. Only a hold needs that.
+    IF state.needs_disk OR state.outcome LIKE 'held %' THEN
+        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+    ELSIF op.is_alone THEN
+        PERFORM set_config('synchronous_commit', 'off', true);
+    END IF;
+    RETURN state.clock || ' ' || state.outcome;
+END $$;

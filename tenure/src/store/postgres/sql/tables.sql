@@ -1,0 +1,97 @@
+-- The tables and functions of tenure. All times are in microseconds since 1970.
+DO $tenure$
+DECLARE
+    callers_path text := current_setting('search_path');
+    home text;
+    command text;
+BEGIN
+-- The number keeps two processes from creating the same table at once.
+PERFORM pg_advisory_xact_lock(1952804469);
+
+-- Clients of two tables would not exclude each other. So a table that is visible stays the only one, and a further one needs a
+-- search path that names its schema.
+SELECT quote_ident(nspname) INTO home FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+WHERE relname = 'tenure_lock' AND (nspname = ANY (current_schemas(false)) OR callers_path LIKE '%$user%')
+ORDER BY array_position(current_schemas(false), nspname) LIMIT 1;
+IF FOUND THEN
+    IF (parse_ident(home))[1] <> ALL (current_schemas(false)) THEN
+        RAISE 'the table tenure_lock is in the schema %, which this user does not see', home USING ERRCODE = 'TN001';
+    END IF;
+    -- Only the owner can replace the functions. Others may still make sure that they are up to date.
+    PERFORM FROM pg_proc WHERE proname = 'tenure_verify' AND pronamespace = home::regnamespace
+        AND prosrc LIKE '%tenure_request%' AND NOT pg_has_role(proowner, 'USAGE');
+    IF FOUND THEN
+        RETURN;
+    END IF;
+END IF;
+PERFORM set_config('search_path', coalesce(home, quote_ident(current_schema()), ''), true);
+
+-- One row for each lock. Only the name is indexed, so that Postgres can update a row in place.
+CREATE TABLE IF NOT EXISTS tenure_lock (
+    name    text COLLATE "C" PRIMARY KEY,
+    version bigint NOT NULL,  -- rises with each change
+    fence   bigint NOT NULL,  -- the last fence
+    until   bigint NOT NULL,  -- the lock is free from then on, and only the fence counts
+    holder  text,             -- the request that holds the lock, if it is exclusive and nobody waits
+    data    bytea             -- what the holder tells others; without a holder, the record of the lock
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
+
+CREATE TABLE IF NOT EXISTS tenure_note (
+    name    text COLLATE "C" PRIMARY KEY,
+    version numeric(39) NOT NULL,
+    value   bytea NOT NULL
+);
+
+-- `CREATE INDEX IF NOT EXISTS` would lock a table that is in use.
+IF to_regclass('tenure_request') IS NULL THEN
+    -- The holders, waiters and tombstones of locks. A lone exclusive holder needs no row here.
+    CREATE TABLE tenure_request (
+        key       text COLLATE "C" PRIMARY KEY,  -- the id and the name; a tombstone has a `-` before them
+        name      text COLLATE "C" NOT NULL,
+        id        text COLLATE "C" NOT NULL,
+        role      text COLLATE "C" NOT NULL,     -- holder, waiter or tombstone
+        until     bigint NOT NULL,               -- 0: the hold has ended, but a verified transaction keeps its permits
+        is_copied boolean NOT NULL,              -- it came from the lock's record, where its client may look for it
+        place     bigint,                        -- the order among the holders, or among the waiters
+        owner     bytea,
+        permits   bigint,
+        capacity  bigint,                        -- the permits that the lock has
+        since     bigint,
+        fence     bigint,
+        inbox     text,
+        meta      bytea
+    ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
+    -- Each statement repeats the condition of one index. So a plan that was made for an empty table also suits a full one.
+    CREATE INDEX tenure_request_holders ON tenure_request (name) WHERE role = 'holder';
+    CREATE INDEX tenure_request_queue ON tenure_request (name, place) WHERE role = 'waiter';
+    CREATE INDEX tenure_request_expiry ON tenure_request (name, until) WHERE until > 0;
+    CREATE INDEX tenure_request_owners ON tenure_request (name, owner) WHERE owner IS NOT NULL;
+END IF;
+
+IF to_regtype('tenure_op') IS NULL THEN
+    CREATE TYPE tenure_op AS (
+        verb text, name text COLLATE "C", id text COLLATE "C", fence bigint,
+        ttl bigint,        -- for a release, that of its tombstone
+        queue_ttl bigint, permits bigint, capacity bigint, owner bytea, owner_limit bigint, retention bigint, inbox text, meta bytea,
+        is_alone boolean,  -- the transaction has no other operation
+        may_yield boolean  -- the reply may be `later`
+    );
+    -- A lock while an operation changes it.
+    CREATE TYPE tenure_state AS (
+        name text COLLATE "C", clock bigint, fence bigint, capacity bigint, retention bigint, expires bigint,
+        waiters bigint,
+        first_place bigint,    -- no waiter is before it, so that scans skip the index entries of deleted rows
+        last_place bigint,     -- no waiter is behind it
+        swept bigint,          -- no request expires before it
+        has_copies boolean,    -- some waiter or tombstone may have `is_copied`
+        is_whole boolean,      -- a verified transaction would keep the whole lock, and not only the permits of one request
+        is_stalled boolean,    -- a verified transaction keeps what would be free
+        yield_until bigint,    -- a client of `tenure_replace` goes first until then
+        -- The rest is not stored.
+        needs_disk boolean,
+        granted_fence bigint,  -- the result of `tenure_admit`
+        granted_place bigint,
+        outcome text
+    );
+END IF;
+

@@ -1,0 +1,171 @@
+//! The store's own pool, poolers, and connections that fail.
+
+use futures_util::future::join_all;
+use tenure::store::{Password, Store};
+
+use super::*;
+
+const OURS: &str = "FROM pg_stat_activity WHERE application_name = 'tenure'";
+
+/// Opens all connections that the pool has for reads.
+async fn fill(store: &Postgres) {
+    join_all((0..30).map(|_| store.ping())).await;
+}
+
+#[tokio::test]
+async fn the_pool_keeps_to_its_size_and_closes_idle_connections() {
+    let server = server();
+    let proxy = testkit::Proxy::raw_to(server.port());
+    let store = store(&format!("{}?pool_size=4&idle_timeout=2s", server.url_through(proxy.port()))).await;
+    fill(&store).await;
+    assert!((3..=5).contains(&proxy.accepted()), "{}", proxy.accepted());
+    until("only the listener is left", async || server.psql(&format!("SELECT count(*) {OURS}")) == "1").await;
+    hold(&store, "a", 1).await;
+}
+
+#[tokio::test]
+async fn renewals_and_releases_pass_a_backlog_of_requests() {
+    let server = server();
+    let (store, admin) = (store(&format!("{}?pool_size=2", server.url())).await, database(&server).await);
+    hold(&store, "a", 1).await;
+    hold(&store, "slow", 1).await;
+    admin.batch_execute("BEGIN; SELECT FROM tenure_lock WHERE name = 'slow' FOR UPDATE").await.unwrap();
+    let (slow, op) = (key("slow"), acquire(2));
+    let mut backlog: Vec<_> = (0..4).map(|_| store.apply(&slow, &op)).collect();
+    assert!(backlog.iter_mut().all(|request| futures_util::FutureExt::now_or_never(request).is_none()));
+    assert!(is_held(done(&store, "a", renew(1)).await));
+    done(&store, "a", release(1)).await;
+    admin.batch_execute("COMMIT").await.unwrap();
+    let replies = join_all(backlog).await;
+    assert!(replies[2..].iter().all(Result::is_ok), "they were still waiting: {replies:?}");
+}
+
+#[tokio::test]
+async fn one_retry_is_enough_after_a_nat_has_forgotten_all_connections() {
+    let server = server();
+    let proxy = testkit::Proxy::raw_to(server.port());
+    let store = store(&server.url_through(proxy.port())).await;
+    hold(&store, "a", 1).await;
+    fill(&store).await;
+    // The store's upkeep ends meanwhile.
+    tokio::time::sleep(ms(300)).await;
+    proxy.strand_requests();
+    assert!(tokio::time::timeout(secs(1), store.apply(&key("a"), &renew(1))).await.is_err());
+    assert!(is_held(done(&store, "a", renew(1)).await));
+}
+
+#[tokio::test]
+async fn a_host_that_accepts_and_hangs_is_passed_over() {
+    let (server, hung) = (server(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let both = server.url().replace('@', &format!("@{},", hung.local_addr().unwrap()));
+    hold(&store(&format!("{both}?connect_timeout=600")).await, "a", 1).await;
+}
+
+#[tokio::test]
+async fn a_hold_survives_a_new_password_and_cut_connections() {
+    let (server, file) = (server(), tempfile::NamedTempFile::new().unwrap());
+    let (url, path) = (add_user(&server, "app", "ALL").replace(":app@", "@"), file.path().to_owned());
+    std::fs::write(&path, "app").unwrap();
+    let by_file = store(&format!("{url}?password_file={}", path.display())).await;
+    let provider = Password::provider(move || tokio::fs::read_to_string(path.clone()));
+    let by_provider = Postgres::builder(&url).unwrap().password(provider).open().await.unwrap();
+    hold(&by_file, "a", 1).await;
+    std::fs::write(&file, "next").unwrap();
+    server.psql("ALTER ROLE app PASSWORD 'next'");
+    server.psql(&format!("SELECT pg_terminate_backend(pid) {OURS}"));
+    until("both listen again", async || {
+        server.psql(&format!("SELECT count(*) {OURS} AND query LIKE 'LISTEN%'")) == "2"
+    })
+    .await;
+    for store in [by_file, by_provider] {
+        until("it renews", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|reply| is_held(reply.outcome)))
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn a_pooler_gets_a_listen_only_in_session_mode() {
+    let server = testkit::Postgres::start_with(&["fsync=off", "log_statement=all"]);
+    server.psql(Postgres::MIGRATION);
+    for (settings, listens) in [("", false), ("server_round_robin = 1", false), ("pool_mode = session", true)] {
+        let pooler = testkit::PgBouncer::start_with(&server, settings);
+        for _ in 0..2 {
+            let store = store(&format!("{}?pool_size=3", pooler.url())).await;
+            assert_eq!(store.capabilities().notifications, listens, "{settings}");
+            fill(&store).await;
+        }
+        assert_eq!(
+            std::fs::read_to_string(server.dir().join("log")).unwrap().contains("LISTEN"),
+            listens,
+            "{settings}"
+        );
+    }
+}
+
+#[cfg(all(feature = "sqlx", feature = "sqlx-09"))]
+#[tokio::test]
+async fn both_versions_of_sqlx_work_through_a_pooler() {
+    const NAME: &str = "it's \\' $2 \"; @ \u{e9}\\";
+    let server = server();
+    let (pooler, direct) = (testkit::PgBouncer::start(&server), client(&server).await);
+    macro_rules! pay {
+        ($sqlx:ident) => {
+            let pool = $sqlx::PgPool::connect_lazy(&pooler.url()).unwrap();
+            let guard =
+                within(Client::new(Postgres::over(pool.clone()).open().await.unwrap()).read(NAME).purpose(NAME))
+                    .await
+                    .unwrap();
+            let mut transaction = pool.begin().await.unwrap();
+            guard.verify(&mut transaction).await.unwrap();
+            transaction.commit().await.unwrap();
+            assert_eq!(direct.info(NAME).await.unwrap().holders[0].purpose.as_deref(), Some(NAME));
+            guard.release().await.unwrap();
+        };
+    }
+    for _ in 0..2 {
+        pay!(sqlx_postgres);
+        pay!(sqlx_postgres_09);
+    }
+}
+
+#[cfg(feature = "sqlx")]
+#[tokio::test]
+async fn a_program_with_a_pool_starts_while_the_server_is_down() {
+    let mut server = server();
+    server.stop();
+    let pool = sqlx_postgres::PgPoolOptions::new().acquire_timeout(secs(1)).connect_lazy(&server.url()).unwrap();
+    let client = Client::new(Postgres::over(pool).lazy());
+    assert!(client.lock("a").try_lock().await.unwrap_err().is_transient());
+    server.restart();
+    within(client.lock("a")).await.unwrap().release().await.unwrap();
+}
+
+#[test]
+fn invalid_options_are_named_and_passwords_are_not() {
+    for (rest, named) in [
+        ("host/db?sslmod=require", "Did you mean sslmode"),
+        ("host/db?sslmode=verify", "verify-full"),
+        ("host/db?sslrootcert=system&sslmode=require", "verify-full"),
+        ("host/db?pool_size=0", "pool_size"),
+        ("host/db?gssencmode=require", "gssencmode"),
+        ("host/db?require_auth=md5", "require_auth"),
+        ("host/db?port=1,2", "one port"),
+        ("host:secret/db", "port"),
+        ("secret@host/db", "percent-encoded"),
+    ] {
+        let error = full_text(&Postgres::builder(&format!("postgres://user:secret@{rest}")).unwrap_err());
+        assert!(error.contains(named) && !error.contains("secret"), "{rest}: {error}");
+    }
+}
+
+#[test]
+fn each_form_names_its_database() {
+    for (url, location) in [
+        ("postgres://u:open?sesame@a:1/db?supa=base-pooler.x&connection_limit=1", "a:1/db"),
+        ("postgresql+asyncpg://u@[::1]:1,b:2/d%20b?ssl=require", "::1:1/d b"),
+        ("postgres://u@a:1/db?host=/run/pg&port=2&dbname=other", "/run/pg:2/other"),
+        ("host=a port = 1 password='x: y' dbname='it\\'s'", "a:1/it's"),
+    ] {
+        assert_eq!(tenure::internals::PostgresServer::new(url).unwrap().location(), format!("postgres://{location}"));
+    }
+}

@@ -1,0 +1,155 @@
+//! The server orders the operations on a busy lock, at a cost that does not grow with the crowd.
+
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use futures_util::future::join_all;
+use tenure::record::Outcome;
+use tenure::store::{PostgresClient, PostgresError, Store};
+
+use super::*;
+
+/// A distant connection that counts its statements about locks.
+#[derive(Clone)]
+struct Far(Arc<tokio_postgres::Client>, Arc<AtomicUsize>);
+
+#[async_trait::async_trait]
+impl PostgresClient for Far {
+    async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
+        self.1.fetch_add(usize::from(!parameters.is_empty() && !statement.contains("clean")), SeqCst);
+        tokio::time::sleep(ms(20)).await;
+        PostgresClient::query(&mut self.0, statement, parameters).await
+    }
+}
+
+async fn far(server: &testkit::Postgres, role: &str) -> (Postgres, Arc<AtomicUsize>) {
+    let far = Far(Arc::new(database(server).await), Arc::default());
+    far.0.batch_execute(&format!("SET ROLE {role}")).await.unwrap();
+    (Postgres::over(far.clone()).open().await.unwrap(), far.1)
+}
+
+/// Two clients take and release read locks until the set is dropped.
+async fn near_readers(server: &testkit::Postgres) -> tokio::task::JoinSet<()> {
+    let mut tasks = tokio::task::JoinSet::new();
+    for id in [101, 102] {
+        let store = store(&server.url()).await;
+        tasks.spawn(async move {
+            loop {
+                done(&store, "a", read(id)).await;
+                done(&store, "a", release(id)).await;
+            }
+        });
+    }
+    tasks
+}
+
+#[tokio::test]
+async fn each_operation_of_a_distant_client_is_one_round_trip() {
+    let server = server();
+    let ((far, trips), _near) = (far(&server, "postgres").await, near_readers(&server).await);
+    assert!(is_held(done(&far, "a", read(1)).await));
+    assert!(is_held(done(&far, "a", renew(1)).await));
+    assert!(matches!(done(&far, "a", acquire(2)).await, Outcome::Busy { ahead: 0, .. }));
+    done(&far, "a", release(1)).await;
+    assert_eq!(trips.load(SeqCst), 4);
+    until("the writer has its turn", async || is_held(done(&far, "a", acquire(2)).await)).await;
+}
+
+#[tokio::test]
+async fn a_distant_client_that_applies_the_rule_itself_gets_its_turn() {
+    let server = server();
+    add_user(&server, "old", "ALL");
+    let ((far, trips), _near) = (far(&server, "old").await, near_readers(&server).await);
+    for _ in 0..5 {
+        assert!(is_held(done(&far, "a", read(1)).await));
+    }
+    assert!(trips.load(SeqCst) <= 50, "{trips:?}");
+}
+
+#[tokio::test]
+async fn readers_never_find_each_other_busy() {
+    let server = server();
+    let reader = async |id| {
+        let store = store(&server.url()).await;
+        for _ in 0..30 {
+            assert!(is_held(done(&store, "a", read(id)).await));
+            done(&store, "a", release(id)).await;
+        }
+    };
+    join_all((1..=6).map(reader)).await;
+}
+
+#[tokio::test]
+async fn impatient_tasks_get_a_semaphore() {
+    let server = server();
+    let clients = [client(&server).await, client(&server).await, client(&server).await];
+    let task = async |client: &Client| {
+        let mut grants = 0;
+        while grants < 3 {
+            if let Ok(guard) = client.semaphore("a", 2).timeout(ms(100)).await {
+                grants += 1;
+                guard.release().await.unwrap();
+            }
+        }
+    };
+    within(join_all(clients.iter().cycle().take(12).map(task))).await;
+}
+
+#[tokio::test]
+async fn a_hand_over_reads_and_writes_no_more_with_a_long_queue() {
+    let server = testkit::Postgres::start_with(&["fsync=off", "autovacuum=off", "full_page_writes=off"]);
+    server.psql(Postgres::MIGRATION);
+    let connection = Arc::new(database(&server).await);
+    let store = Postgres::over(connection.clone()).open().await.unwrap();
+    let spent = async || {
+        let both = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint, seq_tup_read + idx_tup_fetch \
+                    FROM pg_stat_xact_user_tables WHERE relname = 'tenure_request'";
+        let row = connection.query_one(both, &[]).await.unwrap();
+        [row.get::<_, i64>(0), row.get(1)]
+    };
+    let mut costs = Vec::new();
+    for (name, waiters) in [("few", 10), ("many", 2_000)] {
+        hold(&store, name, 1).await;
+        add_waiters(&server, name, waiters);
+        done(&store, name, acquire(2)).await;
+        // The cheapest of three, because the store may clean up during one of them.
+        let mut least = [i64::MAX; 2];
+        for (holder, next) in [(1, 1_001), (1_001, 1_002), (1_002, 1_003)] {
+            connection.batch_execute("BEGIN").await.unwrap();
+            let before = spent().await;
+            done(&store, name, release(holder)).await;
+            hold(&store, name, next).await;
+            done(&store, name, acquire(holder)).await;
+            let after = spent().await;
+            connection.batch_execute("COMMIT").await.unwrap();
+            least = [0, 1].map(|n| least[n].min(after[n] - before[n]));
+        }
+        costs.push(least);
+    }
+    assert!((0..2).all(|n| costs[1][n] < 2 * costs[0][n]), "bytes of log and rows read: {costs:?}");
+}
+
+#[tokio::test]
+async fn many_locks_are_renewed_and_read_in_one_round_trip_each() {
+    let server = server();
+    let ((far, trips), near) = (far(&server, "postgres").await, store(&server.url()).await);
+    hold(&near, "c", 1).await;
+    done(&near, "a", read(2)).await;
+    server.psql("INSERT INTO tenure_lock VALUES ('damaged', 1, 1, tenure_now() * 2, NULL, 'nonsense')");
+    let ops = [("c", 1), ("damaged", 1), ("b", 1), ("a", 2)].map(|(name, id)| (key(name), renew(id)));
+    let expected = [Ok(true), Err(ErrorKind::Corrupt), Ok(false), Ok(true)];
+    let renewed = far.apply_many(&ops).await.into_iter().map(|reply| reply.map(|reply| is_held(reply.outcome)));
+    assert_eq!(renewed.map(|one| one.map_err(|error| error.kind())).collect::<Vec<_>>(), expected);
+    let read =
+        far.read_many(&ops.map(|(key, _)| key)).await.into_iter().map(|read| read.map(|read| !read.record.is_empty()));
+    assert_eq!(read.map(|one| one.map_err(|error| error.kind())).collect::<Vec<_>>(), expected);
+    assert_eq!(trips.load(SeqCst), 2);
+}
+
+#[tokio::test]
+async fn the_requests_of_an_abandoned_lock_are_deleted() {
+    let server = server();
+    add_waiters(&server, "abandoned", 3);
+    server.psql("UPDATE tenure_request SET until = 5");
+    done(&store(&server.url()).await, "a", read(1)).await;
+    until("they are gone", async || server.psql("SELECT name FROM tenure_request") == "a").await;
+}

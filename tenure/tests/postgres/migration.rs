@@ -1,0 +1,116 @@
+//! Where the tables are, who may use them, and databases that an earlier version has migrated.
+
+use tenure::record::{Outcome, RequestId};
+use tenure::store::{Note, Store};
+
+use super::*;
+
+#[tokio::test]
+async fn holds_and_queues_outlast_migrations_in_both_directions() {
+    let server = server_with(EARLIER);
+    let url = add_user(&server, "app", "SELECT, INSERT, UPDATE, DELETE");
+    let before = store(&url).await;
+    hold(&before, "a", 1).await;
+    done(&before, "a", acquire(2)).await;
+    let error = before.note_store().unwrap().list().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Missing && error.to_string().contains("tenure migrate"), "{error}");
+
+    server.psql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC");
+    server.psql(Postgres::MIGRATION);
+    let after = store(&url).await;
+    assert_eq!(after.note_store().unwrap().list().await.unwrap(), []);
+    let turns = [(&before, 1), (&before, 2), (&after, 3), (&after, 4), (&before, 5), (&after, 6)];
+    for (store, id) in &turns[2..] {
+        done(*store, "a", acquire(*id)).await;
+    }
+    assert_eq!(server.psql("SELECT count(*) FROM tenure_request"), "6", "the user has got the rights");
+    let mut last = 0;
+    for (store, id) in turns {
+        server.psql(if id % 2 == 0 { EARLIER } else { Postgres::MIGRATION });
+        let Outcome::Held { fence, .. } = done(store, "a", acquire(id)).await else { panic!("it is the turn of {id}") };
+        assert!(std::mem::replace(&mut last, fence) < fence);
+        for other in [&before, &after] {
+            assert!(!is_held(done(other, "a", read(9)).await));
+            assert_eq!(holders(other, "a").await, [RequestId::new(id)]);
+        }
+        done(store, "a", release(id)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_schema_with_the_name_of_the_user_gets_no_second_table() {
+    let server = server();
+    let url = add_user(&server, "app", "ALL");
+    server.psql("CREATE SCHEMA app AUTHORIZATION app; CREATE SCHEMA postgres");
+    Postgres::migrate(&url).await.unwrap();
+    Postgres::migrate(&server.url()).await.unwrap();
+    assert_eq!(server.psql("SELECT DISTINCT schemaname FROM pg_tables WHERE tablename LIKE 'tenure%'"), "public");
+    hold(&store(&server.url()).await, "a", 1).await;
+
+    server.psql(&format!("SET ROLE app; {EARLIER}"));
+    assert_refused(&url, ErrorKind::Mismatch, "two tables").await;
+    assert!(!is_held(done(&store(&format!("{url}?schema=public")).await, "a", try_acquire(2)).await));
+}
+
+#[tokio::test]
+async fn a_named_schema_works_through_a_pooler_and_is_never_guessed() {
+    let server = server_with(r#"CREATE SCHEMA "It's @""#);
+    let pooler = testkit::PgBouncer::start(&server);
+    let url = format!("{}?schema=It's%20%40&pgbouncer=true", pooler.url());
+    Postgres::migrate(&url).await.unwrap();
+    assert_refused(&pooler.url(), ErrorKind::Missing, "in the schema \"It's @\"").await;
+    assert_eq!(Postgres::migrate(&pooler.url()).await.unwrap_err().kind(), ErrorKind::Mismatch);
+    Postgres::migrate(&format!("{}?currentSchema=PUBLIC", server.url())).await.unwrap();
+
+    let named = store(&url).await;
+    hold(&named, "a", 1).await;
+    assert!(is_held(done(&named, "b", read(1)).await));
+    let renewals = named.apply_many(&[(key("a"), renew(1)), (key("b"), renew(1))]).await;
+    assert!(renewals.into_iter().all(|reply| is_held(reply.unwrap().outcome)));
+    done(&named, "a", release(1)).await;
+    named.note_store().unwrap().raise(&key("a"), &Note::new(1, "x").unwrap()).await.unwrap();
+    assert_eq!((named.scan().await.unwrap(), holders(&named, "b").await.len()), (vec![key("b")], 1));
+    assert_eq!(server.psql("SELECT name FROM tenure_lock UNION SELECT name FROM tenure_note"), "");
+}
+
+#[tokio::test]
+async fn reading_needs_only_select_and_each_missing_right_is_named() {
+    let server = server();
+    hold(&store(&server.url()).await, "a", 1).await;
+    let url = add_user(&server, "app", "SELECT");
+    for (change, advice) in [
+        ("SELECT", "INSERT, UPDATE"),
+        (Postgres::MIGRATION, "INSERT, UPDATE"),
+        ("ALTER ROLE app SET default_transaction_read_only = on", "accepts no writes"),
+        ("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC", "EXECUTE"),
+    ] {
+        server.psql(change);
+        let store = store(&url).await;
+        assert_eq!((store.scan().await.unwrap(), holders(&store, "a").await.len()), (vec![key("a")], 1));
+        let error = store.apply(&key("b"), &acquire(1)).await.unwrap_err();
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+    server.psql("REVOKE USAGE ON SCHEMA public FROM PUBLIC");
+    assert_refused(&url, ErrorKind::Missing, "USAGE").await;
+    server.psql("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC");
+    assert_refused(&url, ErrorKind::Denied, "CONNECT").await;
+    assert_refused(&url.replace(":app@", ":wrong@"), ErrorKind::Denied, "password in the URL").await;
+}
+
+#[tokio::test]
+async fn a_note_only_rises_and_survives_a_crash() {
+    let mut server = testkit::Postgres::start_with(&["fsync=off", "synchronous_commit=off", "wal_writer_delay=10s"]);
+    server.psql(Postgres::MIGRATION);
+    let (name, before) = (key("a\0%"), store(&server.url()).await);
+    let [low, high, same] =
+        [(9, "low"), (u128::MAX, "\0"), (u128::MAX, "")].map(|(n, text)| Note::new(n, text).unwrap());
+    for (note, stored) in [(&low, &low), (&high, &high), (&same, &high), (&low, &high)] {
+        assert_eq!(&before.note_store().unwrap().raise(&name, note).await.unwrap(), stored);
+    }
+    server.restart();
+    let after = store(&server.url()).await;
+    let notes = after.note_store().unwrap();
+    assert_eq!((notes.get(&name).await.unwrap(), notes.list().await.unwrap()), (Some(high), vec![name.clone()]));
+    notes.remove(&name).await.unwrap();
+    assert_eq!(notes.get(&name).await.unwrap(), None);
+}
