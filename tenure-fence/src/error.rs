@@ -30,7 +30,7 @@ impl Error {
         Self { kind, message: message.into(), source: None }
     }
 
-    #[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx"))]
+    #[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
     pub(crate) fn with_source(
         kind: ErrorKind,
         message: impl Into<String>,

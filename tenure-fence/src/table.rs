@@ -1,4 +1,4 @@
-#[cfg(any(feature = "tokio-postgres", feature = "sqlx"))]
+#[cfg(any(feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
 mod postgres;
 #[cfg(feature = "rusqlite")]
 mod sqlite;
@@ -27,6 +27,7 @@ use crate::{Error, ErrorKind, Result};
     doc = "    * [`check_tokio_postgres`](Self::check_tokio_postgres) for tokio-postgres 0.7;"
 )]
 #[cfg_attr(feature = "sqlx", doc = "    * [`check_sqlx`](Self::check_sqlx) for sqlx 0.8 on Postgres;")]
+#[cfg_attr(feature = "sqlx-09", doc = "    * [`check_sqlx_09`](Self::check_sqlx_09) for sqlx 0.9 on Postgres;")]
 ///     * [`postgres_statement`](Self::postgres_statement) and [`sqlite_statement`](Self::sqlite_statement) for other
 ///       clients.
 /// 3. If the check fails, roll the transaction back.
@@ -162,7 +163,7 @@ impl FenceTable {
     }
 }
 
-#[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx"))]
+#[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
 mod shared {
     use crate::gate::no_fence;
     use crate::{Error, ErrorKind, Fence, Result};

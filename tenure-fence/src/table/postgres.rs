@@ -7,6 +7,35 @@ use crate::{Error, ErrorKind, Fence, Result};
 const POISON: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = 'TF409', \
     MESSAGE = 'tenure: a fencing token was too old, so this transaction cannot be committed'; END $$";
 
+/// The check for each version of sqlx. `$sql` makes a statement of a `&str`.
+#[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
+macro_rules! check_sqlx {
+    ($core:ident, $sql:path, $table:ident, $tx:ident, $resource:ident, $fence:ident) => {{
+        use $core::{connection::Connection, executor::Executor, query::query, row::Row};
+        let number = number($resource, $fence)?;
+        if !$tx.is_in_transaction() {
+            let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let explain = |error: $core::error::Error| {
+            let state = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
+            $table.explain_postgres(state.as_deref(), error)
+        };
+        let statement = $table.postgres_statement();
+        // Behind a pooler, a statement with a name would stay on a connection that others use.
+        let check = query($sql(statement.as_str())).persistent(false).bind($resource).bind(number);
+        // With the methods of the query instead, the compiler cannot prove that this future is `Send`.
+        if $tx.execute(check).await.map_err(explain)?.rows_affected() == 1 {
+            return Ok(());
+        }
+        let newest = $table.newest_statement();
+        let newest = $tx.fetch_optional(query($sql(newest.as_str())).persistent(false).bind($resource)).await;
+        let newest = newest.ok().flatten().and_then(|row| row.try_get(0).ok());
+        let _ = $tx.execute(POISON).await;
+        Err(stale($resource, $fence, newest))
+    }};
+}
+
 impl FenceTable {
     /// Accepts `fence` for `resource`, unless a newer one was committed, as part of the transaction. It takes one round
     /// trip, and waits while another transaction for the same resource is open.
@@ -88,28 +117,28 @@ impl FenceTable {
     /// The fence may have been accepted within the transaction. Drop the transaction too.
     #[cfg(feature = "sqlx")]
     pub async fn check_sqlx(&self, tx: &mut sqlx_postgres::PgConnection, resource: &str, fence: Fence) -> Result<()> {
-        use sqlx_core::{connection::Connection, executor::Executor, query::query, row::Row};
-        use sqlx_postgres::Postgres;
-        let number = number(resource, fence)?;
-        if !tx.is_in_transaction() {
-            let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        let explain = |error: sqlx_core::error::Error| {
-            let state = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
-            self.explain_postgres(state.as_deref(), error)
-        };
-        let statement = self.postgres_statement();
-        // With the methods of the query instead, the compiler cannot prove that this future is `Send`.
-        let checked = tx.execute(query::<Postgres>(&statement).bind(resource).bind(number)).await;
-        if checked.map_err(explain)?.rows_affected() == 1 {
-            return Ok(());
-        }
-        let newest = self.newest_statement();
-        let newest = tx.fetch_optional(query::<Postgres>(&newest).bind(resource)).await;
-        let newest = newest.ok().flatten().and_then(|row| row.try_get(0).ok());
-        let _ = tx.execute(POISON).await;
-        Err(stale(resource, fence, newest))
+        check_sqlx!(sqlx_core, std::convert::identity, self, tx, resource, fence)
+    }
+
+    /// Accepts `fence` for `resource`, unless a newer one was committed, as part of a transaction of sqlx 0.9. It waits while
+    /// another transaction for the same resource is open.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Stale`] for an old fence, [`ErrorKind::Retry`] if the transaction has to run again, and
+    /// [`ErrorKind::Invalid`] without the table, the rights or a transaction. After any error, do not commit.
+    ///
+    /// # Cancel safety
+    ///
+    /// The fence may have been accepted within the transaction. Drop the transaction too.
+    #[cfg(feature = "sqlx-09")]
+    pub async fn check_sqlx_09(
+        &self,
+        tx: &mut sqlx_postgres_09::PgConnection,
+        resource: &str,
+        fence: Fence,
+    ) -> Result<()> {
+        check_sqlx!(sqlx_core_09, sqlx_core_09::sql_str::AssertSqlSafe, self, tx, resource, fence)
     }
 
     fn newest_statement(&self) -> String {
