@@ -6,9 +6,9 @@ use crate::exit::{Failure, Result};
 use crate::output::Output;
 use crate::store::Choice;
 
-/// Creates the table for locks in a Postgres database.
+/// Creates the tables for locks in a Postgres database.
 pub(crate) async fn migrate(store: &Choice, out: Output) -> Result<u8> {
-    if !store.url().starts_with("postgres") {
+    if !store.url().to_ascii_lowercase().starts_with("postgres") {
         return Err(Failure::usage("only a Postgres store has a table: give its URL with --store postgres://HOST/DB"));
     }
     Postgres::migrate(store.url()).await?;

@@ -17,12 +17,14 @@ pub(super) async fn check(store: &Choice, findings: &mut Findings) -> bool {
         Ok(client) => client,
         Err(error) => {
             let is_up = !error.is_transient();
-            let fix: &[&str] = if error.kind() == tenure::ErrorKind::Missing { &["tenure migrate"] } else { &[] };
+            let fix: &[&str] = if error.to_string().contains("`tenure migrate`") { &["tenure migrate"] } else { &[] };
             findings.error("open", Failure::from(error).message, CANNOT_OPEN, fix);
             return is_up;
         }
     };
-    findings.ok("open", "it has the table for locks, and this user may write to it");
+    let Ok(mut server) = PostgresServer::new(store.url()) else { return true };
+    tables(&server, findings).await;
+    primaries(&server, findings).await;
     if client.store().capabilities().notifications {
         findings.ok("notifications", "they arrive");
     } else {
@@ -30,12 +32,16 @@ pub(super) async fn check(store: &Choice, findings: &mut Findings) -> bool {
         let fix = ["add ?listen_url=URL to the store's URL, with a direct connection and percent-encoded"];
         findings.note("notifications", "they do not arrive", why, &fix);
     }
-    for (name, value) in settings(store).await {
+    for (name, value) in settings(&mut server).await {
         match (&*name, &*value) {
             ("server_version_num", number) if number.parse().is_ok_and(|number: u32| number < OLDEST) => {
                 findings.error("version", number, "Only version 12 and newer are supported.", &["update the server"]);
             }
             ("server_version_num", number) => findings.ok("version", number),
+            ("transaction_read_only", "on") => {
+                let fix = ["connect to the primary, or set default_transaction_read_only = off"];
+                findings.error("role", "it accepts no writes", "Locks can be listed here, but not taken.", &fix);
+            }
             ("fsync" | "full_page_writes", "off") => {
                 let why = "A crash of the machine may lose locks that are held, and damage the database.";
                 findings.error("durability", format!("{name} = off"), why, &[&format!("set {name} = on")]);
@@ -50,11 +56,56 @@ pub(super) async fn check(store: &Choice, findings: &mut Findings) -> bool {
     true
 }
 
+async fn tables(server: &PostgresServer, findings: &mut Findings) {
+    const GRANTS: [&str; 2] = [
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock, tenure_request, tenure_note TO this user",
+        "grant it EXECUTE on the functions whose names begin with tenure_",
+    ];
+    const SLOW: &str = "Locks are safe, but a crowd on one lock is slow, and a distant client may lose its hold.";
+    let (table, others) = match server.lock_tables().await {
+        Ok(tables) => tables,
+        Err(error) => return findings.error("open", Failure::from(error).message, CANNOT_OPEN, &[]),
+    };
+    if table.may_lock {
+        findings.ok("open", "it has the table for locks, and this user may write to it");
+    } else {
+        findings.error("open", "this user lacks rights that locks need", "It can still list them.", &GRANTS);
+    }
+    if !table.is_current {
+        findings.warning("migration", "an earlier version ran the last migration", SLOW, &["tenure migrate"]);
+    } else if table.may_lock && !table.has_all_rights {
+        findings.warning("rights", "this user may not use tenure_request", SLOW, &GRANTS[..1]);
+    }
+    if !others.is_empty() {
+        let names: Vec<_> = others.iter().map(|other| &other.schema).take(10).collect();
+        let found =
+            format!("the locks are in the schema {:?}, and further tables for locks in {names:?}", table.schema);
+        let fix = ["give all clients that share locks the same ?schema=NAME", "drop the tables that nobody needs"];
+        findings.warning("schema", found, "Clients of different tables do not exclude each other.", &fix);
+    }
+}
+
+/// Clients take any host that accepts writes, so all of these have to be one server.
+async fn primaries(server: &PostgresServer, findings: &mut Findings) {
+    let statement = "SELECT extract(epoch FROM pg_postmaster_start_time())::text WHERE current_setting('transaction_read_only') = 'off'";
+    let (hosts, mut started) = (server.hosts(), std::collections::BTreeSet::new());
+    if hosts.len() == 1 {
+        return;
+    }
+    for mut host in hosts {
+        started.extend(host.query(statement, &[]).await.unwrap_or_default());
+    }
+    if started.len() > 1 {
+        let (found, why) =
+            (format!("{} servers of the URL accept writes", started.len()), "Each of them grants the same lock.");
+        findings.error("hosts", found, why, &["list only one primary and its standbys"]);
+    }
+}
+
 /// The server's settings that matter for locks.
-async fn settings(store: &Choice) -> Vec<(String, String)> {
+async fn settings(server: &mut PostgresServer) -> Vec<(String, String)> {
     let statement = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
-                     ('server_version_num', 'fsync', 'full_page_writes', 'synchronous_standby_names')";
-    let Ok(mut server) = PostgresServer::new(store.url()) else { return Vec::new() };
+                     ('server_version_num', 'transaction_read_only', 'fsync', 'full_page_writes', 'synchronous_standby_names')";
     let lines = server.query(statement, &[]).await.unwrap_or_default();
     lines.iter().filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect()
 }
