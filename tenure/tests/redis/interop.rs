@@ -95,8 +95,7 @@ async fn plain_names_are_shared_with_redis_py() {
     assert_eq!(python.eval("client.lock('job').acquire(blocking=False)").await, "False");
     guard.release().await.unwrap();
     assert_eq!(python.eval("client.lock('job').acquire(blocking=False)").await, "True");
-    let error = client.list().await.unwrap_err();
-    assert_eq!(error.kind(), tenure::ErrorKind::Unsupported, "{error}");
+    assert!(client.list().await.unwrap().is_empty(), "the lock of redis-py looks like any other key");
     let quorum = tenure::open("redlock://a,b,c?names=plain").await.map(drop).unwrap_err();
     assert!(quorum.to_string().contains("names=plain"), "{quorum}");
 }

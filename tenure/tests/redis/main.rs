@@ -10,6 +10,7 @@ mod common;
 mod faults;
 mod interop;
 mod recipes;
+mod released;
 mod sentinel;
 mod store;
 
@@ -31,6 +32,32 @@ fn calls(server: &testkit::Redis, command: &str) -> u64 {
     let (stats, name) = (server.command(&["INFO", "commandstats"]), format!("cmdstat_{command}:calls="));
     let count = stats.lines().find_map(|line| line.strip_prefix(&name)?.split(',').next());
     count.map_or(0, |count| count.parse().unwrap())
+}
+
+/// A number in the server's `INFO`.
+fn info(server: &testkit::Redis, name: &str) -> u64 {
+    let info = server.command(&["INFO"]);
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().parse().unwrap()
+}
+
+/// The fence of a grant.
+fn fence_of(outcome: tenure::record::Outcome) -> u64 {
+    let tenure::record::Outcome::Held { fence, .. } = outcome else { panic!("not held: {outcome:?}") };
+    fence
+}
+
+/// Carries out operations on one lock in their order, which must all succeed.
+async fn all_done(
+    store: &Redis,
+    name: &str,
+    ops: impl IntoIterator<Item = tenure::record::Op>,
+) -> Vec<tenure::record::Outcome> {
+    let (ops, mut outcomes): (Vec<_>, _) = (ops.into_iter().map(|op| (key(name), op)).collect(), Vec::new());
+    for ops in ops.chunks(100) {
+        outcomes
+            .extend(tenure::store::Store::apply_many(store, ops).await.into_iter().map(|reply| reply.unwrap().outcome));
+    }
+    outcomes
 }
 
 /// How many connections the server has, without the one that asks.

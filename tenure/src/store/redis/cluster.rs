@@ -20,9 +20,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Cmd, ServerError, Value};
 use tokio::task::JoinHandle;
 
-use super::connection::{ServerConnection, Target, Transport};
+use super::connection::{ServerConnection, Target};
 use super::keys::{SLOTS, slot_of};
-use super::scripts;
+use super::scripts::{self, LOCK, Script};
+use super::transport::Transport;
 use super::url::{Address, Config};
 use crate::base::env::{self, Env};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -82,6 +83,17 @@ impl Cluster {
         self.map().masters.values().cloned().collect()
     }
 
+    /// Each master that has slots, and one of them.
+    pub(super) fn shards(&self) -> Vec<(ServerConnection, u16)> {
+        let map = self.map();
+        let shard = |master: &Arc<Master>| {
+            let slot =
+                map.owners.iter().position(|owner| owner.as_ref().is_some_and(|owner| Arc::ptr_eq(owner, master)))?;
+            Some((master.connection.clone(), slot as u16))
+        };
+        map.masters.values().filter_map(shard).collect()
+    }
+
     /// The master that has the slot of a key, if that is known.
     pub(super) fn owner(&self, key: &str) -> Option<Arc<Master>> {
         self.map().owners.get(usize::from(slot_of(key.as_bytes())))?.clone()
@@ -92,13 +104,19 @@ impl Cluster {
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(super) async fn run(self: &Arc<Self>, key: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        key: &str,
+        script: &Script,
+        commands: &[Cmd],
+        last: Option<&Cmd>,
+    ) -> Result<Vec<Value>> {
         let mut next = self.owner(key).map(|owner| (owner, false));
         for _ in 0..HOPS {
             let Some((master, is_asking)) = next else { break };
             let answers = match is_asking {
-                true => ask(&master.connection, commands).await,
-                false => scripts::run(&master.connection, commands, None).await,
+                true => scripts::run(&Asking(&master.connection), script, commands, last).await,
+                false => scripts::run(&master.connection, script, commands, last).await,
             };
             let answers = answers.inspect_err(|_| self.refresh())?;
             let Some(Value::ServerError(error)) = answers.first() else { return Ok(answers) };
@@ -131,7 +149,7 @@ impl Cluster {
                 return Ok(answers.split_off(1));
             }
         }
-        self.run(key, commands).await
+        self.run(key, &LOCK, commands, None).await
     }
 
     /// All keys that match a pattern.
@@ -258,13 +276,18 @@ impl Master {
     }
 }
 
-/// Sends commands to a node that is receiving their slot.
-async fn ask(node: &ServerConnection, commands: &[Cmd]) -> Result<Vec<Value>> {
-    // The node may not have the scripts yet.
-    let mut all = scripts::load_all().to_vec();
-    let first = all.len() + 1;
-    all.extend(commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]));
-    Ok(node.send(&all).await?.into_iter().skip(first).step_by(2).collect())
+/// A node that is receiving the slot of the commands.
+struct Asking<'a>(&'a ServerConnection);
+
+impl Transport for Asking<'_> {
+    fn server(&self) -> &str {
+        self.0.server()
+    }
+
+    async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let all: Vec<Cmd> = commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
+        Ok(self.0.send(&all).await?.into_iter().skip(1).step_by(2).collect())
+    }
 }
 
 /// The address in `MOVED 3999 host:port`. A node that does not know its own host is reached at the host that was asked.

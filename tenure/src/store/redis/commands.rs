@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use redis::{Cmd, Value};
+use redis::{Cmd, ConnectionAddr, Value};
 
-use super::connection::{ServerConnection, Target, Transport};
-use super::errors;
+use super::connection::{ServerConnection, Target};
 pub use super::scripts::Script as RedisScript;
+use super::transport::Transport;
 use super::url::{Config, Place};
+use super::{errors, scripts};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -98,13 +99,7 @@ impl RedisCommands {
         let mut call = redis::cmd("EVALSHA");
         call.arg(&script.sha).arg(keys.len());
         keys.iter().chain(args).for_each(|arg| _ = call.arg(arg));
-        let value = match self.connection.one(&call).await? {
-            Value::ServerError(error) if error.code() == "NOSCRIPT" => {
-                self.ask(what, &script.load()).await?;
-                self.connection.one(&call).await?
-            }
-            value => value,
-        };
+        let value = scripts::run(&self.connection, script, &[call], None).await?.pop().unwrap_or_default();
         errors::check(&self.server, || what.to_owned(), value)
     }
 
@@ -152,9 +147,9 @@ impl RedisCommands {
 /// The URL with the options that select the keys, without user and password.
 fn public_url(config: &Config, url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or("redis");
-    let (Config { server, prefix, .. }, db) = (config, config.login.db());
-    let (place, mut options) = match scheme {
-        "redis+unix" if db != 0 => (server.clone(), vec![format!("db={db}")]),
+    let (Config { server, prefix, .. }, db) = (config, config.login.database);
+    let (place, mut options) = match config.place {
+        Place::Server(ConnectionAddr::Unix(_)) if db != 0 => (server.clone(), vec![format!("db={db}")]),
         _ if db != 0 => (format!("{server}/{db}"), Vec::new()),
         _ => (server.clone(), Vec::new()),
     };

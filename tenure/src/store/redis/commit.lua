@@ -1,5 +1,5 @@
-#!lua
 -- Commits a transaction, if its locks are held and each of its steps will succeed. `commit.rs` sends the arguments.
+-- `record.lua`, `crowd.lua` and `legacy.lua` come before this part.
 --
 --   KEYS   the outcome, the locks, the key of each step
 --   ARGV   the latest time for a commit, how many milliseconds to keep the outcome, whether to write it again, the number of locks
@@ -30,21 +30,27 @@ local now = time[1] * 1000000 + time[2]
 if now > limit then return 'T' end
 
 -- The fence under which a request holds a lock. `lock.lua` describes the values.
-local function fence_of(text, id)
-  if string.sub(text, 1, #id) == id then
-    local ms, number = string.match(text, '^%S+ (%d+)%-(%d+) ')
-    return ms and ms * 1000 + number or 0
+local function fence_of(key, id)
+  local text = may('GETRANGE', key, 0, 511) and redis.pcall('GETRANGE', key, 0, 511)
+  local r = type(text) == 'string' and is_crowd(text) and new_index(key, new_record()).open(text)
+  if not r then
+    text = call('MGET', key)[1] or call('TYPE', key).ok == 'hash' and {} or ''
+    r = read_legacy(key, text, now)
   end
-  local record = string.sub(text, 1, 3) == 't=\134' and cmsgpack.unpack(string.sub(text, 3))
-  for _, e in ipairs(record and record.holders or {}) do
-    if e.id == id and e.ends > now then return e.fence end
+  if not r and type(text) == 'string' then
+    if sub(text, 1, #id) == id then
+      local ms, number = string.match(text, '^%S+ (%d+)%-(%d+) ')
+      return ms and ms * 1000 + number or 0
+    end
+    r = sub(text, 1, 3) == 't=\134' and from_fields(cmsgpack.unpack(sub(text, 3)), now)
   end
+  local e = r and find(r, id)
+  return e and e.list == HOLDERS and e.ends > now and e.fence
 end
 
 local function lost_lock()
   for n = 1, locks do
-    local text, id, fence = call('MGET', KEYS[1 + n])[1], ARGV[3 + 2 * n], tonumber(ARGV[4 + 2 * n])
-    local known = text and fence_of(text, id)
+    local known, fence = fence_of(KEYS[1 + n], ARGV[3 + 2 * n]), tonumber(ARGV[4 + 2 * n])
     -- A later fence than the known one is from a hold that was passed on within its process.
     if not known or fence < known then return 'L' .. KEYS[1 + n] end
   end

@@ -11,20 +11,20 @@
 //! Then it fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the session ends before the reply,
 //! the command fails as [`NoReply`](ErrorKind::NoReply).
 
-use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use redis::{Cmd, PushKind, Value};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::data_loss::{Run, hello};
+use super::data_loss::Run;
 use super::keys::Keys;
+use super::role::{self, Identity, Role};
 use super::sentinel::Sentinels;
 use super::socket::{Push, Socket};
+use super::transport::Transport;
 use super::url::{Address, Config};
 use super::user_connection::{self, RedisConnection};
 use super::{dial, errors};
@@ -32,6 +32,7 @@ use crate::base::env::{self, Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::{Inbox, Micros, Notification, NotificationKind};
 use crate::store::Hub;
+use crate::store::net::listener::keep_listening;
 
 /// How long a command waits for a session that is not the first one.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
@@ -39,60 +40,6 @@ const CONNECT_WAIT: Duration = Duration::from_secs(1);
 const REPLICA_LIMIT: Duration = Duration::from_millis(500);
 /// The shortest and the longest pause between two attempts to connect.
 const CONNECT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
-/// The shortest and the longest pause after the server refused a subscription.
-const SUBSCRIBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-
-/// Sends commands to a server. An error that the server itself answers is a value, not an `Err`.
-pub(super) trait Transport: Send + Sync + 'static {
-    /// The server, as messages name it.
-    fn server(&self) -> &str;
-
-    /// Sends commands together. The replies have the order of the commands. So has what the server does, except on a connection of
-    /// the program.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::NoReply`] if the server may have run the commands. After any other error it has not.
-    fn send(&self, commands: &[Cmd]) -> impl Future<Output = Result<Vec<Value>>> + Send;
-
-    /// Sends one command.
-    ///
-    /// # Errors
-    ///
-    /// As [`send`](Self::send).
-    fn one(&self, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
-        async { Ok(self.send(std::slice::from_ref(command)).await?.pop().unwrap_or_default()) }
-    }
-
-    /// Sends a command that only reads. Errors call it `what`.
-    fn ask(&self, what: &str, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
-        async move {
-            let value = self.one(command).await.map_err(errors::of_reading)?;
-            errors::check(self.server(), || what.to_owned(), value)
-        }
-    }
-
-    /// All keys that match a pattern.
-    fn scan(&self, what: &str, pattern: &str) -> impl Future<Output = Result<BTreeSet<Vec<u8>>>> + Send {
-        async move {
-            let (mut found, mut cursor) = (BTreeSet::new(), b"0".to_vec());
-            loop {
-                let mut command = redis::cmd("SCAN");
-                command.arg(&cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(1_000);
-                let page = self.ask(what, &command).await?;
-                let (next, keys): (_, Vec<Vec<u8>>) = redis::from_redis_value(page).map_err(|error| {
-                    let message = format!("{what}: unexpected answer from Redis at {}", self.server());
-                    Error::with_source(ErrorKind::Corrupt, message, error)
-                })?;
-                found.extend(keys);
-                cursor = next;
-                if cursor == b"0" {
-                    return Ok(found);
-                }
-            }
-        }
-    }
-}
 
 /// The server to connect to.
 pub(super) enum Target {
@@ -114,8 +61,9 @@ struct Inner {
     target: Arc<Target>,
     /// The program's connection, which then gets all commands. Ours is only for notifications.
     user: Option<Arc<dyn RedisConnection>>,
+    role_of_user: Mutex<Role>,
     hub: Hub,
-    /// Where this store's notifications are published; empty without notifications.
+    /// Where this store's notifications are published.
     channel: Arc<str>,
     /// Whether each session subscribes to `channel`.
     subscribes: AtomicBool,
@@ -141,6 +89,8 @@ struct State {
 
 struct Session {
     socket: Socket,
+    identity: Identity,
+    role: Mutex<Role>,
     opened: Moment,
     run: Run,
     /// The user lacked a right.
@@ -170,14 +120,77 @@ impl ServerConnection {
         Self(Arc::new(Inner { user, hub, channel, marker, kept_since, ..Inner::new(config, target, env) }))
     }
 
-    /// Asks for the server's version and role. Redis 6.0 needs to know the protocol, too. On the program's connection that could
-    /// change it.
-    pub(super) fn hello(&self) -> Cmd {
-        let mut hello = redis::cmd("HELLO");
+    /// What the server says about itself, and whether it can push notifications.
+    pub(super) async fn identity(&self) -> Result<(Identity, bool)> {
         if self.0.user.is_none() {
-            hello.arg(3);
+            let session = self.session().await?;
+            return Ok((session.identity.clone(), session.socket.has_pushes));
         }
-        hello
+        Ok((self.ask_role(None).await?, !self.0.config.is_resp2))
+    }
+
+    /// The role of the server behind a session, or behind the program's connection.
+    fn role<'a>(&'a self, session: Option<&'a Session>) -> MutexGuard<'a, Role> {
+        session.map_or(&self.0.role_of_user, |session| &session.role).lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn ask_role(&self, session: Option<&Session>) -> Result<Identity> {
+        let asked = self.0.env.now();
+        let answers = self.send_on(session, &[who(session), Role::setting()]).await.map_err(errors::of_reading)?;
+        let identity = Identity::of(&answers[0]);
+        *self.role(session) = Role::new(&identity, &answers[1], asked);
+        Ok(identity)
+    }
+
+    /// Writes, and asks for the server's role; see `role.rs`.
+    async fn write_checked(&self, session: Option<&Session>, commands: &[Cmd]) -> Result<Vec<Value>> {
+        // The next attempt to connect may find the new master.
+        let leave = || session.iter().for_each(|session| self.0.lost(&session.ended));
+        let was_replica = matches!(*self.role(session), Role::Replica);
+        if was_replica && self.ask_role(session).await?.is_replica {
+            leave();
+            return Ok(vec![role::refusal(); commands.len()]);
+        }
+        let asked = self.0.env.now();
+        let mut replies = self.send_on(session, &[commands, &[who(session)]].concat()).await?;
+        if !Identity::of(&replies.pop().unwrap_or_default()).is_replica {
+            if let Role::Master { since, .. } = &mut *self.role(session) {
+                *since = asked;
+            }
+            return Ok(replies);
+        }
+        *self.role(session) = Role::Replica;
+        leave();
+        if replies.iter().all(|reply| matches!(reply, Value::ServerError(_))) {
+            return Ok(replies);
+        }
+        // It may have been a master until just after the write.
+        let problem =
+            "has become a replica, so its answer does not count. Connect to its master, or use redis-sentinel://";
+        Err(Error::new(ErrorKind::NoReply, format!("Redis at {} {problem}", self.server())))
+    }
+
+    /// The session for commands; none if they go to the program's connection.
+    async fn own_session(&self) -> Result<Option<Arc<Session>>> {
+        if self.0.user.is_some() { Ok(None) } else { self.session().await.map(Some) }
+    }
+
+    async fn send_on(&self, session: Option<&Session>, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let Some(session) = session else {
+            let user = self.0.user.as_deref().expect("commands without a session are for the program's connection");
+            return Box::pin(user_connection::send(user, self.server(), commands)).await;
+        };
+        let mut replies =
+            session.socket.send(commands).await.map_err(|error| errors::no_reply(self.server(), &error))?;
+        for reply in &mut replies {
+            errors::reveal(reply);
+            // The next attempt to connect finds the new master, or logs in with the new password.
+            if matches!(reply, Value::ServerError(error) if matches!(error.code(), "READONLY" | "UNBLOCKED" | "NOAUTH"))
+            {
+                self.0.lost(&session.ended);
+            }
+        }
+        Ok(replies)
     }
 
     /// Connects now.
@@ -197,15 +210,12 @@ impl ServerConnection {
     /// Subscribes this and all later sessions to the store's channel. Returns at once. All waiters are woken when it is done,
     /// as they may have missed a notification.
     pub(super) fn subscribe(&self) {
-        if self.0.channel.is_empty()
-            || self.0.subscribes.load(Ordering::Relaxed)
-            || self.0.subscribes.swap(true, Ordering::AcqRel)
-        {
+        if self.0.subscribes.load(Ordering::Relaxed) || self.0.subscribes.swap(true, Ordering::AcqRel) {
             return;
         }
         let session = self.0.state.borrow().session.clone();
         match session {
-            Some(session) => self.0.subscribe(session),
+            Some(session) => self.0.subscribe(&session),
             None => self.0.reconnect(),
         }
     }
@@ -234,7 +244,11 @@ impl ServerConnection {
         let run = Run::of(self.server(), &self.send(&Run::questions(Some(key))).await?)?;
         let mut run = run.after(&self.0.state.borrow().run);
         if let Some(command) = run.mark(key, is_new) {
-            errors::check(&self.0.config.server, || "marking the server's data".into(), self.one(&command).await?)?;
+            errors::check(
+                &self.0.config.server,
+                || "marking the server's data".into(),
+                self.write(&[command]).await?.remove(0),
+            )?;
         }
         // Under the lock of the state, as a new session may be of another run, and then counts alone.
         let state = self.0.state.borrow();
@@ -286,29 +300,35 @@ impl Transport for ServerConnection {
     }
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        if let Some(user) = &self.0.user {
-            return Box::pin(user_connection::send(&**user, self.server(), commands)).await;
+        self.send_on(self.own_session().await?.as_deref(), commands).await
+    }
+
+    async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let session = self.own_session().await?;
+        let session = session.as_deref();
+        let role = *self.role(session);
+        let is_due = match role {
+            Role::Master { since, period } => self.0.env.now() - since >= period,
+            Role::Replica => true,
+            Role::Unchecked => false,
+        };
+        let replies = match is_due {
+            true => Box::pin(self.write_checked(session, commands)).await?,
+            false => self.send_on(session, commands).await?,
+        };
+        if let Some(session) = session.filter(|_| replies.iter().any(|reply| errors::has_code(reply, "NOPERM"))) {
+            session.has_refused.store(true, Ordering::Relaxed);
         }
-        let session = self.session().await?;
-        match session.socket.send(commands).await {
-            Ok(mut replies) => {
-                for reply in &mut replies {
-                    errors::reveal(reply);
-                    match reply {
-                        // The next attempt to connect finds the new master.
-                        Value::ServerError(error) if matches!(error.code(), "READONLY" | "UNBLOCKED") => {
-                            self.0.lost(&session.ended);
-                        }
-                        Value::ServerError(error) if error.code() == "NOPERM" => {
-                            session.has_refused.store(true, Ordering::Relaxed);
-                        }
-                        _ => {}
-                    }
-                }
-                Ok(replies)
-            }
-            Err(error) => Err(errors::no_reply(&self.0.config.server, &error)),
-        }
+        Ok(replies)
+    }
+}
+
+/// The question for the server's [`Identity`]. Redis 6.0 needs the protocol, but on the program's connection that could change it.
+fn who(session: Option<&Session>) -> Cmd {
+    match session {
+        Some(session) if session.socket.has_pushes => redis::cmd("HELLO").arg(3).take(),
+        Some(_) => redis::cmd("INFO"),
+        None => redis::cmd("HELLO"),
     }
 }
 
@@ -327,6 +347,7 @@ impl Inner {
             config,
             target: target.into(),
             user: None,
+            role_of_user: Mutex::new(Role::Unchecked),
             hub: Hub::new(),
             channel: "".into(),
             subscribes: AtomicBool::new(false),
@@ -346,15 +367,17 @@ impl Inner {
         };
         let address = self.target.address().await?;
         let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
-        let (socket, hello) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
-        let questions = Run::questions(self.marker.as_deref());
+        let asked = self.env.now();
+        let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
+        let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
-        let run = Run::of(&config.server, &answers)?;
+        let run = Run::of(&config.server, &answers[1..])?;
+        let role = Mutex::new(Role::new(&identity, &answers[0], asked));
         if let Some(address) = address {
-            self.target.check_role(&self.config, &address, &hello)?;
+            self.target.check_role(&self.config, &address, &identity)?;
             self.watch_for_failover(address, &ended);
         }
-        Ok(Session { socket, opened: self.env.now(), run, has_refused: false.into(), ended })
+        Ok(Session { socket, identity, role, opened: self.env.now(), run, has_refused: false.into(), ended })
     }
 
     /// Ends the session when the Sentinels name another server.
@@ -395,7 +418,7 @@ impl Inner {
             state.connector = None;
         });
         if self.subscribes.load(Ordering::Acquire) {
-            self.subscribe(session.clone());
+            self.subscribe(&session);
         }
         // It may have ended before it was the present one.
         if *session.ended.borrow() {
@@ -434,25 +457,38 @@ impl Inner {
 
     /// Subscribes a session to the store's channel. If the server refuses, waiters poll, and the subscription is tried again
     /// while the session lasts, as somebody may grant the right.
-    fn subscribe(self: &Arc<Self>, session: Arc<Session>) {
-        let (inner, env, command) =
-            (Arc::downgrade(self), self.env.clone(), redis::cmd("SUBSCRIBE").arg(&*self.channel).take());
-        // It is sent at once, because the present runtime may end soon.
-        env::start(async move {
-            let mut pause = SUBSCRIBE_PAUSE.0;
-            while let Ok(refusal) = session.socket.subscribe(&command).await {
-                let Some(inner) = inner.upgrade() else { return };
-                if refusal.is_none() || pause == SUBSCRIBE_PAUSE.0 {
-                    inner.hub.wake_all();
+    fn subscribe(&self, session: &Arc<Session>) {
+        if !session.socket.has_pushes {
+            return;
+        }
+        let (mut ended, session) = (session.ended.subscribe(), Arc::downgrade(session));
+        let (server, channel, mut is_first) = (self.config.server.clone(), self.channel.clone(), true);
+        let listening = keep_listening(self.env.clone(), self.hub.clone(), move |listener| {
+            let (session, server, is_first) = (session.upgrade(), server.clone(), std::mem::take(&mut is_first));
+            let command = redis::cmd("SUBSCRIBE").arg(&*channel).take();
+            async move {
+                let Some(session) = session else { return Ok(()) };
+                let refusal =
+                    session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&server, &error))?;
+                // The session has to end with the store.
+                drop(session);
+                if refusal.is_none() || is_first {
+                    listener.began();
                 }
-                let Some(Value::ServerError(error)) = refusal else { return };
-                if pause == SUBSCRIBE_PAUSE.0 {
-                    let error = errors::refused(&inner.config.server, "subscribing", &error);
+                let Some(Value::ServerError(error)) = refusal else { return std::future::pending().await };
+                let error = errors::refused(&server, "subscribing", &error);
+                if is_first {
                     tracing::warn!(%error, "no notifications of grants: waiters poll instead");
                 }
-                drop(inner);
-                env.sleep(env.jitter(pause)).await;
-                pause = (2 * pause).min(SUBSCRIBE_PAUSE.1);
+                Err(error)
+            }
+        });
+        // It is sent at once, because the present runtime may end soon.
+        env::start(async move {
+            tokio::select! {
+                biased;
+                _ = ended.wait_for(|ended| *ended) => {}
+                () = listening => {}
             }
         });
     }
@@ -501,13 +537,12 @@ impl Target {
     }
 
     /// Checks that a master considers itself one. During a failover the Sentinels may know of it earlier or later.
-    fn check_role(&self, config: &Config, address: &Address, answer: &Value) -> Result<()> {
-        let role = hello(answer).remove("role").unwrap_or_default();
-        if matches!(self, Self::Replica(_)) || role == "master" {
+    fn check_role(&self, config: &Config, address: &Address, identity: &Identity) -> Result<()> {
+        if matches!(self, Self::Replica(_)) || !identity.is_replica {
             return Ok(());
         }
         let message =
-            format!("the Sentinels name {address} as master, but it is a {role}. A failover is under way: try again");
+            format!("the Sentinels name {address} as master, but it is a replica. A failover is under way: try again");
         Err(unavailable(config, &message))
     }
 

@@ -9,8 +9,6 @@
 //!
 //! A restart ends all connections, so the answers at the beginning of a connection are valid for all of it.
 
-use std::collections::HashMap;
-
 use redis::{Cmd, Value};
 
 use super::errors;
@@ -148,12 +146,6 @@ impl Marker {
         let (since, run) = text.split_once(' ')?;
         Some(Self { since: since.parse().ok()?, run: run.to_owned() })
     }
-}
-
-/// The text fields of an answer to `HELLO`.
-pub(super) fn hello(answer: &Value) -> HashMap<String, String> {
-    let fields: HashMap<String, Value> = redis::from_redis_value_ref(answer).unwrap_or_default();
-    fields.into_iter().filter_map(|(name, value)| Some((name, redis::from_redis_value(value).ok()?))).collect()
 }
 
 fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {

@@ -4,53 +4,80 @@ use std::io;
 use std::sync::Arc;
 
 use redis::{Cmd, ConnectionAddr, Value};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::errors;
+use super::role::Identity;
 use super::socket::{OnPush, Socket, Stream};
 use super::url::Config;
 use crate::base::env::Env;
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::net;
 
-/// Connects to the server of the configuration. Returns the answer to `HELLO` as well.
+/// Connects to the server of the configuration.
 ///
 /// # Errors
 ///
 /// If the server cannot be reached, is no Redis, or refuses the login.
-pub(super) async fn connect(config: &Config, env: &Env, on_push: OnPush) -> Result<(Socket, Value)> {
-    let limit = config.connect_timeout;
+pub(super) async fn connect(config: &Config, env: &Env, on_push: OnPush) -> Result<(Socket, Identity)> {
+    let (limit, user) = (config.connect_timeout, config.login.user.as_deref());
+    let password = match &config.login.password {
+        Some(password) => Some(env.timeout(limit, password.get()).await.ok_or_else(|| {
+            let message = format!("the password provider did not answer within {limit:?}. Raise connect_timeout");
+            Error::new(ErrorKind::Unavailable, message)
+        })??),
+        None => None,
+    };
     let connected = async {
-        let stream = stream(config).await?;
-        let socket = Socket::new(env.clone(), stream, config.response_timeout, on_push);
-        let replies = socket.send(&greeting(config)).await.map_err(|error| errors::unreachable(config, error))?;
-        let mut replies = replies.into_iter().map(|reply| errors::greeted(config, reply));
-        let hello = replies.next().unwrap_or(Ok(Value::Nil))?;
-        // An old server does not know `CLIENT SETINFO`, and this user may not be allowed to use it.
-        replies.next_back();
-        replies.collect::<Result<Vec<_>>>()?;
-        Ok((socket, hello))
+        let mut socket = Socket::new(env.clone(), stream(config, env).await?, config.response_timeout, on_push);
+        socket.has_pushes = !config.is_resp2;
+        // The server expects a password with each user name, even if the user has none.
+        let mut greeted = greet(&mut socket, config, user, password.as_deref().or(user.map(|_| ""))).await;
+        // To redis-cli, the word in `redis://word@host` is the password.
+        if user.is_some() && password.is_none() && greeted.as_ref().is_err_and(errors::is_wrong_login) {
+            greeted = greet(&mut socket, config, None, user).await;
+        }
+        Ok((socket, greeted?))
     };
     env.timeout(limit, connected)
         .await
         .unwrap_or_else(|| Err(errors::unreachable(config, io::ErrorKind::TimedOut.into())))
 }
 
-fn greeting(config: &Config) -> Vec<Cmd> {
-    let login = &config.login;
-    let mut hello = redis::cmd("HELLO").arg(3).take();
-    if let Some(password) = login.password() {
-        hello.arg("AUTH").arg(login.username().unwrap_or("default")).arg(password);
+/// Chooses the protocol, logs in, and selects the database.
+async fn greet(socket: &mut Socket, config: &Config, user: Option<&str>, password: Option<&str>) -> Result<Identity> {
+    let database = config.login.database;
+    let select = (database != 0).then(|| redis::cmd("SELECT").arg(database).take());
+    let check = |replies: &[Value]| replies.iter().try_for_each(|reply| errors::greeted(config, password, reply));
+    if socket.has_pushes {
+        let mut hello = redis::cmd("HELLO").arg(3).take();
+        if let Some(password) = password {
+            hello.arg("AUTH").arg(user.unwrap_or("default")).arg(password);
+        }
+        let name = redis::cmd("CLIENT").arg("SETINFO").arg("LIB-NAME").arg("tenure").take();
+        let mut replies = send(socket, config, [Some(hello), select.clone(), Some(name)]).await?;
+        // An old server does not know `CLIENT SETINFO`, and this user may not be allowed to use it.
+        replies.pop();
+        if !errors::lacks_resp3(&replies[0], password.is_some()) {
+            socket.has_pushes = matches!(replies[0], Value::Map(_));
+            return check(&replies).map(|()| Identity::of(&replies[0]));
+        }
+        socket.has_pushes = false;
     }
-    let select = (login.db() != 0).then(|| redis::cmd("SELECT").arg(login.db()).take());
-    let name = redis::cmd("CLIENT").arg("SETINFO").arg("LIB-NAME").arg("tenure").take();
-    [hello].into_iter().chain(select).chain([name]).collect()
+    // Many proxies know no users.
+    let auth =
+        password.map(|password| redis::cmd("AUTH").arg(user.filter(|user| *user != "default")).arg(password).take());
+    let mut replies = send(socket, config, [auth, select, Some(redis::cmd("INFO"))]).await?;
+    let info = replies.pop_if(|info| !errors::has_code(info, "NOAUTH")).unwrap_or_default();
+    check(&replies).map(|()| Identity::of(&info))
 }
 
-async fn stream(config: &Config) -> Result<Box<dyn Stream>> {
+async fn send(socket: &Socket, config: &Config, commands: [Option<Cmd>; 3]) -> Result<Vec<Value>> {
+    let commands: Vec<Cmd> = commands.into_iter().flatten().collect();
+    socket.send(&commands).await.map_err(|error| errors::unreachable(config, socket.alert().unwrap_or(error)))
+}
+
+async fn stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
     let unreachable = |error| errors::unreachable(config, error);
     let (host, port) = match config.address()? {
         #[cfg(unix)]
@@ -60,8 +87,7 @@ async fn stream(config: &Config) -> Result<Box<dyn Stream>> {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
         _ => return Err(Error::new(ErrorKind::Unsupported, "this system has no Unix sockets")),
     };
-    let stream = TcpStream::connect((&**host, port)).await.map_err(unreachable)?;
-    stream.set_nodelay(true).map_err(unreachable)?;
+    let stream = net::dial::tcp(env, host, port).await.map_err(unreachable)?;
     #[cfg(target_os = "linux")]
     {
         use std::time::Duration;
@@ -74,36 +100,7 @@ async fn stream(config: &Config) -> Result<Box<dyn Stream>> {
         let _ = sockopt::set_tcp_keepintvl(&stream, Duration::from_secs(1));
         let _ = sockopt::set_socket_keepalive(&stream, true);
     }
-    if !config.tls {
-        return Ok(Box::new(stream));
-    }
-    let name = ServerName::try_from(host.clone()).map_err(|_| invalid(format!("{host:?} is no valid name for TLS")))?;
-    let tls = TlsConnector::from(Arc::new(tls(config)?));
-    Ok(Box::new(tls.connect(name, stream).await.map_err(unreachable)?))
-}
-
-/// The certificates to trust: those of the option `ca`, else the public ones.
-fn tls(config: &Config) -> Result<ClientConfig> {
-    let mut roots = RootCertStore::empty();
-    match &config.ca {
-        None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
-        Some(path) => {
-            let failed = |why: String| invalid(format!("option ca={}: {why}", path.display()));
-            let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
-            for certificate in CertificateDer::pem_slice_iter(&pem) {
-                let certificate = certificate.map_err(|error| failed(error.to_string()))?;
-                roots.add(certificate).map_err(|error| failed(error.to_string()))?;
-            }
-            if roots.is_empty() {
-                return Err(failed("the file contains no certificate. Expected a PEM file".into()));
-            }
-        }
-    }
-    // If the program has installed a provider of cryptography, that one is used.
-    #[allow(deprecated, reason = "it lacks post-quantum algorithms; a program that wants them installs its own")]
-    let ours = || Arc::new(rustls::crypto::ring::default_provider());
-    let provider = rustls::crypto::CryptoProvider::get_default().cloned().unwrap_or_else(ours);
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.expect("the provider supports these versions");
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
+    let connector = TlsConnector::from(Arc::new(tls.config()?));
+    Ok(Box::new(connector.connect(tls.name(host)?, stream).await.map_err(unreachable)?))
 }

@@ -6,6 +6,7 @@
 //! | no reply, or a script failed for an unknown reason | `NoReply`: the command may have been run; `Unavailable` if it only reads |
 //! | wrong login, or missing rights | `Denied` |
 //! | the lock's key has a value that is not a lock record | `Foreign` |
+//! | the value begins like a record, but cannot be read | `Corrupt` |
 
 use std::io;
 
@@ -39,9 +40,15 @@ pub(super) fn reveal(reply: &mut Value) {
 
 /// An error that the server sent.
 pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
-    use ErrorKind::{Denied, Foreign, NoReply, Unavailable, Unsupported};
+    let ((kind, problem), detail) = (judge(error), error.details().unwrap_or_default());
+    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code()))
+}
+
+/// The kind of an error, and its cause with the way out.
+fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
+    use ErrorKind::{Corrupt, Denied, Foreign, NoReply, Unavailable, Unsupported};
     let detail = error.details().unwrap_or_default();
-    let (kind, problem) = match error.code() {
+    match error.code() {
         "READONLY" => {
             (Unavailable, "is a replica and cannot write. After a failover, try again. Otherwise connect to its master")
         }
@@ -58,7 +65,9 @@ pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
         "NOSCRIPT" => (Unavailable, "forgets its scripts at once. Find the client that calls SCRIPT FLUSH in a loop"),
         "MOVED" | "ASK" | "CROSSSLOT" => (Unsupported, "belongs to a cluster. Use redis-cluster://"),
         "NOAUTH" => (Denied, "wants a password. Use redis://:password@host"),
-        "WRONGPASS" => (Denied, "refuses this user and password"),
+        "WRONGPASS" => (Denied, WRONG_LOGIN),
+        "NOPERM" if detail.contains("'select'") => (Denied, "does not let this user choose a database. Grant +select"),
+        "NOPERM" if detail.contains("to access") && detail.contains("key") => (Denied, NO_KEYS),
         "NOPERM" => (Denied, NO_RIGHTS),
         "DENIED" => (Denied, "is in protected mode. Set a password, or bind the server to this host's address"),
         "WRONGTYPE" => (Foreign, NO_RECORD),
@@ -66,21 +75,30 @@ pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
         _ if detail.contains("The user executing the script can't") || detail.contains("ACL failure in script") => {
             (Denied, NO_RIGHTS)
         }
+        _ if detail.starts_with("invalid password") => (Denied, WRONG_LOGIN),
+        _ if detail.starts_with("DB index") || detail.starts_with("SELECT is not allowed") => {
+            (Unsupported, "has no database with that number. Remove it from the URL")
+        }
         _ if detail.contains("cluster support disabled") => (Unsupported, "is not a cluster. Use redis://"),
         _ if detail.starts_with("max number of clients") => (Unavailable, "has too many clients. Raise maxclients"),
         _ if detail.contains("SCRIPT KILL") => {
             (Unavailable, "ended the script before it wrote anything, as somebody called SCRIPT KILL. Try again")
         }
         // `lock.lua` reads the record before it writes anything.
-        _ if ["Bad data format", "Missing bytes", "attempt to"].iter().any(|words| detail.contains(words)) => {
-            (Foreign, NO_RECORD)
+        _ if ["Bad data format", "Missing bytes", "attempt to", "bad argument"]
+            .iter()
+            .any(|words| detail.contains(words)) =>
+        {
+            (Corrupt, "has a damaged record there, and did not change it. Wait until it expires, or delete the key")
         }
         _ if detail.contains("script") => (NoReply, "failed during the script, and may have run a part of it"),
         _ => (Unsupported, "refused the command"),
-    };
-    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code()))
+    }
 }
 
+const WRONG_LOGIN: &str = "refuses this user and password. Correct them, and percent-encode @ : / ? # % in a URL";
+const NO_KEYS: &str =
+    "does not let this user use a key. Correct the prefix, or grant the key: `tenure doctor` prints the rights";
 const NO_RECORD: &str =
     "has a value there that is not a lock record, and did not change it. Use another name or prefix, or delete the key";
 const NO_RIGHTS: &str =
@@ -89,9 +107,12 @@ const NO_RIGHTS: &str =
 /// The server cannot be reached.
 pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
     let (server, text) = (&config.server, error.to_string());
+    if let Some(error) = config.tls.as_ref().and_then(|tls| tls.explain(&format!("Redis at {server}"), &error)) {
+        return error;
+    }
     if error.kind() == io::ErrorKind::TimedOut {
         let limit = config.connect_timeout;
-        let hint = if config.tls { ". If it has no TLS, use redis:// instead of rediss://" } else { "" };
+        let hint = if config.tls.is_some() { ". If it has no TLS, use redis:// instead of rediss://" } else { "" };
         return Error::new(ErrorKind::Unavailable, format!("Redis at {server} did not answer within {limit:?}{hint}"));
     }
     if error.kind() == io::ErrorKind::InvalidData && error.get_ref().is_none() {
@@ -100,11 +121,15 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         return Error::new(ErrorKind::Unavailable, message);
     }
     let way_out = match (error.kind(), &*text) {
-        (_, text) if text.contains("certificate") => ". Add ca=path of the trusted authority to the URL",
+        (io::ErrorKind::NotFound, _) => ". Start it, or correct the socket's path",
+        (io::ErrorKind::PermissionDenied, _) => ". If it is a socket, give this user access: see unixsocketperm",
         (io::ErrorKind::ConnectionRefused, _) => ". Start it, or correct the host and port",
         (_, text) if text.contains("lookup") => ". Correct the host",
-        (io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof, _) if !config.tls => {
+        (io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof, _) if config.tls.is_none() => {
             ". If it has TLS, use rediss://"
+        }
+        (io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe, _) if config.tls.is_some() => {
+            ". If it wants a client certificate, give one that it trusts with cert=FILE&key=FILE"
         }
         _ => "",
     };
@@ -112,17 +137,43 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
     Error::with_source(ErrorKind::Unavailable, message, error)
 }
 
-/// An answer to the greeting, unless it is an error.
-pub(super) fn greeted(config: &Config, answer: Value) -> Result<Value> {
-    let Value::ServerError(error) = answer else { return Ok(answer) };
-    let text = format!("{} {}", error.code(), error.details().unwrap_or_default());
-    if !config.is_secret(&text) && !text.contains("unknown command") && error.code() != "NOPROTO" {
-        return Err(refused(&config.server, "connecting", &error));
+/// Checks an answer to the greeting.
+pub(super) fn greeted(config: &Config, password: Option<&str>, answer: &Value) -> Result<()> {
+    let Value::ServerError(error) = answer else { return Ok(()) };
+    let (server, detail) = (&config.server, error.details().unwrap_or_default());
+    // The server needs no password. `HELLO` and redis-cli go on then, too.
+    if detail.contains("without any password configured") {
+        return Ok(());
+    }
+    if !detail.contains("unknown command")
+        && password.is_none_or(|password| password.is_empty() || !detail.contains(password))
+    {
+        return Err(refused(server, "connecting", error));
     }
     // The answer is not shown, because it may repeat a part of the password.
-    let server = &config.server;
-    let message = format!("Redis at {server} does not support HELLO. Use 6.0 or newer, and do not rename the command");
-    Err(Error::new(ErrorKind::Unsupported, message))
+    let (kind, problem) = match detail.contains("unknown command") {
+        true => (ErrorKind::Unsupported, "lacks AUTH or SELECT. Remove the password or the database from the URL"),
+        false => judge(error),
+    };
+    Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")))
+}
+
+/// Whether the answer to `HELLO 3` says that the server only speaks RESP2. Some proxies want `AUTH` before all else.
+pub(super) fn lacks_resp3(answer: &Value, has_password: bool) -> bool {
+    let Value::ServerError(error) = answer else { return false };
+    // The rest of this answer repeats the login, which may contain any word.
+    error.details().is_some_and(|detail| detail.starts_with("unknown command"))
+        || judge(error).0 == ErrorKind::Unsupported
+        || (has_password && error.code() == "NOAUTH")
+}
+
+pub(super) fn is_wrong_login(error: &Error) -> bool {
+    error.to_string().contains(WRONG_LOGIN)
+}
+
+/// Whether the reply is an error with that code. Redis Enterprise puts `ERR` before some codes.
+pub(super) fn has_code(reply: &Value, code: &str) -> bool {
+    matches!(reply, Value::ServerError(error) if error.code() == code || error.details().is_some_and(|rest| rest.starts_with(code)))
 }
 
 /// A command got no reply.

@@ -3,17 +3,22 @@
 use std::fmt;
 use std::sync::Arc;
 
-use redis::{Cmd, RedisConnectionInfo, Value};
+use redis::{Cmd, Value};
 
 use super::socket::Socket;
-use super::url::{Address, Config, Place};
+use super::url::{Address, Config, Login, Place};
 use super::{dial, errors};
 use crate::base::env::Env;
 use crate::base::error::Result;
+use crate::store::net::tls::Verify;
 
 /// A Redis server that a URL names, with the login. It is not connected yet.
 #[derive(Clone)]
-pub struct Server(Config);
+pub struct Server {
+    config: Config,
+    /// The whole URL.
+    store: Arc<Config>,
+}
 
 /// The servers that a URL names.
 pub(crate) enum Found {
@@ -25,10 +30,13 @@ pub(crate) enum Found {
 /// Parses the URL of one server, of Sentinels or of a cluster.
 pub(crate) fn find(url: &str) -> Result<Found> {
     let config = Config::parse(url)?;
-    let of =
-        |address: &Address, login: &RedisConnectionInfo| Server(Config { login: login.clone(), ..config.at(address) });
+    let store = Arc::new(config.clone());
+    let of = |address: &Address, login: &Login| Server {
+        config: Config { login: login.clone(), ..config.at(address) },
+        store: store.clone(),
+    };
     Ok(match &config.place {
-        Place::Server(_) => Found::Server(Server(config)),
+        Place::Server(_) => Found::Server(Server { config, store }),
         Place::Sentinel { sentinels, login, master } => Found::Sentinels {
             sentinels: sentinels.iter().map(|address| of(address, login)).collect(),
             master: master.clone(),
@@ -41,33 +49,75 @@ pub(crate) fn find(url: &str) -> Result<Found> {
 impl Server {
     /// The address, for messages.
     pub fn name(&self) -> &str {
-        &self.0.server
+        &self.config.server
     }
 
     /// The prefix of all keys.
     pub fn prefix(&self) -> &str {
-        &self.0.prefix
+        &self.config.prefix
     }
 
-    /// The user in the URL; `None` for the default one.
+    /// The user in the URL; `None` for the default one, and for a word that may be a password.
     pub fn user(&self) -> Option<&str> {
-        self.0.login.username()
+        self.config.login.user.as_deref().filter(|_| self.config.login.password.is_some())
     }
 
     /// The number of replicas that must acknowledge a grant.
     pub fn replicas(&self) -> u32 {
-        self.0.replicas
+        self.config.replicas
     }
 
     /// Another server with the same login.
     #[must_use]
     pub fn at(&self, host: &str, port: u16) -> Self {
-        Self(self.0.at(&Address { host: host.to_owned(), port }))
+        Self { config: self.config.at(&Address { host: host.to_owned(), port }), ..self.clone() }
     }
 
     /// Whether the record of a lock may have this key.
     pub fn is_lock(&self, key: &[u8]) -> bool {
-        super::keys::Keys::new(&self.0.prefix).decode(key).is_some()
+        super::keys::Keys::new(&self.config.prefix).decode(key).is_some()
+    }
+
+    /// Whether a string that begins like this is a lock of tenure. It needs 64 bytes at most.
+    pub fn is_record(head: &[u8]) -> bool {
+        super::lock_script::is_ours(head) || super::legacy::is_record(head)
+    }
+
+    /// Whether the key of a lock is its name.
+    pub fn has_plain_names(&self) -> bool {
+        self.config.has_plain_names
+    }
+
+    /// Whether the URL turns the check of the server's certificate off.
+    pub fn is_insecure(&self) -> bool {
+        self.config.tls.as_ref().is_some_and(|tls| tls.verify == Verify::Nothing)
+    }
+
+    /// The rules of `ACL SETUSER` that the URL's options need, besides those that all locks need.
+    pub fn further_rights(&self) -> Vec<&'static str> {
+        let (store, is_cluster) = (&self.store, matches!(self.store.place, Place::Cluster { .. }));
+        let rights = [
+            (is_cluster, "+asking +cluster|slots +cluster|info"),
+            (is_cluster && store.read_replica, "+readonly"),
+            (store.replicas > 0, "+wait"),
+            (store.login.database != 0, "+select"),
+            (store.has_plain_names, "~tenure:clock* ~LOCK-NAMES*"),
+        ];
+        rights.into_iter().filter_map(|(is_needed, right)| is_needed.then_some(right)).collect()
+    }
+
+    /// Opens the store of the URL. Returns whether the user lacks the rights for crowds, and those for the common clock of plain names.
+    ///
+    /// # Errors
+    ///
+    /// As [`Redis::connect`](super::Redis::connect), and also if the user may only read.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn lacking_rights(&self) -> Result<(bool, bool)> {
+        let probed = super::Redis::open((*self.store).clone(), None).await?.0.probed.clone();
+        probed.read_only.map_or(Ok((!probed.has_ranges, probed.lacks_common_clock)), Err)
     }
 
     /// Connects and logs in.
@@ -80,14 +130,14 @@ impl Server {
     ///
     /// Nothing is left behind.
     pub async fn connect(&self) -> Result<Session> {
-        let (socket, _) = dial::connect(&self.0, &Env::system(), Box::new(|_| {})).await?;
-        Ok(Session { server: self.0.server.clone(), socket: Arc::new(socket) })
+        let (socket, _) = dial::connect(&self.config, &Env::system(), Box::new(|_| {})).await?;
+        Ok(Session { server: self.config.server.clone(), socket: Arc::new(socket) })
     }
 }
 
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Server").field("name", &self.0.server).finish_non_exhaustive()
+        f.debug_struct("Server").field("name", &self.config.server).finish_non_exhaustive()
     }
 }
 
@@ -99,6 +149,11 @@ pub struct Session {
 }
 
 impl Session {
+    /// Whether the server speaks RESP3, which notifications need.
+    pub fn has_pushes(&self) -> bool {
+        self.socket.has_pushes
+    }
+
     /// Sends one command, and waits for the answer as long as the URL's `response_timeout`.
     ///
     /// # Errors

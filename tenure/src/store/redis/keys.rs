@@ -5,6 +5,7 @@
 //! | `prefix:{name}` | the lock's record; with `names=plain` the key is the name |
 //! | `prefix:clock` | the clock for fences; in a cluster `prefix:clock:{n}`, one for each slot |
 //! | `prefix:tx:{name}:id` | the outcome of a commit under the lock |
+//! | `prefix:note:{name}` | a note, also with `names=plain` |
 //! | `prefix:inbox:id` | the channel for a client's notifications |
 //! | `prefix:quorum` | the marker of a quorum's node; see `data_loss.rs` |
 //!
@@ -17,8 +18,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
-use super::url::{Config, Place};
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use super::url::{Config, PREFIX, Place};
+use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::record::Txid;
 use crate::store::commit::Shown;
@@ -29,18 +30,19 @@ pub(super) struct Keys {
     prefix: String,
     /// The key of a lock is its name, as in other libraries.
     is_plain: bool,
-    is_cluster: bool,
+    /// A script may only use the keys of one slot.
+    pub(super) is_sharded: bool,
 }
 
 impl Keys {
     pub(super) fn new(prefix: impl Into<String>) -> Self {
-        Self { prefix: prefix.into(), is_plain: false, is_cluster: false }
+        Self { prefix: prefix.into(), is_plain: false, is_sharded: false }
     }
 
     /// The keys that the options ask for.
     pub(super) fn of(config: &Config) -> Self {
-        let is_cluster = matches!(config.place, Place::Cluster { .. });
-        Self { prefix: config.prefix.clone(), is_plain: config.has_plain_names, is_cluster }
+        let is_sharded = matches!(config.place, Place::Cluster { .. });
+        Self { prefix: config.prefix.clone(), is_plain: config.has_plain_names, is_sharded }
     }
 
     /// The key of a lock's record.
@@ -89,22 +91,27 @@ impl Keys {
         }
     }
 
-    /// The locks among these keys.
-    pub(super) fn locks(&self, keys: BTreeSet<Vec<u8>>) -> BTreeSet<Key> {
-        keys.iter().filter_map(|key| self.decode(key)).collect()
+    /// The locks among these keys, sorted.
+    pub(super) fn locks(&self, keys: BTreeSet<Vec<u8>>) -> Vec<Key> {
+        let mut locks: Vec<Key> = keys.into_iter().filter_map(|key| self.decode(&key)).collect();
+        locks.sort();
+        locks
     }
 
-    /// The pattern of all records for `SCAN`. A prefix has no wildcards.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Unsupported`] with plain names.
-    pub(super) fn pattern(&self) -> Result<String> {
-        if self.is_plain {
-            let message = "with names=plain the locks cannot be listed, because their keys look like all others. Ask for one by its name";
-            return Err(Error::new(ErrorKind::Unsupported, message));
-        }
-        Ok(format!("{}:{{*}}", self.prefix))
+    /// The pattern of all records for `SCAN`; none with plain names. A prefix has no wildcards.
+    pub(super) fn pattern(&self) -> Option<String> {
+        (!self.is_plain).then(|| format!("{}:{{*}}", self.prefix))
+    }
+
+    /// The keys of the notes.
+    pub(super) fn notes(&self) -> Self {
+        Self::new(format!("{}:note", self.prefix))
+    }
+
+    /// With plain names, clients of all prefixes share their locks. So they need a common clock: that of the default prefix. They
+    /// keep their own one too, because older clients use only that.
+    pub(super) fn common(&self) -> Option<Self> {
+        (self.is_plain && self.prefix != PREFIX).then(|| Self { prefix: PREFIX.into(), ..self.clone() })
     }
 
     /// The key of a transaction's outcome, in the slot of its lock.
@@ -115,6 +122,13 @@ impl Keys {
 
     /// The key of the clock for a lock's fences. A cluster has one clock in each slot.
     pub(super) fn clock(&self, lock: &str) -> String {
+        match self.is_sharded {
+            true => self.clock_of_slot(slot_of(lock.as_bytes())),
+            false => [&*self.prefix, ":clock"].concat(),
+        }
+    }
+
+    pub(super) fn clock_of_slot(&self, slot: u16) -> String {
         /// For each slot, the smallest number that is in it.
         static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
             let mut numbers = vec![0; SLOTS.into()];
@@ -124,18 +138,15 @@ impl Keys {
             }
             numbers
         });
-        match self.is_cluster {
-            true => format!("{}:clock:{{{}}}", self.prefix, NUMBERS[usize::from(slot_of(lock.as_bytes()))]),
-            false => [&*self.prefix, ":clock"].concat(),
-        }
+        format!("{}:clock:{{{}}}", self.prefix, NUMBERS[usize::from(slot)])
     }
 
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a cluster cannot write these keys together, because they are in several slots.
+    /// [`Invalid`](crate::ErrorKind::Invalid) if a cluster cannot write these keys together, because they are in several slots.
     pub(super) fn check_slots(&self, keys: &[Bytes]) -> Result<()> {
         let slot = slot_of(&keys[0]);
-        let Some(key) = keys.iter().find(|key| self.is_cluster && slot_of(key) != slot) else { return Ok(()) };
+        let Some(key) = keys.iter().find(|key| self.is_sharded && slot_of(key) != slot) else { return Ok(()) };
         let (key, lock) = (Shown(key), Shown(&keys[1]));
         Err(invalid(format!(
             "the key {key:?} is not in the slot of the lock {lock:?}, and a cluster commits only in one slot. Put the lock's name in \
@@ -151,7 +162,10 @@ impl Keys {
     /// Whether the key belongs to a lock.
     pub(super) fn is_ours(&self, key: &[u8]) -> bool {
         let rest = key.strip_prefix(self.prefix.as_bytes());
-        self.decode(key).is_some() || rest.is_some_and(|rest| rest.starts_with(b":tx:{") || rest.starts_with(b":clock"))
+        self.decode(key).is_some()
+            || rest.is_some_and(|rest| {
+                rest.starts_with(b":tx:{") || rest.starts_with(b":note:{") || rest.starts_with(b":clock")
+            })
     }
 
     /// The channel for a client's notifications.
@@ -198,7 +212,7 @@ mod tests {
 
     #[test]
     fn all_keys_of_a_lock_are_in_one_slot_and_locks_are_spread() {
-        let keys = Keys { is_cluster: true, ..Keys::new("tenure") };
+        let keys = Keys { is_sharded: true, ..Keys::new("tenure") };
         for name in ["a", "}{", "{b}", "{}", "a{", "é}"] {
             let key = Key::new(name).unwrap();
             let (record, clock) = (keys.encode(&key), keys.clock(&keys.encode(&key)));

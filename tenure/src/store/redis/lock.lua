@@ -1,12 +1,4 @@
--- Carries out an operation on a lock. This is the rule of `record/rule.rs`, in the same order.
---
---   KEYS   the lock, and the clock for fences
---   ARGV   acquire  id  fence  ttl  inbox  meta  queue_ttl  permits  limit  owner  owner_limit  retention
---          renew    id  fence  ttl
---          release  id  fence  tombstone
---
--- Times are in microseconds, but in milliseconds in ARGV. A fence has the form of the clock: 'milliseconds-number'. While a
--- cluster moves the slot, renewals and releases come without the clock. Then no waiter is granted the lock.
+-- Carries out an operation on a lock. This is the rule of `record/rule.rs`, in the same order. `alone.lua` has the arguments.
 --
 -- The lock's key has one of these values:
 --
@@ -14,115 +6,103 @@
 --                                   `take_free.rs`. It has its fence from the clock, and names it in its first renewal
 --   t:<id> <fence> <inbox> <meta>   the same, after that renewal
 --   t=<the record in MessagePack>   anything else. It begins with \134, as the record is a map of six fields
+--   tenure2…, or such a hash        a record of the first release
 --   any other text                  a lock of another library, which uses SET NX
 --
 -- Without holders and waiters there is no key, unless the record has tombstones or has to remember its last fence.
 
-local call, sub, floor, max = redis.call, string.sub, math.floor, math.max
-local op, id, ms = ARGV[1], ARGV[2], tonumber(ARGV[4])
-local text = call('GET', KEYS[1])
+local ALL, MAX_REQUESTS = 4294967295, 10000
 
--- The usual cases in short: only its holder uses the lock.
-if op == 'release' and ms == 0 and ARGV[3] == '0-0' and text and string.find(text, id .. ' ', 1, true) == 1 then
-  return call('DEL', KEYS[1])
-elseif op == 'renew' and text and string.find(text, id .. ' ' .. ARGV[3] .. ' ', 1, true) == 1 then
-  ms = max(call('PTTL', KEYS[1]), ms)
-  call('PEXPIRE', KEYS[1], ms)
-  return ms
-end
-
--- -- the record ---------------------------------------------------------------------------------------------------------
-local ALL, left, time = 4294967295, max(call('PTTL', KEYS[1]), 0) * 1000, call('TIME')
+-- -- fences ---------------------------------------------------------------------------------------------------------------
 local function to_number(fence)
   local ms, number = string.match(fence, '(%d+)%-(%d+)')
   return ms * 1000 + number
 end
--- The clock is a stream with the latest grants. Its ids follow the time, and also rise after the time was set back. Then one
+
+local function to_text(fence) return string.format('%.0f-%d', floor(fence / 1000), fence % 1000) end
+
+-- A clock is a stream with the latest grants. Its ids follow the time, and also rise after the time was set back. Then one
 -- millisecond may have more than a thousand, which would not fit into a fence.
-local function new_fence()
-  local time = call('XADD', KEYS[2], 'MAXLEN', '~', 100, '*', '', '')
+local function tick(clock)
+  -- For `tenure doctor`, which looks for clients that disagree on the option `names`.
+  local prefix = string.match(KEYS[2], '^(.*)clock') .. '{'
+  local time = call('XADD', clock, 'MAXLEN', '~', '100', '*', sub(KEYS[1], 1, #prefix) == prefix and 'prefixed' or 'plain', '')
   if #time <= #'1700000000000-999' then return to_number(time) end
-  call('XADD', KEYS[2], 'MAXLEN', '~', 100, sub(time, 1, 13) + 1 .. '-0', '', '')
-  return new_fence()
+  call('XADD', clock, 'MAXLEN', '~', '100', sub(time, 1, 13) + 1 .. '-0', '', '')
+  return tick(clock)
 end
 
-local now, fence, ttl = time[1] * 1000000 + time[2], to_number(ARGV[3]), ms * 1000
+-- The server refuses this if the clock is further already.
+local function advance(clock, fence) redis.pcall('XADD', clock, 'MAXLEN', '~', '100', to_text(fence), '', '') end
 
-local r = { fence = 0, limit = 0, retention = 0, holders = {}, queue = {}, tombstones = {} }
-if text and sub(text, 1, 3) == 't=\134' then
-  r = cmsgpack.unpack(sub(text, 3))
-elseif text then
+local function advance_clocks(fence)
+  for n = 2, #KEYS do advance(KEYS[n], fence) end
+end
+
+local function new_fence()
+  local own = tick(KEYS[2])
+  local common = KEYS[3] and tick(KEYS[3]) or own
+  if own ~= common then advance(KEYS[own < common and 2 or 3], max(own, common)) end
+  return max(own, common)
+end
+
+-- -- 1. read the record, and remove what has expired ------------------------------------------------------------------------
+local pttl, time = call('PTTL', KEYS[1]), call('TIME')
+local now, left, fence, ttl = time[1] * 1000000 + time[2], max(pttl, 0) * 1000, to_number(ARGV[3]), ms * 1000
+
+-- Nothing for a value of another program.
+local function read_record()
+  if pttl == -2 then return new_record() end
+  if has_ranges and type(text) == 'string' and is_crowd(text) then
+    local r = new_index(KEYS[1], new_record()).open(text)
+    r.index.remove_expired(now)
+    return r
+  end
+  if has_ranges and #text == 512 then text = call('GET', KEYS[1]) end
+  local legacy = read_legacy(KEYS[1], text, now)
+  if legacy or type(text) == 'table' then return legacy end
+  if sub(text, 1, 3) == 't=\134' then return from_fields(cmsgpack.unpack(sub(text, 3)), now) end
   local holder, granted, inbox, meta = string.match(text, '^(t:%x+) (%d+%-?%d*) (%S*) (.*)$')
-  if not holder then return op == 'acquire' and { 'busy', 0, 50000, now } or { 'none', now } end
-  local ends, first_ttl = now - now % 1000 + left + 1000, tonumber(granted)
+  if not holder then return end
+  local r, ends, first_ttl = new_record(), now - now % 1000 + left + 1000, tonumber(granted)
   r.fence, r.limit = first_ttl and 0 or to_number(granted), ALL
-  r.holders[1] = { id = holder, owner = '', permits = ALL, since = first_ttl and ends - first_ttl * 1000 - 1000 or r.fence,
-    ends = ends, fence = r.fence, inbox = inbox, meta = meta }
-end
-local was_in_use, is_changed = #r.holders + #r.queue > 0, false
-
-local function find(list, wanted)
-  for i, e in ipairs(list) do
-    if e.id == wanted then return e, i end
-  end
+  insert(r, HOLDERS, { id = holder, owner = '', permits = ALL, since = first_ttl and ends - first_ttl * 1000 - 1000 or r.fence,
+    ends = ends, fence = r.fence, inbox = inbox, meta = meta })
+  r.was_in_use, r.is_changed = true, false
+  return r
 end
 
-local function remove(list)
-  local e, i = find(list, id)
-  if e then table.remove(list, i); is_changed = true end
-  return e
-end
+-- Others have the lock who send no notifications.
+local function held_by_others() return op == 'acquire' and { 'busy', 0, 50000, now } or { 'none', now } end
 
-local function each(lists, visit)
-  for _, list in ipairs(lists) do
-    for _, e in ipairs(list) do visit(e) end
-  end
-end
+local r = read_record()
+if not r then return type(text) == 'table' and text or held_by_others() end
+local holders, queue = r[HOLDERS], r[QUEUE]
 
--- -- 1. remove what has expired -------------------------------------------------------------------------------------------
-for _, list in ipairs({ r.holders, r.queue, r.tombstones }) do
-  for i = #list, 1, -1 do
-    if list[i].ends <= now then table.remove(list, i); is_changed = true end
-  end
+local function own(list)
+  local e = find(r, id)
+  return e and e.list == list and e
 end
 
 -- -- 2. grant the lock to waiters that fit --------------------------------------------------------------------------------
-local function holds_of(owner)
-  local permits, latest = 0, 0
-  for _, e in ipairs(r.holders) do
-    if owner ~= '' and e.owner == owner then permits, latest = max(permits, e.permits), max(latest, e.fence) end
-  end
-  return permits, latest
-end
-
-local function fits(owner, permits)
-  local by_owner = {}
-  for _, e in ipairs(r.holders) do
-    if e.owner == '' then
-      permits = permits + e.permits
-    elseif e.owner ~= owner then
-      by_owner[e.owner] = max(by_owner[e.owner] or 0, e.permits)
-    end
-  end
-  for _, most in pairs(by_owner) do permits = permits + most end
-  return permits <= r.limit
-end
+local function fits(e) return r.taken - holds_of(r, e.owner) + e.permits <= r.limit end
 
 -- A quorum proposes the fence, and each of its nodes remembers the last one of each lock.
 local function add_holder(e, proposed)
-  local permits, latest = holds_of(e.owner)
+  local permits, latest = holds_of(r, e.owner)
   if permits < e.permits then
     latest = max(r.fence + 1, proposed > 0 and proposed or r.retention > 0 and now or new_fence())
     r.fence = latest
   end
-  e.fence, is_changed = latest, true
-  r.holders[#r.holders + 1] = e
+  e.fence = latest
+  insert(r, HOLDERS, e)
 end
 
 local granted = {}
 local function grant_waiters()
-  while KEYS[2] and r.queue[1] and fits(r.queue[1].owner, r.queue[1].permits) do
-    local e = table.remove(r.queue, 1)
+  while KEYS[2] and queue.count > 0 and fits(first(r, QUEUE)) do
+    local e = first(r, QUEUE)
+    remove(r, e)
     e.since = now
     add_holder(e, 0)
     granted[#granted + 1] = e
@@ -132,39 +112,39 @@ end
 -- -- 3. answer the operation ----------------------------------------------------------------------------------------------
 -- Takes over a later fence of a holder: a quorum's, or one that its process gave out when it passed the lock on.
 local function adopt_fence(most)
-  local e = find(r.holders, id)
+  local e = own(HOLDERS)
   -- The client took the free lock without this script, and tells the fence now.
   if e and e.fence == 0 and fence > 0 and KEYS[2] then most = max(now, new_fence() + 1000000) end
   if e and fence > (op == 'acquire' and r.fence or e.fence) and fence <= most then
-    e.fence, r.fence, is_changed = fence, max(r.fence, fence), true
-    if r.retention == 0 and KEYS[2] then redis.pcall('XADD', KEYS[2], 'MAXLEN', '~', 100, ARGV[3], '', '') end
+    e.fence, r.fence = fence, max(r.fence, fence)
+    touch(r, e)
+    if r.retention == 0 then advance_clocks(fence) end
   end
   return e
 end
 
 local function extend(e)
-  e.ends, is_changed = max(e.ends, now + ttl), true
-  return { 'held', e.fence, e.ends, #r.queue, now }
+  e.ends = max(e.ends, now + ttl)
+  touch(r, e)
+  return { 'held', e.fence, e.ends, queue.count, now }
 end
 
-local function wait(e, place, is_reentry)
-  local old = remove(r.queue)
-  local head = is_reentry and r.queue[1]
-  if head and head.owner ~= e.owner and holds_of(head.owner) > 0 then return { 'deadlock', now } end
-  place = is_reentry and 1 or place or #r.queue + 1
-  local queue_ttl = ARGV[7] * 1000
+local function wait(e, old, is_reentry)
+  if old then remove(r, old) end
+  local head = is_reentry and first(r, QUEUE)
+  if head and head.owner ~= e.owner and holds_of(r, head.owner) > 0 then return { 'deadlock', now } end
+  local slot = head and head.slot - 1 or old and old.slot or queue.last + 1
+  local ahead, queue_ttl = waiters_before(r, slot), ARGV[7] * 1000
   if queue_ttl > 0 then
-    r.retention, is_changed = ARGV[12] * 1000, true
+    r.retention = ARGV[12] * 1000
     e.since, e.ends = old and old.since or now, max(old and old.ends or 0, now + queue_ttl)
-    table.insert(r.queue, place, e)
+    insert(r, QUEUE, e, slot)
   end
-  local next_expiry = math.huge
-  each({ r.holders, r.queue, r.tombstones }, function(other) next_expiry = math.min(next_expiry, other.ends) end)
-  return { 'busy', place - 1, next_expiry - now, now }
+  return { 'busy', ahead, min(expiries(r, HOLDERS), expiries(r, QUEUE), (expiries(r, TOMBSTONES))) - now, now }
 end
 
 local function acquire()
-  if find(r.tombstones, id) then return { 'released', now } end
+  if own(TOMBSTONES) then return { 'released', now } end
   local e = adopt_fence(math.huge)
   if e then
     r.retention = ARGV[12] * 1000
@@ -173,37 +153,64 @@ local function acquire()
     if e.fence == 0 then answer[2] = new_fence() end
     return answer
   end
-  local limit, owner, count = tonumber(ARGV[9]), ARGV[10], 0
-  if #r.holders + #r.queue > 0 and r.limit ~= limit then return { 'limit', r.limit, now } end
+  local limit, owner, old = tonumber(ARGV[9]), ARGV[10], own(QUEUE)
+  if holders.count + queue.count > 0 and r.limit ~= limit then return { 'limit', r.limit, now } end
+  if not old and holders.count + queue.count >= MAX_REQUESTS then return { 'full', now } end
+  local held, _, requests = holds_of(r, owner)
+  if not old and owner ~= '' and requests >= tonumber(ARGV[11]) then return { 'owner limit', now } end
   e = { id = id, owner = owner, permits = tonumber(ARGV[8]), since = now, ends = now + ttl, fence = 0, inbox = ARGV[5],
     meta = ARGV[6] }
-  each({ r.holders, r.queue }, function(other) count = count + (other.owner == owner and 1 or 0) end)
-  local _, place = find(r.queue, id)
-  if not place and owner ~= '' and count >= tonumber(ARGV[11]) then return { 'owner limit', now } end
-  local is_reentry = holds_of(owner) > 0
   r.limit = limit
-  if (is_reentry or #r.queue == 0) and fits(owner, e.permits) then
+  if (held > 0 or queue.count == 0) and fits(e) then
     r.retention = ARGV[12] * 1000
-    remove(r.queue)
+    if old then remove(r, old) end
     add_holder(e, fence)
     return extend(e)
   end
-  return wait(e, place, is_reentry)
+  return wait(e, old, held > 0)
 end
 
 local function renew()
   local e = adopt_fence(max(now, r.fence + 1000000))
-  return e and extend(e) or { find(r.queue, id) and 'waiter' or 'none', now }
+  return e and extend(e) or { own(QUEUE) and 'waiter' or 'none', now }
 end
 
 local function release()
-  adopt_fence(max(now, r.fence + 1000000))
-  local holder, waiter = remove(r.holders), remove(r.queue)
+  local holder, waiter = adopt_fence(max(now, r.fence + 1000000)), own(QUEUE)
+  if holder or waiter then remove(r, holder or waiter) end
   if ttl > 0 then
-    local old = remove(r.tombstones)
-    r.tombstones[#r.tombstones + 1], is_changed = { id = id, ends = max(old and old.ends or 0, now + ttl) }, true
+    local old = own(TOMBSTONES)
+    if old then remove(r, old) end
+    insert(r, TOMBSTONES, { id = id, ends = max(old and old.ends or 0, now + ttl) })
   end
   return { holder and 'holder' or waiter and 'waiter' or 'none', now }
+end
+
+-- Without a clock, a request can only confirm its grant or keep its place in the queue.
+if op == 'acquire' and not KEYS[2] then
+  local holder, waiter = own(HOLDERS), own(QUEUE)
+  if not (holder and holder.fence > 0 or waiter and holds_of(r, ARGV[10]) == 0) then
+    return redis.error_reply('TRYAGAIN the lock and its clock are on different nodes')
+  end
+end
+
+-- A record of the first release is replaced by the first request that finds it free.
+if r.save_legacy then
+  local e = own(HOLDERS) or op == 'release' and own(QUEUE)
+  if e then
+    local answer = op == 'release' and release() or renew()
+    if op == 'release' then e.ends = 0 end
+    r.save_legacy(e)
+    return answer
+  end
+  -- The members of a quorum are readers of a lock that is never free.
+  if op == 'acquire' and holders.count > 0 and queue.count == 0 and string.find(KEYS[1], '{%01tenure/members}', 1, true) then
+    local answer = acquire()
+    if answer[1] == 'held' then r.save_legacy(own(HOLDERS)) end
+    return answer
+  end
+  if op ~= 'acquire' or holders.count + queue.count > 0 then return held_by_others() end
+  if ARGV[12] == '0' then advance_clocks(r.fence) end
 end
 
 -- A first write that needs no memory: then the server lets a holder renew and release although its memory is full.
@@ -213,34 +220,44 @@ local answer = op == 'acquire' and acquire() or op == 'renew' and renew() or rel
 grant_waiters()
 
 -- -- the record under its key ---------------------------------------------------------------------------------------------
-local first = r.holders[1]
-if is_changed then
-  local last = 0
-  each({ r.holders, r.queue }, function(e) last = max(last, e.ends) end)
-  if was_in_use or last > 0 then
+local holder = first(r, HOLDERS)
+
+local function milliseconds_to_keep()
+  local function latest(list) return (select(2, expiries(r, list))) end
+  local last = max(latest(HOLDERS), latest(QUEUE))
+  if r.was_in_use or last > 0 then
     last = max(last, now)
     -- A proposed fence may be ahead of the clock.
-    if r.retention > 0 then last = max(last, math.min(r.fence + 1, last + 2592000000000)) end
+    if r.retention > 0 then last = max(last, min(r.fence + 1, last + 2592000000000)) end
     left = last - now + r.retention
   end
-  for _, e in ipairs(r.tombstones) do left = max(left, e.ends - now) end
+  left = max(left, latest(TOMBSTONES) - now)
   -- A key lives until the end of its last millisecond.
-  left = left > 0 and max(1, math.ceil((now + left) / 1000) - floor(now / 1000) - 1) or 0
-  if left == 0 then
-    call('DEL', KEYS[1])
-  elseif #r.holders == 1 and #r.queue + #r.tombstones + r.retention == 0 and first.permits == ALL and first.owner == ''
-    and not string.find(first.inbox, ' ') then
-    local granted = first.fence == 0 and string.format(' %.0f ', (first.ends - first.since) / 1000 - 1)
-      or string.format(' %.0f-%d ', floor(first.fence / 1000), first.fence % 1000)
-    call('SET', KEYS[1], first.id .. granted .. first.inbox .. ' ' .. first.meta, 'PX', left)
-  else
-    call('SET', KEYS[1], 't=' .. cmsgpack.pack(r), 'PX', left)
+  return left > 0 and max(1, math.ceil((now + left) / 1000) - floor(now / 1000) - 1) or 0
+end
+
+local function value(fields)
+  local count = holders.count + queue.count + r[TOMBSTONES].count
+  if count > CROWD and has_ranges then return new_index(KEYS[1], r).pack(fields) end
+  if count > 1 or not holder or r.retention > 0 or holder.permits ~= ALL or holder.owner ~= '' or string.find(holder.inbox, ' ') then
+    return 't=' .. cmsgpack.pack(fields)
   end
+  local granted = holder.fence == 0 and string.format('%.0f', (holder.ends - holder.since) / 1000 - 1) or to_text(holder.fence)
+  return holder.id .. ' ' .. granted .. ' ' .. holder.inbox .. ' ' .. holder.meta
+end
+
+if r.is_changed and r.index and r.index.save() then
+  call('PEXPIRE', KEYS[1], milliseconds_to_keep())
+elseif r.is_changed then
+  local fields = to_fields(r)
+  r.index = nil
+  local keep = milliseconds_to_keep()
+  if keep == 0 then call('DEL', KEYS[1]) else call('SET', KEYS[1], value(fields), 'PX', keep) end
 end
 
 local function notify(e, text) -- best effort; the caller learns of its own grant from the answer
   if e.id ~= id and e.inbox ~= '' then redis.pcall('PUBLISH', e.inbox, string.format(text, sub(e.id, 3), e.fence)) end
 end
 for _, e in ipairs(granted) do notify(e, 'granted %s %.0f') end
-if answer[1] == 'busy' and first and first.permits == r.limit then notify(first, 'wanted %s') end
+if answer[1] == 'busy' and holder and holder.permits == r.limit then notify(holder, 'wanted %s') end
 return answer

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use redis::{Cmd, Value};
 use serde::Deserialize;
 
+use super::legacy;
 pub use super::scripts::LOCK;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::{
@@ -18,10 +19,16 @@ use crate::record::{
 use crate::store::Snapshot;
 
 /// The command that carries out an operation. Notifications to the request go to the channel `inbox`, unless that is empty.
-/// Renewals and releases may come without a clock.
+/// Without a clock, nobody new is granted the lock.
+#[cfg(feature = "internals")]
 pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
-    let mut cmd = Cmd::with_capacity(17, 512);
-    cmd.arg("EVALSHA").arg(&LOCK.sha).arg(1 + usize::from(clock.is_some())).arg(lock).arg(clock);
+    command_with(lock, clock.as_slice(), op, inbox)
+}
+
+/// The same with any number of clocks.
+pub(super) fn command_with(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
+    let mut cmd = Cmd::with_capacity(19, 512);
+    cmd.arg("EVALSHA").arg(&LOCK.sha).arg(1 + clocks.len()).arg(lock).arg(clocks);
     let mut request = |name: &str, id: RequestId, fence: u64, time: Duration| {
         cmd.arg(name).arg(request_text(id)).arg(format!("{}-{}", fence / 1_000, fence % 1_000)).arg(millis(time));
     };
@@ -53,7 +60,7 @@ pub(super) fn millis(duration: Duration) -> u64 {
     micros(duration).div_ceil(1_000)
 }
 
-/// Decodes the answer to [`command`].
+/// Decodes the script's answer.
 ///
 /// # Errors
 ///
@@ -93,6 +100,7 @@ fn full_reply(words: &[Value]) -> Option<Reply> {
         b"none" => not_held(Role::None),
         b"deadlock" => Some(Outcome::Refused(Refusal::Deadlock)),
         b"owner limit" => Some(Outcome::Refused(Refusal::OwnerLimit)),
+        b"full" => Some(Outcome::Refused(Refusal::Full)),
         b"released" => Some(Outcome::Refused(Refusal::AlreadyReleased)),
         b"limit" => Some(Outcome::Refused(Refusal::LimitMismatch { limit: number(0)? as u32 })),
         _ => None,
@@ -161,6 +169,10 @@ pub fn snapshot(answers: Vec<Value>) -> Result<Snapshot> {
         let expires = u64::try_from(left).map_or(Micros::MAX, |left| now - now % 1_000 + (left + 1) * 1_000);
         let record = match text {
             Value::Nil => Record::default(),
+            // The key was deleted between the two commands.
+            _ if left == -2 => Record::default(),
+            Value::BulkString(text) if legacy::is_record(&text) => legacy::of_string(text.into())?,
+            fields @ (Value::Map(_) | Value::Array(_)) => legacy::of_hash(redis::from_redis_value(fields).ok()?)?,
             Value::BulkString(text) if text.starts_with(b"t=\x86") => {
                 rmp_serde::from_slice::<Stored>(&text[2..]).ok()?.decode(expires)?
             }
@@ -169,7 +181,18 @@ pub fn snapshot(answers: Vec<Value>) -> Result<Snapshot> {
         };
         Some(Snapshot { record: record.snapshot_at(now), now })
     };
-    decoded().ok_or_else(|| Error::new(ErrorKind::Corrupt, "the lock's record is damaged"))
+    decoded().ok_or_else(|| {
+        Error::new(ErrorKind::Corrupt, "the lock's record is damaged. Wait until it expires, or delete its key")
+    })
+}
+
+/// How many bytes of a value [`is_ours`] needs.
+pub(super) const HEAD: usize = 35;
+
+/// Whether a value that begins like this is a lock of tenure.
+pub(super) fn is_ours(head: &[u8]) -> bool {
+    let holder = || id(std::str::from_utf8(head.get(..HEAD)?).ok()?.strip_suffix(' ')?);
+    head.starts_with(b"t=\x86") || holder().is_some()
 }
 
 /// The record of a lock with one exclusive holder. The text of another library's lock becomes the metadata.

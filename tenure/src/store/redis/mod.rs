@@ -19,12 +19,13 @@ use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
 use super::commit::{Commit, CommitStore, Verdict};
-use super::{Capabilities, HoldListener, Hub, Snapshot, Store, Watch};
+use super::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Outcome, Reply, RequestId, Txid};
 
+mod builder;
 mod cluster;
 pub(crate) mod commands;
 pub mod commit;
@@ -34,22 +35,33 @@ mod dial;
 mod errors;
 pub(crate) mod inspect;
 mod keys;
+mod legacy;
+mod listing;
 pub mod lock_script;
+mod note;
 mod probe;
+mod role;
 pub(crate) mod scripts;
 mod sentinel;
 mod servers;
 mod socket;
 pub mod take_free;
+mod transport;
 mod url;
 mod user_connection;
 
-use connection::{ServerConnection, Transport};
+pub use builder::RedisBuilder;
+use builder::Source;
+use connection::ServerConnection;
 use keys::Keys;
-use probe::probe;
+use listing::Search;
+use probe::{Probed, probe};
+use scripts::{COMMIT, LOCK, RESOLVE, Script};
 use servers::Servers;
-use url::Config;
-pub use user_connection::{RedisBuilder, RedisConnection};
+use take_free::Contended;
+use transport::Transport;
+use url::{Config, Place};
+pub use user_connection::RedisConnection;
 
 /// A store on one Redis or Valkey server, 6.0 or newer, on the master behind Sentinels, or on a cluster.
 ///
@@ -77,10 +89,17 @@ pub use user_connection::{RedisBuilder, RedisConnection};
 /// | `names` | `plain`: the key of a lock is its name; see below | `prefixed` |
 /// | `connect_timeout` | the time limit for one attempt to connect, such as `500ms` or `2s`; with Sentinels, for each of them and for the server | `2s` |
 /// | `response_timeout` | the time limit for a reply; a connection that is silent for as long is replaced | `1500ms` |
-/// | `replicas` | the number of replicas that must acknowledge a grant, 0 to 32; not with a cluster | `0` |
+/// | `replicas` | the number of replicas that must acknowledge a grant, 0 to 32 | `0` |
 /// | `read` | `replica`: [`read`](Store::read) and [`scan`](Store::scan) ask a replica; only with Sentinels or a cluster | `master` |
 /// | `sentinel_user`, `sentinel_password` | the login at the Sentinels; `user` and `password` are for the data | none |
-/// | `ca` | a PEM file with the certificates to trust instead of the public ones; only with TLS | |
+/// | `ca` | a PEM file with the certificates to trust instead of the system's; only with TLS | |
+/// | `cert`, `key` | PEM files with the client's certificate and its key; only with TLS | |
+/// | `server_name` | the name that the servers' certificates have; only with TLS | the host |
+/// | `password_file`, `sentinel_password_file` | a file with the password, which is read for each connection | |
+/// | `protocol` | `2`: do not ask for RESP3; then waiters poll | `3`, if the server has it |
+///
+/// `valkey` may stand for `redis`, and `unix` for `redis+unix`. `#insecure` at the end turns the check of certificates off.
+/// `docs/stores/redis.md` also lists the options of other clients that are understood.
 ///
 /// # Sentinels
 ///
@@ -93,7 +112,7 @@ pub use user_connection::{RedisBuilder, RedisConnection};
 ///
 /// The store learns all nodes from one of those in the URL. User, password and options are valid for all of them. The name of a
 /// lock decides its slot, and the slot's master has the lock. A slot can move to another node while its locks are held and waited
-/// for. If a node fails, a replica takes over, which may lack the last writes; see `docs/guarantees.md`. Tested with 7.0 and newer.
+/// for. If a node fails, a replica takes over, which may lack the last writes; see `docs/stores/redis.md`. Tested with 7.0 and newer.
 ///
 /// # Replicas
 ///
@@ -113,12 +132,12 @@ pub use user_connection::{RedisBuilder, RedisConnection};
 /// round. Braces, control characters and `%` in the name are percent-encoded.
 ///
 /// With `names=plain` the key is the name itself, as in redsync, redis-py, node-redlock, rslock and redislock. So the services of a
-/// team can move to tenure one by one; see `docs/migrate.md`. Then [`scan`](Store::scan) is not supported, and names with braces are not
+/// team can move to tenure one by one; see `docs/migrate.md`. Then [`scan`](Store::scan) looks at all keys, and names with braces are not
 /// supported on a cluster.
 ///
 /// Fences come from the key `prefix:clock`, a stream with the latest grants; in a cluster from `prefix:clock:{n}`, one for each slot.
 /// Notifications are published to `prefix:inbox:…`, one channel for each client. A node of a quorum also has the key `prefix:quorum`. If it is missing, the server has lost its data. These keys
-/// do not expire.
+/// do not expire, nor do the notes of jobs, `prefix:note:{name}`.
 ///
 /// # Rights
 ///
@@ -129,6 +148,7 @@ pub use user_connection::{RedisBuilder, RedisConnection};
 ///     +scan +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type
 /// ```
 ///
+/// Add `+getrange +setrange`: without them, each operation costs the server more the longer the lock's queue is.
 /// `replicas=k` also needs `+wait`. A cluster also needs `+asking +cluster|slots +cluster|info`, and `+readonly` for `read=replica`.
 /// Redis 6.0 also needs `+hello`, and has no permissions for channels: leave out `resetchannels` and `&tenure:inbox:*`.
 /// At the Sentinels these are sufficient:
@@ -141,13 +161,17 @@ pub use user_connection::{RedisBuilder, RedisConnection};
 /// # Durability
 ///
 /// An acknowledged grant is in the memory of one server, and of k more with `replicas=k`. After a crash the server has what its
-/// persistence kept, and a replica that takes over may lack the last writes. `docs/guarantees.md` explains the consequences.
+/// persistence kept, and a replica that takes over may lack the last writes. `docs/stores/redis.md` explains the consequences.
 #[derive(Clone)]
 pub struct Redis(Arc<Inner>);
 
 struct Inner {
     server: String,
     keys: Keys,
+    /// The keys of a second clock; see [`Keys::common`].
+    common: Option<Keys>,
+    probed: Probed,
+    contended: Contended,
     hub: Hub,
     /// The channel of this client's notifications; empty without notifications.
     inbox: Arc<str>,
@@ -177,7 +201,7 @@ impl Redis {
     ///
     /// Nothing is left behind when the future is dropped.
     pub async fn connect(url: &str) -> Result<Self> {
-        Self::open(Config::parse(url)?, None, true).await
+        Self::open(Config::parse(url)?, None).await
     }
 
     /// A store on a connection that the program has, such as a `ConnectionManager` of the `redis` crate, or one of a pool.
@@ -191,16 +215,48 @@ impl Redis {
     /// ```
     ///
     /// A store that connects by its [URL](Self::connect) is faster: it takes a free lock with plain commands instead of a script. And
-    /// only such a store can be a node of a quorum, or use a server older than 6.2.
+    /// only such a store can be a node of a quorum.
     pub fn over(connection: impl RedisConnection) -> RedisBuilder {
-        RedisBuilder::new(connection)
+        RedisBuilder::new(Source::Connection(Arc::new(connection)))
+    }
+
+    /// A store at a URL, with further settings.
+    ///
+    /// ```no_run
+    /// # async fn new_token() -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn example() -> tenure::Result<()> {
+    /// use tenure::store::{Password, Redis};
+    ///
+    /// let store = Redis::builder("rediss://app@db1").password(Password::provider(new_token)).open().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn builder(url: &str) -> RedisBuilder {
+        RedisBuilder::new(Source::Url(url.to_owned()))
     }
 
     /// Opens a store. Commands go to the program's connection `user`, if there is one.
-    async fn open(config: Config, user: Option<Arc<dyn RedisConnection>>, has_notifications: bool) -> Result<Self> {
-        let (env, hub, keys) = (Env::system(), Hub::new(), Keys::of(&config));
-        let channel = keys.inbox(env.bits());
-        let inbox: Arc<str> = if has_notifications { &*channel } else { "" }.into();
+    async fn open(config: Config, user: Option<Arc<dyn RedisConnection>>) -> Result<Self> {
+        match (Box::pin(Self::open_at(config.clone(), user)).await, &config.place) {
+            // Some providers have shards behind one address, and no command CLUSTER.
+            (Err(error), Place::Cluster { seeds }) if seeds.len() == 1 && !error.is_transient() => {
+                match Box::pin(Self::open_at(config.at(&seeds[0]), None)).await {
+                    Ok(store) if store.0.keys.is_sharded => Ok(store),
+                    Ok(_) => {
+                        let message =
+                            format!("Redis at {} is not a cluster. Use redis://, or rediss:// for TLS", seeds[0]);
+                        Err(Error::with_source(ErrorKind::Unsupported, message, error))
+                    }
+                    Err(_) => Err(error),
+                }
+            }
+            (opened, _) => opened,
+        }
+    }
+
+    async fn open_at(config: Config, user: Option<Arc<dyn RedisConnection>>) -> Result<Self> {
+        let (env, hub, mut keys) = (Env::system(), Hub::new(), Keys::of(&config));
+        let inbox: Arc<str> = keys.inbox(env.bits()).into();
         let connect = {
             let (env, hub, inbox) = (env.clone(), hub.clone(), inbox.clone());
             move |config, target| {
@@ -208,33 +264,56 @@ impl Redis {
             }
         };
         let servers = Servers::open(&config, env, connect).await?;
-        let is_replica = probe(&servers, &config, &keys, &channel).await?;
+        let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::of_reading)?;
+        keys.is_sharded = probed.is_sharded;
+        if probed.lacks_common_clock && probed.read_only.is_none() {
+            tracing::warn!(
+                "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*"
+            );
+        }
         // Slower replicas count as gone, because the connection's other commands wait for them.
         let limit = Duration::from_millis(500).min(config.response_timeout / 2).as_millis().max(1) as u64;
         let wait = redis::cmd("WAIT").arg(config.replicas).arg(limit).take();
         Ok(Self(Arc::new(Inner {
             server: config.server,
+            common: keys.common().filter(|_| !probed.lacks_common_clock),
+            contended: Contended::new(),
             keys,
             hub,
-            inbox,
+            inbox: if probed.has_pushes { inbox } else { "".into() },
             notifies_holders: AtomicBool::new(false),
             servers,
             replicas: (config.replicas > 0).then_some((config.replicas, wait)),
-            is_replica: is_replica.into(),
+            is_replica: probed.is_replica.into(),
+            probed,
             stale_reads: config.read_replica,
         })))
     }
 
-    /// Runs scripts on a lock. With `replicas=k` the second result is an error if too few replicas have what was written: a
+    /// The call of the script for an operation.
+    fn command(&self, lock: &str, clock: Option<&str>, op: &Op) -> Cmd {
+        let mut command = match (clock, &self.0.common) {
+            (Some(own), Some(common)) => {
+                lock_script::command_with(lock, &[own, &common.clock(lock)], op, &self.0.inbox)
+            }
+            _ => lock_script::command_with(lock, clock.as_slice(), op, &self.0.inbox),
+        };
+        if !self.0.probed.has_ranges {
+            command.arg("whole");
+        }
+        command
+    }
+
+    /// Runs a script on a lock. With `replicas=k` the second result is an error if too few replicas have what was written: a
     /// failover may undo it.
     ///
     /// Nothing is released here: the client asks again with the same id, and releases the lock when it gives up. A release from
     /// here could arrive late, and end a hold that was confirmed meanwhile.
-    async fn run(&self, lock: &str, commands: &[Cmd]) -> Result<(Vec<Value>, Result<()>)> {
+    async fn run(&self, lock: &str, script: &Script, commands: &[Cmd]) -> Result<(Vec<Value>, Result<()>)> {
         let Some((required, wait)) = &self.0.replicas else {
-            return Ok((self.0.servers.run(lock, commands, None).await?, Ok(())));
+            return Ok((self.0.servers.run(lock, script, commands, None).await?, Ok(())));
         };
-        let mut values = self.0.servers.run(lock, commands, Some(wait)).await?;
+        let mut values = self.0.servers.run(lock, script, commands, Some(wait)).await?;
         let count: u32 = values.pop().and_then(|count| redis::from_redis_value(count).ok()).unwrap_or(0);
         if count >= *required {
             return Ok((values, Ok(())));
@@ -255,6 +334,9 @@ impl Redis {
         }
         let reply = lock_script::reply(op, &self.check(key, value)?).map_err(|error| self.explain(key, &error))?;
         self.0.is_replica.store(false, Relaxed);
+        if let Op::Acquire(_) = op {
+            self.0.contended.of(key).store(!matches!(reply.outcome, Outcome::Held { waiting: 0, .. }), Relaxed);
+        }
         if let Outcome::Held { .. } = reply.outcome {
             acknowledged.clone()?;
         }
@@ -278,14 +360,17 @@ impl Redis {
             (Op::Acquire(acquire), Outcome::Busy { .. }) => !acquire.queue_ttl.is_zero(),
             _ => false,
         };
-        if is_notified && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key)) {
+        if is_notified
+            && !self.0.inbox.is_empty()
+            && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))
+        {
             master.subscribe();
         }
     }
 
-    async fn settle(&self, txid: &Txid, command: Cmd) -> Result<Verdict> {
+    async fn settle(&self, txid: &Txid, script: &Script, command: Cmd) -> Result<Verdict> {
         let Inner { server, keys, .. } = &*self.0;
-        let (mut values, acknowledged) = self.run(&keys.outcome(txid), &[command]).await?;
+        let (mut values, acknowledged) = self.run(&keys.outcome(txid), script, &[command]).await?;
         let verdict = commit::verdict(server, keys, txid, values.pop().unwrap_or_default())?;
         acknowledged.and(Ok(verdict))
     }
@@ -300,11 +385,12 @@ impl fmt::Debug for Redis {
 #[async_trait]
 impl Store for Redis {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        let Inner { servers, keys, inbox, replicas, .. } = &*self.0;
+        let Inner { servers, keys, inbox, replicas, common, contended, .. } = &*self.0;
         let lock = keys.encode(key);
         let clock = keys.clock(&lock);
-        let free = match (servers.master_of(&lock), replicas) {
-            (Some(master), None) => take_free::take(&master, &lock, &clock, op, inbox).await,
+        let may_be_free = matches!(op, Op::Acquire(_)) && !contended.of(key).load(Relaxed);
+        let free = match (may_be_free.then(|| servers.master_of(&lock)).flatten(), replicas, common) {
+            (Some(master), None, None) => take_free::take(&master, &lock, &clock, op, inbox).await,
             _ => Ok(take_free::TakeOutcome::No),
         };
         let free = free.inspect_err(|_| servers.refresh())?;
@@ -312,10 +398,10 @@ impl Store for Redis {
             self.subscribe_after(key, op, reply);
             return Ok(reply);
         }
-        let mut answers = self.run(&lock, &[lock_script::command(&lock, Some(&clock), op, inbox)]).await;
+        let mut answers = self.run(&lock, &LOCK, &[self.command(&lock, Some(&clock), op)]).await;
         // While a cluster moves the slot, it may refuse commands with two keys.
-        if !matches!(op, Op::Acquire(_)) && answers.as_ref().is_ok_and(|(values, _)| is_try_again(&values[0])) {
-            answers = self.run(&lock, &[lock_script::command(&lock, None, op, inbox)]).await;
+        if answers.as_ref().is_ok_and(|(values, _)| errors::has_code(&values[0], "TRYAGAIN")) {
+            answers = self.run(&lock, &LOCK, &[self.command(&lock, None, op)]).await;
         }
         free.and_then(answers.and_then(|(mut values, acknowledged)| {
             self.reply(key, op, values.pop().unwrap_or_default(), &acknowledged)
@@ -326,17 +412,21 @@ impl Store for Redis {
         if let Servers::Cluster(_) = self.0.servers {
             return join_all(ops.iter().map(|(key, op)| self.apply(key, op))).await;
         }
-        let Inner { keys, inbox, .. } = &*self.0;
+        let keys = &self.0.keys;
         let command = |(key, op): &(Key, Op)| {
             let lock = keys.encode(key);
-            lock_script::command(&lock, Some(&keys.clock(&lock)), op, inbox)
+            self.command(&lock, Some(&keys.clock(&lock)), op)
         };
-        match self.run("", &ops.iter().map(command).collect::<Vec<_>>()).await {
+        match self.run("", &LOCK, &ops.iter().map(command).collect::<Vec<_>>()).await {
             Ok((values, acknowledged)) => {
                 ops.iter().zip(values).map(|((key, op), value)| self.reply(key, op, value, &acknowledged)).collect()
             }
             Err(error) => ops.iter().map(|_| Err(error.clone())).collect(),
         }
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
     }
 
     fn commit_store(&self) -> Option<&dyn CommitStore> {
@@ -364,19 +454,25 @@ impl Store for Redis {
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        let Inner { servers, keys, .. } = &*self.0;
-        let lock = keys.encode(key);
-        let answers = servers.read(&lock, &lock_script::read_commands(&lock)).await?.into_iter();
-        let answers = answers.map(|answer| self.check(key, answer)).collect::<Result<_>>()?;
-        let snapshot = lock_script::snapshot(answers).map_err(|error| self.explain(key, &error))?;
-        let Some(command) = take_free::fence_command(&keys.clock(&lock), &snapshot) else { return Ok(snapshot) };
-        let mut answers = servers.read(&lock, &[command]).await?;
-        Ok(take_free::add_fence(snapshot, answers.pop().unwrap_or_default()))
+        listing::read(self, std::slice::from_ref(key), Search::All).await?.remove(0)
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        // With shards, locks share no clock, and each may be on its way to another node.
+        let together = if self.0.keys.is_sharded { 1 } else { listing::BATCH };
+        let mut snapshots = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(listing::BATCH) {
+            let reads =
+                join_all(keys.chunks(together).map(|keys| listing::read(self, keys, Search::NearTheGrants))).await;
+            for (keys, read) in keys.chunks(together).zip(reads) {
+                snapshots.extend(read.unwrap_or_else(|error| vec![Err(error); keys.len()]));
+            }
+        }
+        snapshots
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        let keys = self.0.servers.scan(&self.0.keys.pattern()?).await?;
-        Ok(self.0.keys.locks(keys).into_iter().collect())
+        listing::scan(self).await
     }
 
     async fn ping(&self) -> Result<()> {
@@ -408,14 +504,11 @@ impl Store for Redis {
 #[async_trait]
 impl CommitStore for Redis {
     async fn commit(&self, commit: &Commit) -> Result<Verdict> {
-        self.settle(&commit.txid, commit::commit_command(&self.0.keys, commit, self.0.replicas.is_some())?).await
+        self.settle(&commit.txid, &COMMIT, commit::commit_command(&self.0.keys, commit, self.0.replicas.is_some())?)
+            .await
     }
 
     async fn resolve(&self, txid: &Txid) -> Result<Verdict> {
-        self.settle(txid, commit::resolve_command(&self.0.keys, txid, self.0.replicas.is_some())).await
+        self.settle(txid, &RESOLVE, commit::resolve_command(&self.0.keys, txid, self.0.replicas.is_some())).await
     }
-}
-
-fn is_try_again(value: &Value) -> bool {
-    matches!(value, Value::ServerError(error) if error.code() == "TRYAGAIN")
 }

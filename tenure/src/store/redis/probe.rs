@@ -1,50 +1,62 @@
 //! Checks the servers when a store is opened: their version, their role, and the rights of the user.
 
 use futures_util::future::join_all;
-use redis::Cmd;
+use redis::{Cmd, Value};
 
-use super::connection::{ServerConnection, Transport};
-use super::data_loss::hello;
-use super::errors;
-use super::keys::Keys;
-use super::scripts::{self, Script};
+use super::connection::ServerConnection;
+use super::errors::{self, has_code};
+use super::keys::{Keys, SLOTS};
+use super::role::Identity;
+use super::scripts::{self, COMMIT, LOCK, PROBE, RESOLVE};
 use super::servers::Servers;
+use super::transport::Transport;
 use super::url::Config;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 
-/// Asks whether this user may run the commands in ARGV. Checked in advance, as a script that lacks a right would stop halfway.
-const RIGHTS: &str = "for _, line in ipairs(ARGV) do
-  local words = {}
-  for word in string.gmatch(line, '%S+') do words[#words + 1] = word end
-  if redis.acl_check_cmd then
-    local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
-    if not is_known then return redis.error_reply('ERR unknown command ' .. words[1]) end
-    if not is_allowed then return redis.error_reply('NOPERM ' .. line) end
-  end
-end";
+/// What the servers can do for this user.
+#[derive(Clone, Debug)]
+pub(super) struct Probed {
+    pub(super) is_replica: bool,
+    /// A script may only use the keys of one slot.
+    pub(super) is_sharded: bool,
+    pub(super) has_pushes: bool,
+    /// The user may call `GETRANGE` and `SETRANGE`; see `crowd.lua`.
+    pub(super) has_ranges: bool,
+    /// The store needs the [common clock](Keys::common), but the user may not use it.
+    pub(super) lacks_common_clock: bool,
+    /// The user may only read, and this is the first right that locks would need.
+    pub(super) read_only: Option<Error>,
+}
 
-/// Checks that all masters can store locks, and that the user may run all commands for it. Of a cluster, one master that can be
-/// reached is enough. Returns whether the server is a replica, which can only be read.
-pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, channel: &str) -> Result<bool> {
+/// Checks that all masters can store locks, and that the user may either run all commands for it, or only read. Of a cluster, one
+/// master that can be reached is enough.
+pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, channel: &str) -> Result<Probed> {
     let lock = keys.in_braces(&Key::new("rights")?);
     let mut commands = commands_of_locks(&lock, channel);
-    // A server of a cluster refuses these keys together, as they are in two slots. Then it needs another URL.
-    let mut of_script = vec![keys.clock(&lock), lock];
-    if let Servers::Cluster(_) = servers {
-        of_script.clear();
-        commands += ", ASKING, CLUSTER SLOTS, CLUSTER INFO";
-        commands += if config.read_replica { ", READONLY" } else { "" };
-    }
     commands += if config.replicas > 0 { ", WAIT 0 1" } else { "" };
-    let masters = servers.masters();
-    let probes = join_all(masters.iter().map(|master| probe_one(master, &of_script, &commands))).await;
-    let is_reached = probes.iter().any(Result::is_ok);
-    let is_fatal = |error: &&Error| !is_reached || !error.is_transient();
-    match probes.iter().filter_map(|probe| probe.as_ref().err()).find(is_fatal) {
-        Some(error) => Err(error.clone()),
-        None => Ok(probes.iter().any(|probe| matches!(probe, Ok(true)))),
-    }
+    let shards = match servers {
+        // These keys are in two slots, so a server with shards refuses them together.
+        Servers::One { master, .. } => vec![(master.clone(), vec![lock.clone(), keys.clock(&lock)])],
+        Servers::Cluster(cluster) => {
+            commands += ", ASKING, CLUSTER SLOTS, CLUSTER INFO";
+            commands += if config.read_replica { ", READONLY" } else { "" };
+            cluster.shards().into_iter().map(|(master, slot)| (master, vec![keys.clock_of_slot(slot)])).collect()
+        }
+    };
+    let probes = join_all(shards.iter().map(|(master, of_script)| probe_one(master, keys, of_script, &commands))).await;
+    let probed = probes.into_iter().reduce(|one, other| match (one, other) {
+        (Ok(one), Ok(other)) => Ok(Probed {
+            has_ranges: one.has_ranges && other.has_ranges,
+            lacks_common_clock: one.lacks_common_clock || other.lacks_common_clock,
+            ..one
+        }),
+        (Err(error), _) | (_, Err(error)) if !error.is_transient() => Err(error),
+        (one, other) => one.or(other),
+    });
+    probed.unwrap_or_else(|| {
+        Err(Error::new(ErrorKind::Unavailable, "no node of the cluster has slots. See CLUSTER INFO"))
+    })
 }
 
 /// All commands that the store and its scripts use, with the arguments that the rights depend on.
@@ -55,47 +67,102 @@ fn commands_of_locks(key: &str, channel: &str) -> String {
     )
 }
 
-async fn probe_one(server: &ServerConnection, keys: &[String], commands: &str) -> Result<bool> {
-    let script = Script::new(RIGHTS);
-    let first: Vec<Cmd> = [server.hello(), script.load()].into_iter().chain(scripts::load_all()).collect();
-    let mut answers = server.send(&first).await?;
-    // Redis before 7.0 refuses the scripts of commits.
-    answers.truncate(3);
+async fn probe_one(server: &ServerConnection, keys: &Keys, of_script: &[String], commands: &str) -> Result<Probed> {
+    let (identity, has_pushes) = server.identity().await?;
+    check_identity(server.server(), &identity)?;
+    let check = |value| errors::check(server.server(), || "connecting".into(), value);
+    let is_needed = |line: &&str| has_pushes || !(line.starts_with("PUBLISH") || line.starts_with("SUBSCRIBE"));
+    let commands = &commands.split(", ").filter(is_needed).collect::<Vec<_>>();
+    let (mut keys, key) = (keys.clone(), &of_script[0]);
+    let mut rights = ask_rights(server, of_script, commands).await?;
+    if keys.is_sharded && ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&rights, code)) {
+        // The node does not serve that slot just now.
+        rights = ask_rights(server, &[], commands).await?;
+    } else if !keys.is_sharded && (has_code(&rights, "CROSSSLOT") || identity.mode == "cluster") {
+        // One address may serve all slots. A node that has only some of them needs the URL of a cluster.
+        let slots = (0..SLOTS).step_by(1_024).chain([SLOTS - 1]);
+        let samples: Vec<Cmd> = slots.map(|slot| redis::cmd("PTTL").arg(keys.clock_of_slot(slot)).take()).collect();
+        server.send(&samples).await?.into_iter().find(|answer| has_code(answer, "MOVED")).map(check).transpose()?;
+        keys.is_sharded = true;
+        rights = ask_rights(server, &[key.clone(), keys.clock(key)], commands).await?;
+    }
+    let (has_ranges, read_only) = match check(rights) {
+        Ok(answer) => (answer == Value::Int(1), None),
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            match may(server, key, [&["GET"], &["SET", "", "PX", ""], &["PEXPIRE", ""], &["GETRANGE", "0", "0"]])
+                .await?
+            {
+                [true, false, false, has_ranges] => (has_ranges, Some(error)),
+                _ => return Err(error),
+            }
+        }
+        Err(error) => return Err(error),
+    };
+    let lacks_common_clock = match keys.common() {
+        Some(common) => may(server, &common.clock(key), [&["XADD", "0-0", "", ""]]).await? == [false],
+        None => false,
+    };
+    let (is_replica, is_sharded) = (identity.is_replica && !keys.is_sharded, keys.is_sharded);
+    Ok(Probed { is_replica, is_sharded, has_pushes, has_ranges, lacks_common_clock, read_only })
+}
+
+/// Whether the user may run these commands on a key. Give writes an invalid argument: the server checks the rights first.
+async fn may<const N: usize>(server: &ServerConnection, key: &str, commands: [&[&str]; N]) -> Result<[bool; N]> {
+    let answers = server.send(&commands.map(|words| redis::cmd(words[0]).arg(key).arg(&words[1..]).take())).await?;
+    Ok(std::array::from_fn(|n| !has_code(&answers[n], "NOPERM")))
+}
+
+/// The answer of `probe.lua`. It also loads the other scripts, because a program that ends has no time for that in its last release.
+async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str]) -> Result<Value> {
     let mut ask = redis::cmd("EVALSHA");
-    ask.arg(&script.sha).arg(keys.len()).arg(keys).arg(commands.split(", ").collect::<Vec<_>>());
-    answers.push(server.one(&ask).await?);
-    let name = server.server();
-    let unsupported = |problem: String| Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}"));
-    let check = |value| errors::check(name, || "connecting".into(), value);
-    let answers: Vec<_> = answers.into_iter().map(check).collect();
-    if answers[0].as_ref().is_err_and(|error| error.to_string().contains("wrong number of arguments")) {
-        let problem = "is older than 6.2, and then the store needs a connection of its own. Open it by its URL";
-        return Err(unsupported(problem.to_owned()));
+    ask.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
+    // Redis before 7.0 refuses the scripts of commits.
+    let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), ask.clone()]).await?;
+    let (answer, is_loaded) = (answers.pop().unwrap_or_default(), !matches!(answers[0], Value::ServerError(_)));
+    if is_loaded && !has_code(&answer, "NOSCRIPT") {
+        return Ok(answer);
     }
-    let hello = hello(answers[0].as_ref().map_err(Clone::clone)?);
-    let field = |name: &str| hello.get(name).map_or("", String::as_str);
-    if field("mode") == "sentinel" {
-        let problem = format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name");
-        return Err(unsupported(problem));
+    if !is_loaded {
+        // Without SCRIPT LOAD the store needs EVAL, even if the server has our scripts for now.
+        ask.arg("EVAL - 0");
     }
-    let version = field("version");
-    let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-    if (numbers.next(), numbers.next()) < (Some(6), Some(0)) {
-        return Err(unsupported(format!("has version {version:?}. Use 6.0 or newer")));
+    Ok(scripts::run(&AnyRole(server), &PROBE, &[ask], None).await?.pop().unwrap_or_default())
+}
+
+/// A replica may run the probe, too.
+struct AnyRole<'a>(&'a ServerConnection);
+
+impl Transport for AnyRole<'_> {
+    fn server(&self) -> &str {
+        self.0.server()
     }
-    answers.into_iter().collect::<Result<Vec<_>>>()?;
-    Ok(field("role") == "replica")
+
+    async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        self.0.send(commands).await
+    }
+}
+
+fn check_identity(name: &str, Identity { version, mode, .. }: &Identity) -> Result<()> {
+    let problem = match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
+        _ if mode == "sentinel" => {
+            format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name")
+        }
+        Some(..6) => format!("has version {version:?}. Use 6.0 or newer"),
+        _ => return Ok(()),
+    };
+    Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::scripts::{COMMIT, LOCK, RESOLVE};
+    use super::super::scripts::NOTE;
     use super::*;
 
     #[test]
     fn the_rights_include_every_command_of_the_scripts() {
-        let allowed = commands_of_locks("key", "channel");
-        for script in [&LOCK, &COMMIT, &RESOLVE] {
+        // The last ones are only for crowds, and for records of the first release.
+        let allowed = commands_of_locks("key", "channel") + ", GETRANGE, SETRANGE, HGET, HGETALL, HSET";
+        for script in [&LOCK, &COMMIT, &RESOLVE, &NOTE] {
             let calls = script.source.split("call('").skip(1).filter_map(|rest| rest.split('\'').next());
             for command in calls {
                 assert!(allowed.split(", ").any(|line| line.split(' ').next() == Some(command)), "{command}");

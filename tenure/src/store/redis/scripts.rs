@@ -4,10 +4,11 @@
 
 use std::sync::LazyLock;
 
-use redis::{Cmd, ServerErrorKind, Value};
+use redis::{Arg, Cmd, ServerErrorKind, Value};
 
-use super::connection::Transport;
-use crate::base::error::Result;
+use super::errors;
+use super::transport::Transport;
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// A Lua script.
 #[derive(Debug)]
@@ -28,50 +29,101 @@ impl Script {
     pub(super) fn load(&self) -> Cmd {
         redis::cmd("SCRIPT").arg("LOAD").arg(self.source).take()
     }
+
+    /// An `EVALSHA` as `EVAL`, after which the server has the script.
+    fn with_text(&self, command: &Cmd) -> Cmd {
+        let mut eval = redis::cmd("EVAL").arg(self.source).take();
+        for arg in command.args_iter().skip(2) {
+            if let Arg::Simple(arg) = arg {
+                eval.arg(arg);
+            }
+        }
+        eval
+    }
+}
+
+/// The parts of a script that read and write records.
+macro_rules! records {
+    () => {
+        concat!(include_str!("record.lua"), include_str!("crowd.lua"), include_str!("legacy.lua"))
+    };
 }
 
 /// Carries out an operation on a lock.
-pub static LOCK: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("lock.lua")));
+pub static LOCK: LazyLock<Script> =
+    LazyLock::new(|| Script::new(concat!(include_str!("alone.lua"), records!(), include_str!("lock.lua"))));
 
 /// Commits a transaction under held locks.
-pub static COMMIT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("commit.lua")));
+pub static COMMIT: LazyLock<Script> =
+    LazyLock::new(|| Script::new(concat!("#!lua\n", records!(), include_str!("commit.lua"))));
+
+/// Raises a note.
+pub(super) static NOTE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("note.lua")));
+
+/// Checks the user's rights.
+pub(super) static PROBE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("probe.lua")));
 
 /// Returns the outcome of a transaction, or rolls it back.
 pub static RESOLVE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("resolve.lua")));
 
-/// The commands that load all scripts, first the one for locks.
-pub(super) fn load_all() -> [Cmd; 3] {
-    [&LOCK, &COMMIT, &RESOLVE].map(|script| script.load())
-}
-
-/// How often the scripts are loaded for one command. Somebody may call `SCRIPT FLUSH` at any time.
+/// How often a script is loaded for one command. Somebody may call `SCRIPT FLUSH` at any time.
 const FLUSHES: usize = 3;
 
-/// Sends commands that run scripts, in one write, and then `last`. If the server has none of the scripts, it has run nothing.
-/// Then this loads them and sends everything again.
+/// Sends commands that run `script`, in one write, and then `last`. If the server lacks the script, it has not run the command.
+/// Then this loads the script, or sends its text, with that command again.
 ///
 /// # Errors
 ///
 /// As [`Transport::send`].
-pub(super) async fn run(transport: &impl Transport, commands: &[Cmd], last: Option<&Cmd>) -> Result<Vec<Value>> {
+pub(super) async fn run(
+    transport: &impl Transport,
+    script: &Script,
+    commands: &[Cmd],
+    last: Option<&Cmd>,
+) -> Result<Vec<Value>> {
     let commands_and_last = last.map(|last| [commands, std::slice::from_ref(last)].concat());
     let all = commands_and_last.as_deref().unwrap_or(commands);
-    // If the server has run some of the scripts, the caller tries the others again.
-    let has_run_none = |values: &[Value]| !commands.is_empty() && values[..commands.len()].iter().all(is_missing);
-    let (mut values, mut refusal) = (transport.send(all).await?, None);
-    for _ in 0..FLUSHES {
-        if !has_run_none(&values) {
-            return Ok(values);
+    let mut values = transport.write(all).await?;
+    if values.iter().any(is_missing) {
+        // In a box, so that the futures of all operations are small.
+        let repeated = Box::pin(repeat(transport, script, all, commands.len(), &mut values)).await;
+        let has_run_some = !values[..commands.len()].iter().all(is_missing);
+        repeated
+            .map_err(|error| if has_run_some { Error::new(ErrorKind::NoReply, error.to_string()) } else { error })?;
+    }
+    Ok(values)
+}
+
+/// Sends the commands again whose script was missing, and those after the first `scripts`.
+async fn repeat(
+    transport: &impl Transport,
+    script: &Script,
+    all: &[Cmd],
+    scripts: usize,
+    values: &mut [Value],
+) -> Result<()> {
+    for attempt in 1..=FLUSHES {
+        let loaded = transport.one(&script.load()).await.map_err(errors::of_reading)?;
+        let is_refused = matches!(loaded, Value::ServerError(_));
+        // A proxy may have loaded it into another shard.
+        let sends_text = is_refused || attempt == FLUSHES;
+        let again: Vec<usize> = (0..all.len()).filter(|&n| n >= scripts || is_missing(&values[n])).collect();
+        let command = |&n: &usize| if sends_text && n < scripts { script.with_text(&all[n]) } else { all[n].clone() };
+        let commands: Vec<Cmd> = again.iter().map(command).collect();
+        for (n, value) in again.into_iter().zip(transport.write(&commands).await?) {
+            // Users need no right to call EVAL. The reason why we tried it says more.
+            let lacks_eval = matches!(&value, Value::ServerError(error) if error.details().is_some_and(|why| why.contains("'eval'")));
+            match (lacks_eval, is_refused) {
+                (false, _) => values[n] = value,
+                (true, true) => values[n] = loaded.clone(),
+                (true, false) => {}
+            }
         }
-        // Redis before 7.0 refuses the scripts of commits, and runs the others.
-        let loaded = transport.send(&load_all()).await?;
-        refusal = loaded.into_iter().find(|loaded| matches!(loaded, Value::ServerError(_)));
-        values = transport.send(all).await?;
+        if !values.iter().any(is_missing) {
+            break;
+        }
     }
-    match refusal.filter(|_| has_run_none(&values)) {
-        Some(refusal) => Ok(vec![refusal; all.len()]),
-        None => Ok(values),
-    }
+    Ok(())
 }
 
 fn is_missing(value: &Value) -> bool {

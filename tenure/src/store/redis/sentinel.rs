@@ -186,7 +186,9 @@ impl Sentinels {
         let connected = dial::connect(&sentinel.config, &self.env, Box::new(on_push)).await;
         let socket = Arc::new(connected.map_err(explain)?.0);
         // If the user lacks the right, polling finds the new master.
-        let _ = socket.subscribe(redis::cmd("SUBSCRIBE").arg("+switch-master")).await;
+        if socket.has_pushes {
+            let _ = socket.subscribe(redis::cmd("SUBSCRIBE").arg("+switch-master")).await;
+        }
         sentinel.keep(Some(socket.clone()));
         socket.send(commands).await.map_err(|error| errors::unreachable(&sentinel.config, error))
     }
@@ -200,7 +202,7 @@ impl Sentinel {
 
 /// A Sentinel has a login of its own.
 fn explain(error: Error) -> Error {
-    if error.kind() != ErrorKind::Denied {
+    if error.kind() != ErrorKind::Denied || error.to_string().contains("certificate") {
         return error;
     }
     let message = "it refuses the login. Add sentinel_user and sentinel_password to the URL";

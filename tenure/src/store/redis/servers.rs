@@ -6,8 +6,10 @@ use std::sync::Arc;
 use redis::{Cmd, Value};
 
 use super::cluster::Cluster;
-use super::connection::{ServerConnection, Target, Transport};
+use super::connection::{ServerConnection, Target};
+use super::scripts::Script;
 use super::sentinel::Sentinels;
+use super::transport::Transport;
 use super::url::{Config, Place};
 use super::{errors, scripts};
 use crate::base::env::Env;
@@ -76,15 +78,21 @@ impl Servers {
         }
     }
 
-    /// Runs scripts on a lock. With a single server, also scripts on several locks, and then `last`.
+    /// Runs a script on a lock, and then `last`. With a single server, also on several locks.
     ///
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(super) async fn run(&self, lock: &str, commands: &[Cmd], last: Option<&Cmd>) -> Result<Vec<Value>> {
+    pub(super) async fn run(
+        &self,
+        lock: &str,
+        script: &Script,
+        commands: &[Cmd],
+        last: Option<&Cmd>,
+    ) -> Result<Vec<Value>> {
         match self {
-            Self::One { master, .. } => scripts::run(master, commands, last).await,
-            Self::Cluster(cluster) => cluster.run(lock, commands).await,
+            Self::One { master, .. } => scripts::run(master, script, commands, last).await,
+            Self::Cluster(cluster) => cluster.run(lock, script, commands, last).await,
         }
     }
 
@@ -116,19 +124,17 @@ impl Servers {
     }
 
     /// All keys that match a pattern. With `read=replica` replicas answer, if they do.
-    pub(super) async fn scan(&self, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
+    pub(super) async fn scan(&self, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
         match self {
             Self::One { master, replica } => {
                 if let Some(replica) = replica
-                    && let Ok(found) = replica.scan(SCANNING, pattern).await
+                    && let Ok(found) = replica.scan(what, pattern).await
                 {
                     return Ok(found);
                 }
-                master.scan(SCANNING, pattern).await
+                master.scan(what, pattern).await
             }
-            Self::Cluster(cluster) => cluster.scan(SCANNING, pattern).await,
+            Self::Cluster(cluster) => cluster.scan(what, pattern).await,
         }
     }
 }
-
-const SCANNING: &str = "listing the locks";

@@ -24,7 +24,11 @@ use tokio::sync::{Notify, oneshot};
 use crate::base::env::{self, Env, Moment};
 
 /// Our side of a connection. Dropping it closes the connection.
-pub(super) struct Socket(Arc<Shared>);
+pub(super) struct Socket {
+    shared: Arc<Shared>,
+    /// The server speaks RESP3. With RESP2, a connection that has subscribed takes no other commands.
+    pub(super) has_pushes: bool,
+}
 
 struct Shared {
     env: Env,
@@ -45,6 +49,8 @@ struct State {
     silent_since: Moment,
     /// Why the connection has ended.
     ended: Option<io::ErrorKind>,
+    /// The error of TLS that ended it, such as a refused certificate.
+    alert: Option<rustls::Error>,
 }
 
 /// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
@@ -84,10 +90,11 @@ impl Socket {
         env::spawn(async move {
             if let Err(error) = task.shared.exchange(stream, limit, &task.on_push).await {
                 tracing::debug!(%error, "a connection to Redis has ended");
+                task.shared.state().alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
                 task.shared.close(error.kind());
             }
         });
-        Self(shared)
+        Self { shared, has_pushes: true }
     }
 
     /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a reply.
@@ -116,28 +123,33 @@ impl Socket {
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
         let (task, replies) = oneshot::channel();
         {
-            let mut state = self.0.state();
+            let mut state = self.shared.state();
             if state.ended.is_some() {
                 return Err(io::ErrorKind::NotConnected.into());
             }
             if state.waiting.is_empty() {
-                state.silent_since = self.0.env.now();
+                state.silent_since = self.shared.env.now();
             }
             commands.iter().for_each(|command| command.write_packed_command(&mut state.unsent));
             state.waiting.push_back(Waiting { replies: Vec::with_capacity(commands.len()), until, task });
             if !state.write_now() {
-                self.0.wake.notify_one();
+                self.shared.wake.notify_one();
             }
         }
         replies.await.map_err(|_| {
-            let ended = self.0.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
+            let ended = self.shared.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
             ended.unwrap_or(io::ErrorKind::ConnectionReset).into()
         })
     }
 
+    /// The error of TLS that ended the connection, if there was one.
+    pub(super) fn alert(&self) -> Option<io::Error> {
+        self.shared.state().alert.clone().map(io::Error::other)
+    }
+
     /// Ends the connection. All tasks that wait for a reply get an error.
     pub(super) fn close(&self) {
-        self.0.close(io::ErrorKind::ConnectionAborted);
+        self.shared.close(io::ErrorKind::ConnectionAborted);
     }
 }
 
@@ -222,7 +234,11 @@ impl Shared {
                         // TLS may keep the end of it.
                         writer.flush().await
                     };
-                    self.env.timeout(limit, written).await.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
+                    if let Err(error) = self.env.timeout(limit, written).await.ok_or(io::ErrorKind::TimedOut)? {
+                        // The server may have said why it hung up.
+                        self.env.timeout(limit, reader.read_buf(&mut received)).await.transpose()?;
+                        return Err(error);
+                    }
                     unsent.clear();
                     if !is_watching {
                         silence.set(self.env.sleep(limit));

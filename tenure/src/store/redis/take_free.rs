@@ -5,19 +5,24 @@
 //!   XADD clock …                                          the fence
 //! ```
 //!
-//! If the lock is busy, the script follows. So that request takes one more round trip, and leaves an entry in the clock.
+//! If the lock is busy, the script follows. So that request takes one more round trip, and leaves an entry in the clock. Further
+//! requests for that lock go to the script at once, until one is granted with nobody waiting.
 //!
 //! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the `SET`.
 
 #![allow(unreachable_pub, reason = "tests reach this module through the `internals` feature")]
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::AtomicBool;
+
 use redis::{Cmd, Value};
 
-use super::connection::{ServerConnection, Transport};
+use super::connection::ServerConnection;
 use super::lock_script::{fence_of, millis, request_text};
+use super::transport::Transport;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::record::{Acquire, Op, Outcome, Permits, Record, Reply, micros};
-use crate::store::Snapshot;
+use crate::base::key::Key;
+use crate::record::{Acquire, Op, Outcome, Permits, Reply, micros};
 
 /// How many of the latest grants the clock remembers, by their ids.
 pub(super) const REMEMBERED: usize = 100;
@@ -51,7 +56,7 @@ pub(super) async fn take(
     if !is_plain || !connection.is_ready() {
         return Ok(TakeOutcome::No);
     }
-    let answers = match connection.send(&commands(lock, clock, inbox, acquire)).await {
+    let answers = match connection.write(&commands(lock, clock, inbox, acquire)).await {
         // Nothing was sent. The script waits for the next connection.
         Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::No),
         answers => answers?,
@@ -80,26 +85,17 @@ impl TakeOutcome {
     }
 }
 
-/// The command that asks the clock for the fence of a holder that has taken a free lock and not renewed it yet.
-pub(super) fn fence_command(clock: &str, snapshot: &Snapshot) -> Option<Cmd> {
-    snapshot.record.holders.iter().find(|holder| holder.fence == 0)?;
-    let mut command = redis::cmd("XRANGE");
-    command.arg(clock).arg("-").arg("+");
-    Some(command)
-}
+/// The locks that were contended at their last request, so that `SET NX` would only cost a round trip. Locks may share a flag.
+pub(super) struct Contended([AtomicBool; 1024]);
 
-/// Adds the fence from the answer to [`fence_command`]. It remains unknown if there were many grants since then.
-pub(super) fn add_fence(mut snapshot: Snapshot, answer: Value) -> Snapshot {
-    let grants: Vec<(String, [String; 2])> = redis::from_redis_value(answer).unwrap_or_default();
-    let Record { fence, holders, .. } = &mut snapshot.record;
-    for holder in holders.iter_mut().filter(|holder| holder.fence == 0) {
-        let id = request_text(holder.id);
-        // Earlier ones are of attempts that failed.
-        let grant = grants.iter().rfind(|(_, [_, of])| *of == id);
-        holder.fence = grant.and_then(|(time, _)| fence_of(time.as_bytes())).unwrap_or(0);
-        *fence = holder.fence.max(*fence);
+impl Contended {
+    pub(super) fn new() -> Self {
+        Self([const { AtomicBool::new(false) }; 1024])
     }
-    snapshot
+
+    pub(super) fn of(&self, key: &Key) -> &AtomicBool {
+        &self.0[BuildHasherDefault::<DefaultHasher>::new().hash_one(key.as_str()) as usize % self.0.len()]
+    }
 }
 
 /// The commands that take a free lock.
@@ -109,6 +105,9 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     let value = [id.as_bytes(), b" ", ttl_text.as_bytes(), b" ", inbox.as_bytes(), b" ", &acquire.meta].concat();
     let (mut set, mut xadd) = (Cmd::with_capacity(6, 512), Cmd::with_capacity(8, 128));
     set.arg("SET").arg(lock).arg(value).arg("NX").arg("PX").arg(ttl);
-    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*").arg("").arg(id);
+    // For `tenure doctor`, which looks for clients that disagree on the option `names`.
+    let name = clock.rsplit_once("clock").and_then(|(prefix, _)| lock.strip_prefix(prefix));
+    let names = if name.is_some_and(|name| name.starts_with('{')) { "prefixed" } else { "plain" };
+    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*").arg(names).arg(id);
     [set, xadd]
 }

@@ -11,16 +11,18 @@
 //! [`Redis`](super::Redis) documents the options. A URL may contain a password, so error messages never quote the URL.
 //! They name the part that is wrong.
 
-use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
-use redis::{ConnectionAddr, RedisConnectionInfo};
+use redis::ConnectionAddr;
 
-use crate::base::duration::{parse, within};
+use crate::base::duration::within;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::store::Password;
+use crate::store::net::tls::{Protocol, Tls, Verify};
+use crate::store::scheme::Kind;
+pub(super) use crate::store::url::Address;
+use crate::store::url::{Options, Url, decode, wrong_value};
 
 /// A parsed and checked URL.
 #[derive(Clone)]
@@ -28,9 +30,9 @@ pub(super) struct Config {
     /// The server or servers, as error messages name them.
     pub(super) server: String,
     pub(super) place: Place,
-    pub(super) tls: bool,
+    pub(super) tls: Option<Tls>,
     /// User, password and database at the servers that store the locks.
-    pub(super) login: RedisConnectionInfo,
+    pub(super) login: Login,
     pub(super) prefix: String,
     /// The key of a lock is its name.
     pub(super) has_plain_names: bool,
@@ -40,7 +42,8 @@ pub(super) struct Config {
     pub(super) replicas: u32,
     /// Whether `read` and `scan` ask a replica.
     pub(super) read_replica: bool,
-    pub(super) ca: Option<PathBuf>,
+    /// The store does not ask for RESP3, and so gets no notifications.
+    pub(super) is_resp2: bool,
 }
 
 /// Where the locks are stored.
@@ -50,7 +53,7 @@ pub(super) enum Place {
     /// The Sentinels know where the master is.
     Sentinel {
         sentinels: Vec<Address>,
-        login: Box<RedisConnectionInfo>,
+        login: Box<Login>,
         master: String,
     },
     /// These nodes know the other nodes of the cluster.
@@ -59,18 +62,12 @@ pub(super) enum Place {
     },
 }
 
-/// A server's host and port.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Address {
-    pub(super) host: String,
-    pub(super) port: u16,
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { host, port } = self;
-        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
-    }
+#[derive(Clone, Default)]
+pub(super) struct Login {
+    /// Without a password, this may be the password of the default user: never show it then.
+    pub(super) user: Option<String>,
+    pub(super) password: Option<Password>,
+    pub(super) database: i64,
 }
 
 impl fmt::Debug for Config {
@@ -79,10 +76,30 @@ impl fmt::Debug for Config {
     }
 }
 
-const SCHEMES: &str = "redis, rediss, redis+unix, redis-sentinel, rediss-sentinel, redis-cluster and rediss-cluster";
-const FORM: &str = "expected redis://user:password@host:port/database. Percent-encode @ : / ? # % in user and password";
-const OPTIONS: &str = "prefix, names, connect_timeout, response_timeout, replicas; with TLS ca; with Sentinel or Cluster read; with \
-                       Sentinel sentinel_user, sentinel_password; with redis+unix db, user, password";
+pub(super) const PREFIX: &str = "tenure";
+const TIMEOUTS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(3600));
+/// Options for the pools, retries and replies of other clients. None of them decides where a lock lives, or who is trusted.
+const IGNORED: [&str; 17] = [
+    "client_name",
+    "decode_responses",
+    "dial_timeout",
+    "encoding",
+    "encoding_errors",
+    "family",
+    "health_check_interval",
+    "max_connections",
+    "max_retries",
+    "min_idle_conns",
+    "pool_size",
+    "read_timeout",
+    "retry_on_error",
+    "retry_on_timeout",
+    "socket_keepalive",
+    "timeout",
+    "write_timeout",
+];
+const YES_NO: [(&str, bool); 6] =
+    [("true", true), ("false", false), ("yes", true), ("no", false), ("1", true), ("0", false)];
 const MAX_REPLICAS: u32 = 32;
 
 impl Config {
@@ -91,15 +108,15 @@ impl Config {
         Self {
             server: server.to_owned(),
             place: Place::Server(ConnectionAddr::Tcp(String::new(), 0)),
-            tls: false,
-            login: RedisConnectionInfo::default(),
-            prefix: "tenure".into(),
+            tls: None,
+            login: Login::default(),
+            prefix: PREFIX.into(),
             has_plain_names: false,
             connect_timeout: Duration::from_secs(2),
             response_timeout: Duration::from_millis(1_500),
             replicas: 0,
             read_replica: false,
-            ca: None,
+            is_resp2: false,
         }
     }
 
@@ -111,15 +128,19 @@ impl Config {
     pub(super) fn of(client: &redis::Client) -> Result<Self> {
         let info = client.get_connection_info();
         let tls = match info.addr() {
-            ConnectionAddr::Tcp(..) | ConnectionAddr::Unix(_) => false,
-            ConnectionAddr::TcpTls { insecure: false, tls_params: None, .. } => true,
+            ConnectionAddr::Tcp(..) | ConnectionAddr::Unix(_) => None,
+            ConnectionAddr::TcpTls { insecure, tls_params: None, .. } => {
+                Some(Tls { verify: if *insecure { Verify::Nothing } else { Verify::Full }, ..Tls::default() })
+            }
             _ => {
                 let message = "the client has TLS settings of its own, which notifications cannot use. Leave them out, or \
                                open the store by its URL with ca=path";
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         };
-        let (place, login) = (Place::Server(info.addr().clone()), info.redis_settings().clone());
+        let (place, login) = (Place::Server(info.addr().clone()), info.redis_settings());
+        let (user, password) = (login.username().map(str::to_owned), login.password().map(Password::new));
+        let login = Login { user, password, database: login.db() };
         Ok(Self { place, tls, login, ..Self::new(&info.addr().to_string()) })
     }
 
@@ -129,122 +150,38 @@ impl Config {
     ///
     /// [`ErrorKind::Invalid`], with the part that is wrong and what is expected.
     pub(super) fn parse(text: &str) -> Result<Self> {
-        let (scheme, rest) =
-            text.split_once("://").ok_or_else(|| invalid(format!("the Redis URL has no '://': {FORM}")))?;
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if text.contains('#') || path.contains('@') || query.contains('@') {
-            return Err(invalid(format!("the Redis URL contains a '#', or an '@' after the host: {FORM}")));
+        let mut url = Url::parse(text)?;
+        let (place, server, database) = place(&mut url)?;
+        let mut config = Self { place, ..Self::new(&server) };
+        let options = &mut url.options;
+        config.prefix = options.take("prefix")?.map_or(Ok(config.prefix), prefix)?;
+        config.has_plain_names = options.choice("names", &[("prefixed", false), ("plain", true)])?.unwrap_or(false);
+        config.connect_timeout =
+            timeout(options, "connect_timeout", "socket_connect_timeout")?.unwrap_or(config.connect_timeout);
+        config.response_timeout =
+            timeout(options, "response_timeout", "socket_timeout")?.unwrap_or(config.response_timeout);
+        let replicas = |text: &str| text.parse().ok().filter(|number| *number <= MAX_REPLICAS);
+        config.replicas = options.read("replicas", &format!("0 to {MAX_REPLICAS}"), replicas)?.unwrap_or(0);
+        if !matches!(config.place, Place::Server(_)) {
+            config.read_replica = options.choice("read", &[("master", false), ("replica", true)])?.unwrap_or(false);
         }
-        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let (user, password) = login.split_once(':').map_or((login, None), |(user, password)| (user, Some(password)));
-        let mut user = (!user.is_empty()).then(|| decode(user, "user")).transpose()?;
-        let mut password = password.map(|password| decode(password, "password")).transpose()?;
-        let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-        // The name of an unknown option may be the end of a password.
-        let show = |name: &str| match query.contains("password=") {
-            true => "(not shown: percent-encode & in passwords)".to_owned(),
-            false => format!("{name:?}"),
-        };
-        let mut options = HashMap::new();
-        for option in query.split('&').filter(|option| !option.is_empty()) {
-            let (name, value) = option.split_once('=').unwrap_or((option, ""));
-            if options.insert(name, decode(value, "option")?).is_some() {
-                return Err(invalid(format!("the Redis URL contains the option {} twice", show(name))));
-            }
+        let protocols = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
+        config.is_resp2 = options.choice("protocol", &protocols)?.unwrap_or(false);
+        (config.login, config.tls) = (login(&mut url, database)?, tls(&mut url)?);
+        if url.scheme.kind == Kind::Cluster && config.login.database != 0 {
+            return Err(invalid("a cluster has only one database: remove its number from the URL"));
         }
-        let mut take = |name| options.remove(name);
-
-        let mut config = Self { tls: scheme.starts_with("rediss"), ..Self::new("") };
-        let mut database = None;
-        (config.place, config.server) = match scheme {
-            "redis" | "rediss" => {
-                let [address] = &addresses(hosts, 6379)?[..] else {
-                    let message = "a redis URL names one host. For several use redis-sentinel:// or redis-cluster://";
-                    return Err(invalid(message));
-                };
-                database = (!parts.is_empty()).then(|| parts.join("/"));
-                (config.at(address).place, address.to_string())
-            }
-            "redis+unix" => {
-                (user, password, database) = (take("user"), take("password"), take("db"));
-                let path = decode(path, "path")?;
-                if !authority.is_empty() || path.len() < 2 {
-                    return Err(invalid("a redis+unix URL needs three slashes: redis+unix:///run/redis.sock"));
-                }
-                (Place::Server(ConnectionAddr::Unix(path.clone().into())), path)
-            }
-            "redis-sentinel" | "rediss-sentinel" => {
-                let (master, number) = match parts[..] {
-                    [master] => (master, None),
-                    [master, number] => (master, Some(number.to_owned())),
-                    _ => {
-                        let form = "redis-sentinel://user:password@host:26379,host,host/master";
-                        let message = format!("the Redis URL needs the master's name after the Sentinels: {form}");
-                        return Err(invalid(message));
-                    }
-                };
-                database = number;
-                let (sentinels, master) = (addresses(hosts, 26_379)?, decode(master, "master's name")?);
-                let login = Box::new(login_info(take("sentinel_user"), take("sentinel_password"), None)?);
-                let server = format!("{master} (Sentinels {})", join(&sentinels));
-                (Place::Sentinel { sentinels, login, master }, server)
-            }
-            "redis-cluster" | "rediss-cluster" => {
-                if !parts.is_empty() {
-                    return Err(invalid("a redis-cluster URL has no path, as a cluster has only one database"));
-                }
-                let seeds = addresses(hosts, 6379)?;
-                let server = format!("the cluster of {}", join(&seeds));
-                (Place::Cluster { seeds }, server)
-            }
-            _ => return Err(invalid(format!("unknown scheme of a Redis URL. The schemes are {SCHEMES}"))),
-        };
-        config.login = login_info(user, password, database)?;
-
-        if let Some(value) = take("prefix") {
-            config.prefix = prefix(value)?;
+        // Only those that are there, so that an error does not offer them all.
+        for name in IGNORED.into_iter().filter(|name| text.contains(name)) {
+            url.options.take_all(name);
         }
-        if let Some(value) = take("names") {
-            config.has_plain_names = is_second("names", &value, ["prefixed", "plain"])?;
-        }
-        if let Some(value) = take("connect_timeout") {
-            config.connect_timeout = duration("connect_timeout", &value)?;
-        }
-        if let Some(value) = take("response_timeout") {
-            config.response_timeout = duration("response_timeout", &value)?;
-        }
-        if !matches!(config.place, Place::Cluster { .. })
-            && let Some(value) = take("replicas")
-        {
-            let number = value.parse().ok().filter(|number| *number <= MAX_REPLICAS);
-            let message = || invalid(format!("invalid option replicas={value:?}: expected 0 to {MAX_REPLICAS}"));
-            config.replicas = number.ok_or_else(message)?;
-        }
-        if !matches!(config.place, Place::Server(_))
-            && let Some(value) = take("read")
-        {
-            config.read_replica = is_second("read", &value, ["master", "replica"])?;
-        }
-        if config.tls {
-            config.ca = take("ca").map(PathBuf::from);
-        }
-        match options.keys().next() {
-            Some(name) => {
-                Err(invalid(format!("{scheme} URLs have no option {}. The options are {OPTIONS}", show(name))))
-            }
-            None => Ok(config),
-        }
+        url.options.finish().map(|()| config)
     }
 
     /// The same configuration for a single server.
     pub(super) fn at(&self, address: &Address) -> Self {
-        let Address { host, port } = address.clone();
-        let addr = match self.tls {
-            true => ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None },
-            false => ConnectionAddr::Tcp(host, port),
-        };
-        Self { server: address.to_string(), place: Place::Server(addr), ..self.clone() }
+        let place = Place::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
+        Self { server: address.to_string(), place, ..self.clone() }
     }
 
     /// The address of the server.
@@ -259,38 +196,132 @@ impl Config {
         };
         Ok(address)
     }
+}
 
-    /// Whether `text` contains a password, and so must not be shown.
-    pub(super) fn is_secret(&self, text: &str) -> bool {
-        self.login.password().is_some_and(|password| !password.is_empty() && text.contains(password))
+/// The servers, their name in messages, and the database in the path.
+fn place(url: &mut Url<'_>) -> Result<(Place, String, Option<String>)> {
+    let parts: Vec<&str> = url.path.split('/').filter(|part| !part.is_empty()).collect();
+    let database = |parts: &[&str]| (!parts.is_empty()).then(|| parts.join("/"));
+    match url.scheme.kind {
+        Kind::Redis => {
+            let [address] = &addresses(url, 6379)?[..] else {
+                return Err(invalid(
+                    "a redis URL names one host. For several use redis-sentinel:// or redis-cluster://",
+                ));
+            };
+            Ok((
+                Place::Server(ConnectionAddr::Tcp(address.host.clone(), address.port)),
+                address.to_string(),
+                database(&parts),
+            ))
+        }
+        Kind::RedisSocket => {
+            let path = decode(url.path, "path")?;
+            if !matches!(url.hosts, None | Some("" | "localhost")) || !path.starts_with('/') || path.len() < 2 {
+                return Err(invalid("the URL of a socket needs three slashes: redis+unix:///run/redis.sock"));
+            }
+            Ok((Place::Server(ConnectionAddr::Unix(path.clone().into())), path, None))
+        }
+        Kind::Sentinel => {
+            let sentinels = addresses(url, 26_379)?;
+            let ([master] | [master, _]) = parts[..] else {
+                let form = "redis-sentinel://user:password@host:26379,host,host/master";
+                return Err(invalid(format!("the Redis URL needs the master's name after the Sentinels: {form}")));
+            };
+            let (master, options) = (decode(master, "master's name")?, &mut url.options);
+            let password = match (options.take("sentinel_password")?, options.take("sentinel_password_file")?) {
+                (Some(_), Some(_)) => {
+                    return Err(invalid(
+                        "the Redis URL has both sentinel_password and sentinel_password_file: remove one",
+                    ));
+                }
+                (text, file) => text.map(Password::new).or(file.map(Password::file)),
+            };
+            let login = Box::new(Login { user: options.take("sentinel_user")?, password, database: 0 });
+            let server = format!("{master} (Sentinels {})", join(&sentinels));
+            Ok((Place::Sentinel { sentinels, login, master }, server, database(&parts[1..])))
+        }
+        Kind::Cluster => {
+            let seeds = addresses(url, 6379)?;
+            let server = format!("the cluster of {}", join(&seeds));
+            Ok((Place::Cluster { seeds }, server, database(&parts)))
+        }
+        _ => {
+            Err(invalid(format!("a {} URL names no Redis server. Use redis://host, or tenure::open", url.scheme.name)))
+        }
     }
 }
 
-fn decode(text: &str, part: &str) -> Result<String> {
-    let text = percent_decode_str(text).decode_utf8();
-    Ok(text.map_err(|_| invalid(format!("the {part} in the Redis URL is not UTF-8 after percent-decoding")))?.into())
-}
-
-/// Parses `host[:port],host,[::1]:7000`. Errors name a host by its number, as it may be a piece of a password that was not
-/// percent-encoded.
-fn addresses(hosts: &str, default_port: u16) -> Result<Vec<Address>> {
-    let mut addresses = Vec::new();
-    for (n, host) in (1..).zip(hosts.split(',')) {
-        let address = address(host, default_port).filter(|address| !addresses.contains(address));
-        let message = || format!("host {n} of the Redis URL is invalid or named twice: expected host:port,host:port");
-        addresses.push(address.ok_or_else(|| invalid(message()))?);
+fn addresses(url: &Url<'_>, default_port: u16) -> Result<Vec<Address>> {
+    let addresses = url.addresses(default_port)?;
+    match (0..addresses.len()).find(|&n| addresses[..n].contains(&addresses[n])) {
+        Some(n) => Err(invalid(format!("host {} of the Redis URL is named twice: remove it", n + 1))),
+        None => Ok(addresses),
     }
-    Ok(addresses)
 }
 
-fn address(text: &str, default_port: u16) -> Option<Address> {
-    let (host, port) = match text.strip_prefix('[') {
-        Some(text) => text.split_once(']')?,
-        None => text.split_at(text.find(':').unwrap_or(text.len())),
+/// The value that a URL gives in any of several ways. Other clients differ in which way wins, so all have to agree.
+fn agreed<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Option<T>>) -> Result<Option<T>> {
+    let mut values = values.into_iter().flatten();
+    let first = values.next();
+    match values.all(|other| Some(&other) == first.as_ref()) {
+        true => Ok(first),
+        false => Err(invalid(format!("the Redis URL gives {what} twice, with different values: remove one"))),
+    }
+}
+
+fn login(url: &mut Url<'_>, database: Option<String>) -> Result<Login> {
+    let (user, password, options) = (url.user()?, url.password()?, &mut url.options);
+    let database =
+        agreed("the database", [database, options.take("db")?])?.map_or(Ok(0), |number| number.parse::<u16>());
+    let database = database.map_err(|_| invalid("invalid database number: expected 0 to 65535"))?.into();
+    let user = agreed("the user", [user, options.take("user")?, options.take("username")?])?;
+    let password = agreed("the password", [password, options.take("password")?, options.take("pass")?])?;
+    Ok(Login { user, password: Password::of_url(password, options)?, database })
+}
+
+/// Our options for TLS, and those of redis-py, redis-rs and go-redis.
+fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
+    let options = &mut url.options;
+    if agreed("the use of TLS", [url.scheme.is_tls.then_some(true), options.choice("ssl", &YES_NO)?])? != Some(true) {
+        return if url.is_insecure {
+            Err(invalid("#insecure is for TLS: use rediss://, or remove it"))
+        } else {
+            Ok(None)
+        };
+    }
+    let mut tls = Tls::of_url(Protocol::Redis, options)?;
+    for (path, name) in [(&mut tls.ca, "ssl_ca_certs"), (&mut tls.cert, "ssl_certfile"), (&mut tls.key, "ssl_keyfile")]
+    {
+        *path = agreed(
+            name,
+            [path.take(), options.read(name, "the path of a PEM file", |path| std::path::absolute(path).ok())?],
+        )?;
+    }
+    // For a client, `optional` is the same as `required`.
+    let is_none = |text: &str| match text.to_ascii_lowercase().trim_start_matches("cert_") {
+        "none" => Some(true),
+        "optional" | "required" => Some(false),
+        _ => None,
     };
-    let port = if port.is_empty() { default_port } else { port.strip_prefix(':')?.parse().ok()? };
-    let host = percent_decode_str(host).decode_utf8().ok()?.into_owned();
-    (!host.is_empty()).then_some(Address { host, port })
+    let is_none = options.read("ssl_cert_reqs", "required, optional or none", is_none)?;
+    let skips = [url.is_insecure.then_some(true), is_none, options.choice("skip_verify", &YES_NO)?];
+    tls.verify = match (agreed("the check of certificates", skips)?, options.choice("ssl_check_hostname", &YES_NO)?) {
+        (Some(true), _) => Verify::Nothing,
+        // Anybody can get a certificate for some name from a public authority.
+        (_, Some(false)) if tls.ca.is_some() => Verify::Authority,
+        _ => Verify::Full,
+    };
+    Ok(Some(tls))
+}
+
+/// A time limit by our name, or by that of redis-py, which counts seconds.
+fn timeout(options: &mut Options<'_>, name: &'static str, in_seconds: &'static str) -> Result<Option<Duration>> {
+    let ours = options.duration(name, TIMEOUTS)?;
+    let seconds = |text: &str| Duration::try_from_secs_f64(text.parse().ok()?).ok();
+    let theirs = options.read(in_seconds, "a number of seconds", seconds)?;
+    theirs.map(|time| within(in_seconds, time, TIMEOUTS)).transpose()?;
+    Ok(ours.or(theirs))
 }
 
 fn join(addresses: &[Address]) -> String {
@@ -301,38 +332,8 @@ pub(super) fn prefix(text: String) -> Result<String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
     match (1..=64).contains(&text.len()) && text.bytes().all(is_plain) {
         true => Ok(text),
-        false => Err(invalid(format!("invalid option prefix={text:?}: expected 1 to 64 of A-Z a-z 0-9 - _ . : /"))),
+        false => Err(wrong_value("prefix", &text, "1 to 64 of A-Z a-z 0-9 - _ . : /")),
     }
-}
-
-/// Whether an option has the second of its two values.
-fn is_second(name: &str, value: &str, [first, second]: [&str; 2]) -> Result<bool> {
-    match value {
-        value if value == first => Ok(false),
-        value if value == second => Ok(true),
-        _ => Err(invalid(format!("invalid option {name}={value:?}: expected {first} or {second}"))),
-    }
-}
-
-fn duration(name: &str, text: &str) -> Result<Duration> {
-    let message = || invalid(format!("invalid option {name}={text:?}: expected a time such as 500ms or 2s"));
-    let time = parse(text).ok_or_else(message)?;
-    within(name, time, (Duration::from_millis(1), Duration::from_secs(3600)))?;
-    Ok(time)
-}
-
-fn login_info(user: Option<String>, password: Option<String>, database: Option<String>) -> Result<RedisConnectionInfo> {
-    let database = database.map_or(Ok(0), |number| number.parse::<u16>());
-    let database = database.map_err(|_| invalid("invalid database number: expected 0 to 65535"))?;
-    let mut login = RedisConnectionInfo::default().set_db(database.into());
-    // The server expects a password with each user name, even if the user has none.
-    if let Some(password) = password.or_else(|| user.as_ref().map(|_| String::new())) {
-        login = login.set_password(password);
-    }
-    if let Some(user) = user {
-        login = login.set_username(user);
-    }
-    Ok(login)
 }
 
 #[cfg(test)]
@@ -343,6 +344,10 @@ mod tests {
         let error = Config::parse(url).expect_err(url);
         assert_eq!(error.kind(), ErrorKind::Invalid);
         format!("{error} {error:?}")
+    }
+
+    fn password(login: &Login) -> Option<String> {
+        futures_util::FutureExt::now_or_never(login.password.as_ref()?.get())?.ok()
     }
 
     fn one(config: &Config) -> &ConnectionAddr {
@@ -361,7 +366,10 @@ mod tests {
         let config =
             Config::parse("redis://al%40ice:p%2Fw%25@example.org:7000/3?prefix=my:app&response_timeout=250ms").unwrap();
         let login = &config.login;
-        assert_eq!((login.username(), login.password(), login.db()), (Some("al@ice"), Some("p/w%"), 3));
+        assert_eq!(
+            (login.user.as_deref(), password(login).as_deref(), login.database),
+            (Some("al@ice"), Some("p/w%"), 3)
+        );
         assert_eq!(*one(&config), ConnectionAddr::Tcp("example.org".into(), 7000));
         assert_eq!((&*config.prefix, &*config.server), ("my:app", "example.org:7000"));
         assert_eq!(config.response_timeout, Duration::from_millis(250));
@@ -369,22 +377,15 @@ mod tests {
         let config = Config::parse("redis://[::1]").unwrap();
         assert_eq!(*one(&config), ConnectionAddr::Tcp("::1".into(), 6379));
         assert_eq!(config.server, "[::1]:6379");
-        assert_eq!((config.login.password(), &*config.prefix), (None, "tenure"));
+        assert_eq!((password(&config.login).as_deref(), &*config.prefix), (None, "tenure"));
 
         let config = Config::parse("redis+unix:///run/my%20redis?db=2&user=bob&password=a%26+b").unwrap();
         let login = &config.login;
-        assert_eq!((login.username(), login.password(), login.db()), (Some("bob"), Some("a&+b"), 2));
+        assert_eq!((login.user.as_deref(), password(login).as_deref(), login.database), (Some("bob"), Some("a&+b"), 2));
         assert_eq!(*one(&config), ConnectionAddr::Unix("/run/my redis".into()));
 
         let config = Config::parse("rediss://:pw@example.org?ca=/etc/ca.pem").unwrap();
-        assert!(matches!(one(&config), ConnectionAddr::TcpTls { insecure: false, .. }));
-        assert_eq!(config.ca, Some("/etc/ca.pem".into()));
-    }
-
-    #[test]
-    fn a_user_without_a_password_is_still_named_to_the_server() {
-        let config = Config::parse("redis://alice@localhost").unwrap();
-        assert_eq!(config.login.password(), Some(""));
+        assert_eq!(config.tls.unwrap().ca, Some("/etc/ca.pem".into()));
     }
 
     #[test]
@@ -392,7 +393,7 @@ mod tests {
         let error = message("redis://localhost?retries=3");
         assert!(error.contains("\"retries\"") && error.contains("prefix, names, connect_timeout"), "{error}");
         assert!(message("redis://localhost?ca=/x").contains("\"ca\""), "without TLS it would be ignored");
-        assert!(message("redis://localhost?db=1").contains("\"db\""));
+        assert!(message("redis://localhost/2?db=1").contains("database twice"));
         assert!(message("redis://localhost?prefix=a&prefix=b").contains("twice"));
         assert!(message("redis://localhost?prefix=a*b").contains("a*b"));
         assert!(message("redis://localhost?prefix=").contains("1 to 64"));
@@ -400,7 +401,7 @@ mod tests {
         assert!(message("redis://localhost?connect_timeout=0s").contains("1ms to 1h"));
         assert!(message("redis://localhost/one").contains("database"));
         assert!(message("redis://localhost/65536").contains("database"));
-        assert!(message("http://localhost").contains("redis, rediss, redis+unix, redis-sentinel"));
+        assert!(message("http://localhost").contains("redis://host, rediss://host"));
         assert!(message("redis:///0").contains("host"));
         assert!(message("redis+unix://host/path").contains("three slashes"));
     }
@@ -422,8 +423,7 @@ mod tests {
             assert!(!message(url).contains("hunter2"), "{url}");
         }
         let config = Config::parse("redis://u:hunter2@h").unwrap();
-        assert!(!format!("{config:?} {:?}", config.login).contains("hunter2"));
-        assert!(config.is_secret("unknown command 'HELLO', with args: '3' 'AUTH' 'u' 'hunter2'"));
+        assert!(!format!("{config:?} {:?}", config.login.password).contains("hunter2"));
     }
 
     #[test]
@@ -433,19 +433,18 @@ mod tests {
         let Place::Sentinel { sentinels, login, master } = &config.place else { panic!("{config:?}") };
         assert_eq!(*sentinels, [address("a", 26379), address("b", 7000), address("::1", 26379), address("::2", 7001)]);
         assert_eq!(
-            (&**master, login.username(), login.password(), login.db()),
+            (&**master, login.user.as_deref(), password(login).as_deref(), login.database),
             ("my master", Some("s"), Some("x&"), 0)
         );
         let data = &config.login;
-        assert_eq!((data.username(), data.password(), data.db()), (Some("al@ice"), Some("p/w"), 3));
+        assert_eq!((data.user.as_deref(), password(data).as_deref(), data.database), (Some("al@ice"), Some("p/w"), 3));
         assert!(config.server.contains("my master") && config.server.contains("[::2]:7001"), "{}", config.server);
-        assert!(!config.tls && !config.read_replica && config.replicas == 0);
+        assert!(config.tls.is_none() && !config.read_replica && config.replicas == 0);
 
         let config = Config::parse("rediss-cluster://:pw@a,b:7000?read=replica&ca=/etc/ca.pem").unwrap();
         let Place::Cluster { seeds } = &config.place else { panic!("{config:?}") };
         assert_eq!(*seeds, [address("a", 6379), address("b", 7000)]);
-        assert!(config.tls && config.read_replica && config.ca.is_some());
-        assert!(matches!(one(&config.at(&seeds[0])), ConnectionAddr::TcpTls { insecure: false, .. }));
+        assert!(config.read_replica && config.at(&seeds[0]).tls.unwrap().ca.is_some());
 
         assert_eq!(Config::parse("redis://localhost?replicas=2").unwrap().replicas, 2);
         assert!(!Config::parse("redis-sentinel://a/m?read=master").unwrap().read_replica);
@@ -469,9 +468,8 @@ mod tests {
         assert!(message("redis-sentinel://a/m?read=slave").contains("\"slave\""));
         assert!(message("redis-sentinel://a/m?replicas=33").contains("0 to 32"));
         assert!(message("redis-sentinel://a/m?replicas=-1").contains("0 to 32"));
-        assert!(message("redis-cluster://a,b/0").contains("one database"));
+        assert!(message("redis-cluster://a,b/1").contains("one database"));
         assert!(message("redis-cluster://a,b?sentinel_user=x").contains("\"sentinel_user\""));
-        assert!(message("redis-cluster://a,b?replicas=1").contains("\"replicas\""));
         assert!(message("redis://a?read=replica").contains("\"read\""), "one server has no replica to name");
         for url in [
             "redis-sentinel://u:hunter2@a,b:x/m",
@@ -483,6 +481,5 @@ mod tests {
         assert!(!message("redis-sentinel://u:2:hunter2,b/m").contains("hunter2"), "a login whose '@' was forgotten");
         let config = Config::parse("redis-sentinel://u:hunter2@a/m?sentinel_password=hunter3").unwrap();
         assert!(!format!("{config:?}").contains("hunter"));
-        assert!(config.is_secret("AUTH hunter2"));
     }
 }

@@ -1,15 +1,11 @@
 //! A store on a connection that the program already has, such as one of its pool.
 
-use std::fmt;
-use std::sync::Arc;
-
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use redis::aio::ConnectionLike;
 use redis::{Cmd, RedisError, RedisResult, Value};
 
-use super::url::{self, Config};
-use super::{Redis, errors};
+use super::errors;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A connection to one Redis server that the program already has: a way to send a command and get its reply.
@@ -55,71 +51,11 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> RedisConnection for C {
     }
 }
 
-/// Opens a store on a connection that the program has. [`Redis::over`] creates it.
-pub struct RedisBuilder {
-    connection: Arc<dyn RedisConnection>,
-    client: Option<redis::Client>,
-    prefix: String,
-    has_plain_names: bool,
-}
-
-impl RedisBuilder {
-    pub(super) fn new(connection: impl RedisConnection) -> Self {
-        Self { connection: Arc::new(connection), client: None, prefix: "tenure".to_owned(), has_plain_names: false }
-    }
-
-    /// The start of all keys: 1 to 64 of `A-Z a-z 0-9 - _ . : /`. Default: `tenure`.
-    #[must_use]
-    pub fn prefix(mut self, prefix: &str) -> Self {
-        prefix.clone_into(&mut self.prefix);
-        self
-    }
-
-    /// The key of a lock is its name, as in other libraries; see [`Redis`].
-    #[must_use]
-    pub fn plain_names(mut self) -> Self {
-        self.has_plain_names = true;
-        self
-    }
-
-    /// Receives notifications over one more connection to the server of this client. Without them, tasks that wait for a lock ask
-    /// again every 5 to 100 ms.
-    #[must_use]
-    pub fn notifications(mut self, client: &redis::Client) -> Self {
-        self.client = Some(client.clone());
-        self
-    }
-
-    /// Checks the server's version and the user's rights.
-    ///
-    /// # Errors
-    ///
-    /// As [`Redis::connect`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Nothing is left behind.
-    pub async fn open(self) -> Result<Redis> {
-        let mut config = match &self.client {
-            Some(client) => Config::of(client)?,
-            None => Config::new("the program's connection"),
-        };
-        (config.prefix, config.has_plain_names) = (url::prefix(self.prefix)?, self.has_plain_names);
-        Redis::open(config, Some(self.connection), self.client.is_some()).await
-    }
-}
-
-impl fmt::Debug for RedisBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RedisBuilder").field("prefix", &self.prefix).finish_non_exhaustive()
-    }
-}
-
 /// Sends commands at the same time. The server may carry them out in any order.
 ///
 /// # Errors
 ///
-/// As [`Transport::send`](super::connection::Transport::send).
+/// As [`Transport::send`](super::transport::Transport::send).
 pub(super) async fn send(connection: &dyn RedisConnection, server: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
     let replies = join_all(commands.iter().map(|command| connection.send(command))).await;
     let replies: Vec<RedisResult<Value>> = replies.into_iter().map(with_server_errors).collect();

@@ -15,6 +15,13 @@ async fn one_reachable_node_is_enough_to_find_the_others() {
     }
     store.ping().await.unwrap();
     assert_eq!(store.scan().await.unwrap().len(), 20);
+    let names = store.scan().await.unwrap();
+    assert!(store.read_many(&names).await.into_iter().all(|read| read.unwrap().record.holders[0].fence > 0));
+    // Each master has one replica.
+    let one = connect(&format!("{}?replicas=1", cluster.url())).await;
+    until("a replica acknowledges the grant", async || one.apply(&key("a"), &acquire(1)).await.is_ok()).await;
+    let two = connect(&format!("{}?replicas=2", cluster.url())).await;
+    assert_eq!(two.apply(&key("b"), &acquire(1)).await.unwrap_err().kind(), ErrorKind::NoReply);
     assert!(cluster.nodes[..3].iter().all(|node| node.command(&["DBSIZE"]) != ":0\r\n"), "all masters have some");
 }
 
@@ -32,14 +39,11 @@ async fn a_distant_cluster_can_be_opened_with_a_longer_timeout() {
 #[tokio::test]
 async fn wrong_urls_and_servers_are_refused_and_the_error_says_what_to_use() {
     let (server, (cluster, _turn)) = (testkit::Redis::start(), cluster().await);
-    let alone = testkit::Redis::start_with(&["--cluster-enabled", "yes"]);
-    alone.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     for (url, kind, words) in [
         (server.url().replace("redis://", "redis-cluster://"), ErrorKind::Unsupported, "Use redis://"),
         (format!("redis-cluster://127.0.0.1:{}", testkit::free_port()), ErrorKind::Unavailable, "refused"),
         (cluster.url().replace("redis-cluster://", "redis-cluster://u:hunter2@"), ErrorKind::Denied, ""),
         (cluster.nodes[0].url(), ErrorKind::Unsupported, "Use redis-cluster://"),
-        (alone.url(), ErrorKind::Unsupported, "Use redis-cluster://"),
     ] {
         let error = refusal(&url).await;
         assert!(error.kind() == kind && error.to_string().contains(words), "{error}");

@@ -13,6 +13,8 @@ async fn holders_and_waiters_survive_a_move_of_their_slot() {
     let (cluster, _turn) = cluster().await;
     let (holder, waiter) = two_stores(&cluster).await;
     let mut watch = queue(&holder, &waiter, "a").await;
+    // They make the record a crowd.
+    all_done(&waiter, "a", (10..50).map(acquire)).await;
     let other = &neighbours("a", 2)[1];
     hold(&holder, other, 3).await;
     let slot = slot("a");
@@ -45,12 +47,15 @@ async fn a_lock_is_renewed_and_released_while_half_of_its_slot_has_moved() {
     let (cluster, _turn) = cluster().await;
     let store = connect(&cluster.url()).await;
     assert!(is_held(done(&store, "a", acquire(1)).await));
+    done(&store, "a", acquire(3)).await;
     let slot = slot("a");
     let (from, to) = (cluster.master_of(slot), (cluster.master_of(slot) + 1) % 3);
     cluster.begin_move(slot, from, to);
     // The source has lost the clock, and cannot create it again.
     assert_eq!(cluster.nodes[from].command(&["DEL", &clock_key("a")]), ":1\r\n");
     assert!(is_held(done(&store, "a", renew(1)).await));
+    assert!(matches!(done(&store, "a", acquire(3)).await, Outcome::Busy { .. }), "a waiter keeps its place");
+    assert_eq!(done(&store, "a", release(3)).await, Outcome::NotHeld { was: Role::Waiter });
     assert_eq!(done(&store, "a", release(1)).await, Outcome::NotHeld { was: Role::Holder });
     let error = store.apply(&key("a"), &acquire(2)).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("moving"), "{error}");

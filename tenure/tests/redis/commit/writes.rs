@@ -15,8 +15,10 @@ async fn everything_is_written_in_one_round_trip() {
     until("it is subscribed", async || server.command(&["PUBSUB", "CHANNELS"]).contains("tenure:inbox")).await;
     client.info("a").await.unwrap();
     let (replies, id) = (proxy.replies(), tx.id().clone());
+    let hellos = calls(&server, "hello");
     tx.commit().await.unwrap();
-    assert_eq!(proxy.replies(), replies + 1);
+    // A question for the server's role may share the round trip.
+    assert_eq!(proxy.replies(), replies + 1 + (calls(&server, "hello") - hellos) as usize);
     assert_eq!([get(&server, "number"), get(&server, "brief")], ["42", "b"]);
     assert!(["sorted", "new", "zero\0key"].iter().all(|key| exists(&server, key)));
 
@@ -104,5 +106,26 @@ async fn the_time_for_a_commit_counts_from_its_beginning() {
         assert!(tx.id().until > before + 59_999_000, "{} has less than a minute from {before}", tx.id());
         tx.set("data", "1");
         tx.commit().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_of_a_lock_takes_and_releases_it() {
+    let (server, _proxy, client) = start_behind_proxy().await;
+    let lock = client.lock("a").ttl(secs(600)).build().unwrap();
+    let other = self::client(&server.url()).await.lock("a").await.unwrap();
+    assert!(lock.begin_transaction().timeout(ms(100)).await.is_err(), "it waits for the lock");
+    other.release().await.unwrap();
+    for end in ["commit", "rollback", "drop"] {
+        let mut tx = lock.begin_transaction().timeout(secs(60)).await.unwrap();
+        assert!(lock.is_locked().await.unwrap());
+        tx.set("data", end);
+        match end {
+            "commit" => tx.commit().await.unwrap(),
+            "rollback" => tx.rollback(),
+            _ => drop(tx),
+        }
+        until("it is released", async || !lock.is_locked().await.unwrap()).await;
+        assert_eq!(get(&server, "data"), "commit");
     }
 }

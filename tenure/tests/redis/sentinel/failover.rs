@@ -117,7 +117,7 @@ async fn sentinels_and_servers_work_over_tls() {
 
     let error = refusal(group.url().split('?').next().unwrap()).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("certificate") && error.to_string().contains("ca=path"), "{error}");
+    assert!(error.to_string().contains("certificate") && error.to_string().contains("ca=FILE"), "{error}");
 }
 
 /// The option `read=replica`.

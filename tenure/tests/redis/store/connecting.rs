@@ -45,7 +45,7 @@ async fn tls_trusts_only_the_authority_in_the_url() {
     hold(&connect(&format!("{}?ca={}", server.url(), server.ca().display())).await, "a", 1).await;
     let key_file = server.ca().with_file_name("server.key").display().to_string();
     for (options, kind, words) in [
-        (String::new(), ErrorKind::Unavailable, ["certificate", "ca=path"]),
+        (String::new(), ErrorKind::Unsupported, ["certificate", "ca=FILE"]),
         ("?ca=/nowhere.pem".to_owned(), ErrorKind::Invalid, ["/nowhere.pem", ""]),
         (format!("?ca={key_file}"), ErrorKind::Invalid, ["no certificate", &key_file]),
     ] {
@@ -67,15 +67,14 @@ async fn a_wrong_login_is_refused_and_no_message_shows_a_password() {
     connect(&at(":hunter2@")).await;
 
     // This server repeats the login in its answer: the first 128 bytes, with spaces for line breaks.
-    let without_hello = testkit::Redis::start_with(&["--rename-command", "HELLO", ""]);
+    let without_hello = testkit::Redis::start_with(&["--rename-command", "HELLO", "", "--rename-command", "AUTH", ""]);
     let login = |password: &str| without_hello.url().replace("redis://", &format!("redis://u:{password}@"));
     for (url, kind, words) in [
         (at("alice:hunter3@"), ErrorKind::Denied, ""),
         (server.url(), ErrorKind::Denied, "wants a password"),
-        (login("hunter3"), ErrorKind::Unsupported, "HELLO"),
-        (login("hunter3%0A"), ErrorKind::Unsupported, "HELLO"),
-        (login(&"hunter3".repeat(20)), ErrorKind::Unsupported, "HELLO"),
-        (without_hello.url(), ErrorKind::Unsupported, "HELLO"),
+        (login("hunter3"), ErrorKind::Unsupported, "AUTH"),
+        (login("hunter3%0A"), ErrorKind::Unsupported, "AUTH"),
+        (login(&"hunter3".repeat(20)), ErrorKind::Unsupported, "AUTH"),
     ] {
         let error = refusal(&url).await;
         assert!(error.kind() == kind && error.to_string().contains(words), "{error}");

@@ -1,8 +1,13 @@
 //! The Redis store on a real server.
 
 mod connecting;
+mod crowds;
 mod faults;
 pub(crate) mod holder;
+mod hosted;
+mod listing;
+mod masters;
+mod notes;
 mod notifications;
 mod refusals;
 mod replicas;

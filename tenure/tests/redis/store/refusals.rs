@@ -36,6 +36,11 @@ async fn a_value_of_another_program_is_not_changed_and_affects_only_its_own_lock
     let dump = |server: &mut Connection| cmd("DUMP").arg(KEY).query::<Vec<u8>>(server).unwrap();
     for value in values {
         put(&mut direct, value);
+        let (kind, words) = if value[0] == b"SET" {
+            (ErrorKind::Corrupt, "damaged")
+        } else {
+            (ErrorKind::Foreign, "not a lock record")
+        };
         let before = dump(&mut direct);
         for op in [acquire(1), try_acquire(1), renew(1), release(1)] {
             let ops = [(key("before"), acquire(1)), (key("a"), op), (key("after"), acquire(1))];
@@ -43,11 +48,10 @@ async fn a_value_of_another_program_is_not_changed_and_affects_only_its_own_lock
             assert!(replies[0].is_ok() && replies[2].is_ok(), "{replies:?}");
             let error = replies[1].clone().unwrap_err();
             let text = error.to_string();
-            assert_eq!(error.kind(), ErrorKind::Foreign, "{error}");
-            assert!(text.contains("\"a\"") && text.contains("not a lock record"), "{error}");
+            assert_eq!(error.kind(), kind, "{error}");
+            assert!(text.contains("\"a\"") && text.contains(words), "{error}");
         }
-        let kind = store.read(&key("a")).await.unwrap_err().kind();
-        assert!(matches!(kind, ErrorKind::Foreign | ErrorKind::Corrupt), "{kind:?}");
+        assert_eq!(store.read(&key("a")).await.unwrap_err().kind(), kind);
         assert_eq!(dump(&mut direct), before, "{value:?}");
     }
     let listed = tenure::Client::new(store).list().await.unwrap();
@@ -167,7 +171,7 @@ async fn errors_of_the_server_have_the_right_kind_and_say_what_to_do() {
     ] {
         let server = Fake::start(move |command| match &*command[0] {
             "HELLO" => Fake::hello("7.2.0"),
-            "EVALSHA" if command.get(5).is_some_and(|word| word == "acquire") => format!("-{line}\r\n"),
+            "EVALSHA" | "EVAL" if command.get(5).is_some_and(|word| word == "acquire") => format!("-{line}\r\n"),
             "SET" => "$-1\r\n".into(),
             _ => "+OK\r\n".into(),
         });

@@ -1,7 +1,8 @@
 //! The script `lock.lua` does what the Rust rule does.
 //!
 //! Random operations run on a real server and in [`Record::apply`]. After each one the replies, the notifications and the stored
-//! records must be equal. The script gets its time from the test: see `server.lua`.
+//! records must be equal. The script gets its time from the test: see `server.lua`. In a third of the histories, the script
+//! of the release before carries out some of the operations.
 //!
 //! A failure prints the seed. `TENURE_SEED` repeats a run, and `TENURE_OPS` is its length.
 
@@ -26,8 +27,18 @@ fn the_script_answers_publishes_and_stores_the_same_as_the_rule() {
     let ops = number("TENURE_OPS").unwrap_or(20_000);
     println!("TENURE_SEED={seed} TENURE_OPS={ops}");
     let mut twins = Twins::new(seed);
-    let rare =
-        ["free", "Deadlock", "OwnerLimit", "LimitMismatch", "AlreadyReleased", "granted", "wanted", "alone", "crowd"];
+    let rare = [
+        "free",
+        "Deadlock",
+        "OwnerLimit",
+        "LimitMismatch",
+        "AlreadyReleased",
+        "granted",
+        "wanted",
+        "alone",
+        "crowd",
+        "many",
+    ];
     // With a few seeds, it takes longer until everything has happened.
     while twins.ops < ops || (twins.ops < 5 * ops && rare.iter().any(|what| !twins.seen.contains_key(*what))) {
         twins.live_through_a_history();
@@ -43,7 +54,8 @@ struct Twins {
     rng: StdRng,
     server: Connection,
     notifications: Connection,
-    sha: String,
+    /// The script, the same with crowds from three entries on, and that of the release before.
+    scripts: [String; 3],
     now: Micros,
     ops: u64,
     histories: u64,
@@ -61,10 +73,18 @@ impl Twins {
             notifications.send_packed_command(&redis::cmd("SUBSCRIBE").arg(channel).get_packed_command()).unwrap();
             notifications.recv_response().unwrap();
         }
-        let source = [include_str!("server.lua"), script::LOCK.source].concat();
-        let sha = redis::cmd("SCRIPT").arg("LOAD").arg(source).query(&mut server).unwrap();
+        let small_crowds =
+            script::LOCK.source.replace("CROWD = 16", "CROWD = 2").replace("32, 64, 2 ^ 53", "32, 4, 2 ^ 53");
+        let scripts =
+            [script::LOCK.source, &small_crowds, include_str!("../../redis/released/b513435.lua")].map(|source| {
+                redis::cmd("SCRIPT")
+                    .arg("LOAD")
+                    .arg([include_str!("server.lua"), source].concat())
+                    .query(&mut server)
+                    .unwrap()
+            });
         let (rng, now) = (StdRng::seed_from_u64(seed), 1_700_000_000_000_000);
-        Self { rng, server, notifications, sha, now, ops: 0, histories: 0, seen: BTreeMap::new(), _redis: redis }
+        Self { rng, server, notifications, scripts, now, ops: 0, histories: 0, seen: BTreeMap::new(), _redis: redis }
     }
 
     fn live_through_a_history(&mut self) {
@@ -89,6 +109,7 @@ impl Twins {
             }
             let context = format!("{op:?} at {} from {record:#?}", self.now);
             let (mut reply, notifications) = record.apply(&op, self.now, &inbox);
+            let was_crowd = self.is_crowd(&lock);
             let theirs = self.take_free(&lock, &clock, &op, &inbox);
             let theirs = theirs.unwrap_or_else(|| self.ask(&lock, &clock, &op, &inbox));
             if let (Some(old), Op::Acquire(_), Outcome::Held { fence: new, .. }) = (of_unnamed, &op, theirs.outcome)
@@ -98,8 +119,13 @@ impl Twins {
                 assert!(new > old, "{theirs:?} {context}");
                 (*fence, record.fence, record.holders[0].fence) = (new, new, new);
             }
-            assert!(is_same(&theirs, &reply), "{theirs:?} instead of {reply:?} {context}");
+            assert!(is_same(&theirs, &reply, was_crowd), "{theirs:?} instead of {reply:?} {context}");
             let mut stored = self.stored(&lock);
+            if self.is_crowd(&lock) {
+                // A crowd is kept as if no entry had left early.
+                record.expires = stored.expires;
+                *self.seen.entry("crowd".to_owned()).or_default() += 1;
+            }
             unnamed = None;
             if let (Some(theirs), Some(ours)) = (stored.holders.first_mut(), record.holders.first())
                 && theirs.fence == 0
@@ -156,7 +182,8 @@ impl Twins {
 
     fn ask(&mut self, lock: &str, clock: &str, op: &Op, inbox: &str) -> Reply {
         let mut command = redis::cmd("EVALSHA");
-        command.arg(&self.sha);
+        let is_old = self.histories.is_multiple_of(3) && self.rng.random_bool(0.15);
+        command.arg(&self.scripts[if is_old { 2 } else { self.histories as usize % 2 }]);
         for arg in script::command(lock, Some(clock), op, inbox).args_iter().skip(2) {
             match arg {
                 redis::Arg::Simple(arg) => command.arg(arg),
@@ -165,6 +192,11 @@ impl Twins {
         }
         let answer = self.server.req_command(command.arg(self.now)).unwrap();
         script::reply(op, &answer).unwrap_or_else(|error| panic!("{error}: {answer:?}"))
+    }
+
+    fn is_crowd(&mut self, lock: &str) -> bool {
+        let head: Vec<u8> = redis::cmd("GETRANGE").arg(lock).arg(48).arg(56).query(&mut self.server).unwrap();
+        head == b"\xa7holders\xdd"
     }
 
     fn stored(&mut self, lock: &str) -> Record {
@@ -202,7 +234,7 @@ impl Twins {
             .for_each(|notification| count(notification.to_string().split(' ').next().unwrap_or_default()));
         match record.holders.len() + record.queue.len() + record.tombstones.len() {
             1 if record.retention == 0 => count("alone"),
-            30.. => count("crowd"),
+            30.. => count("many"),
             _ => {}
         }
     }
@@ -213,13 +245,17 @@ fn is_near(theirs: Micros, ours: Micros) -> bool {
     (ours..=ours + 1_000).contains(&theirs)
 }
 
-fn is_same(theirs: &Reply, ours: &Reply) -> bool {
+fn is_same(theirs: &Reply, ours: &Reply, is_crowd: bool) -> bool {
     match (theirs.outcome, ours.outcome) {
         (Outcome::Held { fence, until, waiting }, Outcome::Held { fence: f, until: u, waiting: w }) => {
             // The short answer to a renewal has neither the clock nor the fence, only whole milliseconds that are left.
             let left = u - ours.now;
             let is_short = theirs.now == 0 && w == 0 && (left..=left + 2_000).contains(&(until + 1_000));
             is_short || (fence == f && is_near(until, u) && waiting == w)
+        }
+        // A crowd gives the bounds that `Outcome::Busy` promises.
+        (Outcome::Busy { ahead, retry_in }, Outcome::Busy { ahead: a, retry_in: r }) if is_crowd => {
+            ahead >= a && (ahead == 0) == (a == 0) && !retry_in.is_zero() && retry_in <= r + Duration::from_millis(1)
         }
         (Outcome::Busy { ahead, retry_in }, Outcome::Busy { ahead: a, retry_in: r }) => {
             ahead == a && is_near(retry_in.as_micros() as u64, r.as_micros() as u64)

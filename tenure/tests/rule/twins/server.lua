@@ -1,7 +1,7 @@
 -- A server whose clock is an argument of each call, so that the script and the rule see the same time. It stands in front of
 -- the script, which takes it for `redis`. Time is in whole milliseconds.
 local real, at = redis, tonumber(ARGV[#ARGV]) / 1000
-local redis = {}
+local redis = { sha1hex = real.sha1hex }
 
 -- The time until which a key lives is in a second key.
 local function forget_expired(key)
@@ -41,6 +41,7 @@ end
 
 function redis.pcall(...)
   local is_done, answer = pcall(redis.call, ...)
-  return is_done and answer or { err = 'it failed' }
+  if is_done then return answer end
+  return { err = 'it failed' }
 end
 
