@@ -18,7 +18,9 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
     });
     let found = format!("{} does not describe its cluster: {}", seed.name(), refusal.unwrap_or_default());
     let why = "It is no cluster, or this user may not ask. Only this server was checked.";
-    let fix = ["use redis:// if it is no cluster; otherwise ACL SETUSER USER +cluster|info +cluster|nodes"];
+    let fix = [
+        "use redis:// if it is no cluster or has one address for all shards; otherwise ACL SETUSER USER +cluster|info +cluster|nodes",
+    ];
     findings.warning("cluster", found, why, &fix);
     vec![seed.clone()]
 }

@@ -31,6 +31,19 @@ pub(super) fn check(facts: &Facts, role: Role, wanted_replicas: u32, findings: &
     }
 }
 
+/// Checks a server that has the notes of jobs.
+pub(super) fn notes(facts: &Facts, findings: &mut Findings) {
+    if facts.info("aof_enabled") == Some("0") {
+        let why = "A restart loses which slots have run, so a job may run again for its latest slot.";
+        findings.warning(
+            "jobs",
+            "it has the state of jobs, but appendonly no",
+            why,
+            &["appendonly yes", "appendfsync always"],
+        );
+    }
+}
+
 fn eviction(facts: &Facts, findings: &mut Findings) {
     let policy = facts.info("maxmemory_policy").unwrap_or_default();
     let why = "The record of a lock has an expiry, so volatile-* evicts it just as allkeys-* does. Then somebody else gets the \
@@ -100,7 +113,8 @@ fn persistence(facts: &Facts, role: Role, findings: &mut Findings) {
         }
         (_, false, _) => {
             let why = "A restart loses all locks, or those since the last snapshot. Others get them at once, and the former \
-                       holders only notice at their next renewal. A master that restarts empty also empties its replicas.";
+                       holders only notice at their next renewal. A master that restarts empty also empties its replicas. \
+                       A job may run again for its latest slot.";
             (Level::Warning, why.to_owned())
         }
     };

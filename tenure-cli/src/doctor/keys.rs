@@ -6,28 +6,37 @@ use tenure::Error;
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::finding::Findings;
+use super::names::{Names, is_record};
 use crate::output::count;
 
-/// How many keys the server scans in one step, and in all. SCAN walks over all its keys, ours or not.
+/// How many keys the server scans in one step. SCAN walks over all its keys, ours or not.
 const PAGE: usize = 10_000;
-const LIMIT: usize = 1_000_000;
 /// How many keys a finding names.
 const NAMED: usize = 3;
 
-pub(super) async fn check(session: &Session, server: &Server, findings: &mut Findings) -> Result<(), Error> {
+/// Looks at about `limit` keys. Returns whether it saw the note of a job.
+pub(super) async fn check(
+    session: &Session,
+    server: &Server,
+    limit: usize,
+    findings: &mut Findings,
+) -> Result<bool, Error> {
     let (mut locks, mut without_expiry, mut foreign) = (0, Vec::new(), Vec::new());
     let (mut scanned, mut cursor) = (0, "0".to_owned());
-    let pattern = format!("{}:{{*}}", server.prefix());
-    while scanned == 0 || (cursor != "0" && scanned < LIMIT) {
-        let page = session.ask(&["SCAN", &cursor, "MATCH", &pattern, "COUNT", &PAGE.to_string()]).await?;
+    let (mut names, mut has_notes) = (Names::default(), false);
+    let (step, note) = (limit.clamp(1, PAGE), format!("{}:note:{{", server.prefix()));
+    while scanned == 0 || (cursor != "0" && scanned < limit) {
+        let page = session.ask(&["SCAN", &cursor, "COUNT", &step.to_string()]).await?;
         let found = page.items().get(1).map_or(&[][..], RedisValue::items);
-        let keys: Vec<String> =
-            found.iter().map(RedisValue::text).filter(|key| server.is_lock(key.as_bytes())).collect();
+        let (keys, others): (Vec<_>, Vec<_>) =
+            found.iter().map(RedisValue::text).partition(|key| server.is_lock(key.as_bytes()));
+        has_notes |= others.iter().any(|key| key.starts_with(&note));
+        names.look(session, server, &keys, &others).await?;
         let commands: Vec<[&str; 2]> = keys.iter().flat_map(|key| [["PTTL", key], ["TYPE", key]]).collect();
         let answers = session.ask_many(&commands.iter().map(|words| &words[..]).collect::<Vec<_>>()).await?;
         if once(&page).chain(&answers).any(|answer| matches!(answer, RedisValue::Refused(_))) {
             // Locks need the same permissions, so their check reports what is missing.
-            return Ok(());
+            return Ok(has_notes);
         }
         for (key, answer) in keys.into_iter().zip(answers.chunks_exact(2)) {
             match (&answer[0], answer[1].text().as_str()) {
@@ -35,11 +44,12 @@ pub(super) async fn check(session: &Session, server: &Server, findings: &mut Fin
                 (RedisValue::Number(-2), _) | (_, "none") => {}
                 (RedisValue::Number(-1), "string") => without_expiry.push(key),
                 (_, "string") => locks += 1,
+                (_, "hash") if is_record(&session.ask(&["HGET", &key, "h"]).await?) => locks += 1,
                 _ => foreign.push(key),
             }
         }
         cursor = page.items().first().map(RedisValue::text).unwrap_or_default();
-        scanned += PAGE;
+        scanned += step;
     }
     let scope = if cursor == "0" { String::new() } else { format!(", among the first {scanned} keys of the server") };
     if without_expiry.is_empty() && foreign.is_empty() {
@@ -59,7 +69,8 @@ pub(super) async fn check(session: &Session, server: &Server, findings: &mut Fin
         let fix = format!("remove them, or give all locks another prefix: ?prefix={prefix}-locks in every URL");
         findings.warning("foreign", found, why, &[&fix]);
     }
-    Ok(())
+    names.report(findings);
+    Ok(has_notes)
 }
 
 /// The first of the keys.

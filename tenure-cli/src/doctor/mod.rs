@@ -2,7 +2,7 @@
 //!
 //! | file | checks |
 //! | --- | --- |
-//! | `server.rs`, `durability.rs`, `keys.rs`, `clocks.rs` | one Redis server |
+//! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
 //!
@@ -15,6 +15,7 @@ mod file;
 mod finding;
 mod group;
 mod keys;
+mod names;
 mod postgres;
 mod sentinel;
 mod server;
@@ -34,6 +35,7 @@ use crate::store::Choice;
 
 struct Doctor<'a> {
     store: &'a Choice,
+    options: &'a Options,
     findings: Findings,
     seen: Vec<Seen>,
     /// Whether a server answered, or the store needs none.
@@ -44,9 +46,9 @@ struct Doctor<'a> {
 type Seen = (String, Option<String>);
 
 /// Checks the store, prints the findings, and returns the exit code.
-pub(crate) async fn doctor(store: &Choice, _: &Options, out: Output) -> Result<u8> {
+pub(crate) async fn doctor(store: &Choice, options: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
-    let mut doctor = Doctor { store, findings: Findings::default(), seen: Vec::new(), is_up: false };
+    let mut doctor = Doctor { store, options, findings: Findings::default(), seen: Vec::new(), is_up: false };
     doctor.choice();
     doctor.layout(&layout, None, Role::Single).await;
     doctor.findings.print(out)?;
@@ -79,8 +81,7 @@ impl<'a> Doctor<'a> {
             match layout {
                 Layout::Server(server) => {
                     if let Some(session) = self.server(server, role).await {
-                        let opened = self.open(node).await;
-                        server::permissions(server, false, opened, &mut self.findings);
+                        server::permissions(server, &mut self.findings).await;
                         if node.is_none() {
                             group::check_single(&session, server, &mut self.findings).await;
                         }
@@ -99,13 +100,12 @@ impl<'a> Doctor<'a> {
                 Layout::Sentinels { sentinels, master, data } => {
                     let findings = self.findings.at(&format!("the Sentinels of {master}"));
                     let address = sentinel::check(sentinels, master, findings).await;
-                    let opened = self.open(node).await;
-                    server::permissions(data, false, opened, &mut self.findings);
+                    server::permissions(data, &mut self.findings).await;
                     if let Some((host, port)) = address {
                         self.server(&data.at(&host, port), Role::FailsOver).await;
                     }
                 }
-                Layout::Cluster(seeds) => self.cluster(seeds, node).await,
+                Layout::Cluster(seeds) => self.cluster(seeds).await,
                 Layout::Postgres(location) => {
                     let findings = self.findings.at(location);
                     self.is_up = postgres::check(self.store, findings).await;
@@ -115,6 +115,9 @@ impl<'a> Doctor<'a> {
                     let opened = self.open(node).await;
                     self.is_up = !opened.as_ref().is_err_and(Error::is_transient);
                     let findings = self.findings.at("etcd");
+                    if self.store.url().ends_with("#insecure") {
+                        server::insecure(findings);
+                    }
                     match opened {
                         Ok(()) => findings.ok("open", "it answers"),
                         Err(error) => findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
@@ -156,7 +159,11 @@ impl<'a> Doctor<'a> {
         server::check(facts, role, findings);
         durability::check(facts, role, server.replicas(), findings);
         clocks::check(&session, findings).await?;
-        keys::check(&session, server, findings).await?;
+        server::check_connection(server, &session, findings);
+        let has_notes = keys::check(&session, server, self.options.keys, findings).await?;
+        if has_notes {
+            durability::notes(facts, findings);
+        }
         Ok(session)
     }
 
@@ -180,10 +187,9 @@ impl<'a> Doctor<'a> {
         self.seen.split_off(first)
     }
 
-    async fn cluster(&mut self, seeds: &[Server], node: Option<&Node>) {
+    async fn cluster(&mut self, seeds: &[Server]) {
         let masters = cluster::check(seeds, self.findings.at("the cluster")).await;
-        let opened = self.open(node).await;
-        server::permissions(&seeds[0], true, opened, &mut self.findings);
+        server::permissions(&seeds[0], &mut self.findings).await;
         for master in &masters {
             self.server(master, Role::FailsOver).await;
         }
@@ -191,4 +197,8 @@ impl<'a> Doctor<'a> {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {}
+pub(crate) struct Options {
+    /// Look at about so many keys of each Redis server
+    #[arg(long, value_name = "N", default_value = "1000000", hide = true)]
+    keys: usize,
+}

@@ -27,7 +27,7 @@ pub(super) struct Facts {
 
 impl Facts {
     pub(super) async fn of(session: &Session) -> Result<Self, Error> {
-        let hello = pairs(&session.ask(&["HELLO", "3"]).await?);
+        let hello = if session.has_pushes() { pairs(&session.ask(&["HELLO", "3"]).await?) } else { HashMap::new() };
         let mut round_trips = Vec::new();
         for _ in 0..PINGS {
             let sent = clock::now();
@@ -69,20 +69,23 @@ pub(super) fn pairs(answer: &RedisValue) -> HashMap<String, String> {
 }
 
 pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
-    let fix = match error.kind() {
-        ErrorKind::Denied => "give the user and the password in the URL: redis://user:password@host",
-        _ => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
-    };
+    // Other errors have their own way out.
+    let fix = error
+        .is_transient()
+        .then_some("start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine");
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
-    findings.error("connection", error.to_string(), why, &[fix]);
+    findings.error("connection", error.to_string(), why, fix.as_slice());
 }
 
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     check_round_trips(&facts.round_trips, findings);
     let valkey = facts.info("valkey_version").map(str::to_owned);
     let is_valkey = valkey.is_some() || facts.hello.get("server").is_some_and(|server| server == "valkey");
-    let version = valkey.or_else(|| facts.hello.get("version").cloned()).unwrap_or_default();
-    check_version(if is_valkey { "valkey" } else { "redis" }, &version, findings);
+    let version = valkey.or_else(|| facts.hello.get("version").cloned());
+    // A proxy may tell neither its version nor its role.
+    if let Some(version) = version.as_deref().or(facts.info("redis_version")) {
+        check_version(if is_valkey { "valkey" } else { "redis" }, version, findings);
+    }
     check_role(facts, findings);
     let unseen = "eviction, memory, persistence, replicas, and whether two names are the same server";
     let settings = "appendfsync, save and min-replicas-to-write";
@@ -152,7 +155,7 @@ fn check_version(name: &str, version: &str, findings: &mut Findings) {
 }
 
 fn check_role(facts: &Facts, findings: &mut Findings) {
-    let role = facts.hello.get("role").map_or("", String::as_str);
+    let Some(role) = facts.hello.get("role").map(String::as_str).or(facts.info("role")) else { return };
     if role == "master" {
         return findings.ok("role", "master");
     }
@@ -164,18 +167,50 @@ fn check_role(facts: &Facts, findings: &mut Findings) {
 
 pub(super) const CANNOT_OPEN: &str = "No lock can be taken while the store cannot be opened.";
 
-/// Checks the result of opening the store: it fails if the user lacks a permission.
-pub(super) fn permissions(server: &Server, is_cluster: bool, opened: Result<(), Error>, findings: &mut Findings) {
-    let Err(error) = opened else { return findings.ok("permissions", "all that locks need") };
+pub(super) fn insecure(findings: &mut Findings) {
+    let why = "Anybody on the network can pose as the server, read the password, and grant locks.";
+    let fix = ["remove #insecure, ssl_cert_reqs or skip_verify from the URL, and add ca=FILE"];
+    findings.warning("tls", "the server's certificate is not checked", why, &fix);
+}
+
+pub(super) fn check_connection(server: &Server, session: &Session, findings: &mut Findings) {
+    if server.is_insecure() {
+        insecure(findings);
+    }
+    if !session.has_pushes() {
+        let why = "Without notifications, waiters ask again every 5 to 100 ms.";
+        let fix = ["remove protocol=2 from the URL, or turn RESP3 on at the server or proxy"];
+        findings.note("protocol", "the connection uses RESP2", why, &fix);
+    }
+}
+
+/// Opens the store, which fails if the user lacks a permission.
+pub(super) async fn permissions(server: &Server, findings: &mut Findings) {
     let (user, prefix) = (server.user().unwrap_or("locks"), server.prefix());
-    let wait = if server.replicas() > 0 { " +wait" } else { "" };
-    let route = if is_cluster { " +asking +cluster|slots +cluster|info" } else { "" };
+    let error = match server.lacking_rights().await {
+        Err(error) => error,
+        Ok((lacks_ranges, lacks_common_clock)) => {
+            findings.ok("permissions", "all that locks need");
+            if lacks_ranges {
+                let why = "Each operation then rewrites the lock's whole queue. Hundreds of waiting processes overload the server.";
+                let fix = format!("ACL SETUSER {user} +getrange +setrange    then restart the clients");
+                findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
+            }
+            if lacks_common_clock {
+                let why = "With names=plain, clients of all prefixes share their locks. Their fences only rise by a common clock.";
+                let fix = format!("ACL SETUSER {user} ~tenure:clock*    then restart the clients");
+                findings.warning("fences", "this user may not write the key tenure:clock", why, &[&fix]);
+            }
+            return;
+        }
+    };
+    let further = [&["+getrange +setrange"], &server.further_rights()[..]].concat().join(" ");
     match error.kind() {
-        ErrorKind::Denied => {
+        ErrorKind::Denied if error.to_string().contains("does not let this user") => {
             let why = "Locks need these permissions, and no others.";
             let fix = format!(
                 "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \
-                 +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type{route}{wait}"
+                 +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type {further}"
             );
             let for_6_0 = format!("on Redis 6.0, leave out resetchannels and &{prefix}:inbox:*, and add +hello");
             findings.error("permissions", error.to_string(), why, &[&fix, &for_6_0]);

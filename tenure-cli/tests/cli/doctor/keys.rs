@@ -2,7 +2,7 @@
 
 use testkit::Redis;
 
-use super::doctor;
+use super::{doctor, tenure, text};
 
 #[test]
 fn locks_without_an_expiry_and_values_of_others_are_found() {
@@ -26,4 +26,34 @@ fn locks_without_an_expiry_and_values_of_others_are_found() {
         assert!(found["found"].as_str().unwrap().contains(&format!("tenure:{{{key}}}")), "{found}");
     }
     assert_eq!(said.code, 78);
+}
+
+#[test]
+fn clients_that_disagree_on_names_are_found_during_and_after_their_holds() {
+    for (ours, theirs, key) in [("prefixed", "plain", "a"), ("plain", "prefixed", "tenure:{a}")] {
+        let server = Redis::start();
+        let url = |names: &str| format!("{}?names={names}", server.url());
+        let run = |names: &str| assert!(tenure(&url(names), &["run", "a", "--", "true"]).status().unwrap().success());
+        run(ours);
+        assert!(doctor(&url(ours)).findings.iter().all(|finding| finding["check"] != "names"));
+        run(theirs);
+        doctor(&url(ours)).has("warning", "names", &format!("names={theirs} took a lock"));
+        server.command(&["SET", key, &format!("t:{:032} 60000  ", 1), "PX", "60000"]);
+        doctor(&url(ours)).has("warning", "names", &format!("the key {key}"));
+    }
+}
+
+#[test]
+fn the_number_of_keys_can_be_limited() {
+    let server = Redis::start();
+    server.command(&["EVAL", "for n = 1, 1000 do redis.call('SET', n, '') end", "0"]);
+    let output = tenure(&server.url(), &["doctor", "--keys", "10"]).output().unwrap();
+    assert!(text(&output.stdout).contains("among the first 10 keys"), "{output:?}");
+}
+
+#[test]
+fn the_state_of_jobs_needs_persistence() {
+    let server = Redis::start();
+    server.command(&["SET", "tenure:note:{cleanup}", &format!("n:{:032} ", 1)]);
+    doctor(&server.url()).has("warning", "jobs", "appendonly no");
 }

@@ -195,3 +195,27 @@ fn findings_are_readable_lines() {
     assert_eq!(status.code(), Some(78));
     assert!(seen.contains("\x1b[33mwarning\x1b[0m"), "{seen:?}");
 }
+
+#[test]
+fn rights_that_only_some_locks_need_are_named() {
+    let server = good();
+    server.command(&["ACL", "SETUSER", "shop", "on", ">pw", "~shop:*", "&*", "+@all", "-setrange"]);
+    let url = server.url().replace("//", "//shop:pw@") + "?prefix=shop&names=plain";
+    let said = doctor(&url);
+    said.has("note", "crowds", "SETRANGE");
+    said.has("warning", "fences", "tenure:clock");
+    server.command(&["ACL", "SETUSER", "shop", "-@write"]);
+    doctor(&url).has("error", "permissions", "NOPERM");
+}
+
+#[test]
+fn unchecked_certificates_and_resp2_are_reported() {
+    let server = testkit::TlsRedis::start();
+    let said = doctor(&format!("{}?protocol=2#insecure", server.url()));
+    said.has("warning", "tls", "not checked");
+    said.has("note", "protocol", "RESP2");
+    said.is_fine("role");
+    let output = tenure(&server.url(), &["doctor"]).env("SSL_CERT_FILE", server.ca()).output().unwrap();
+    let said = text(&output.stdout);
+    assert!(said.contains("all that locks need") && !said.contains("tls:"), "{said}");
+}
