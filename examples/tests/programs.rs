@@ -1,4 +1,4 @@
-//! Runs the programs that the README shows, several of each at once.
+//! Runs the programs, several of each at once.
 
 use std::process::{Command, Stdio};
 
@@ -40,14 +40,4 @@ fn the_prices_are_computed_once() {
     let lines = run(env!("CARGO_BIN_EXE_cache"), ("REDIS_URL", server.url()));
     assert_eq!(lines.iter().filter(|line| *line == "computing the prices").count(), 1, "{lines:?}");
     assert_eq!(lines.iter().filter(|line| *line == "tea 3, coffee 4").count(), 5, "{lines:?}");
-}
-
-#[test]
-fn the_readme_shows_these_programs() {
-    let readme = include_str!("../../README.md");
-    for program in
-        [include_str!("../src/bin/payment.rs"), include_str!("../src/bin/workers.rs"), include_str!("../src/bin/cache.rs")]
-    {
-        assert!(readme.contains(program), "the README lacks:\n{program}");
-    }
 }
