@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use tenure::internals::{Layout, short};
 use tenure_fence::FenceTable;
 use tenure_transactions::coordinator::{Recovered, TransactionOutcome};
 use tenure_transactions::journal::{Journal, PostgresJournal, open_journal};
@@ -143,6 +144,7 @@ pub(crate) async fn tx(Tx { journal, action }: &Tx, out: Output) -> Result<u8> {
 }
 
 fn no_record(journal: &dyn Journal, id: &str) -> Failure {
+    let id = if id.contains("://") { "that id".to_owned() } else { short(id) };
     Failure::usage(format!("{} has no record of {id}", journal.location()))
 }
 
@@ -155,14 +157,17 @@ async fn open(given: Option<&str>) -> Result<Arc<dyn Journal>> {
                 "no journal is given: use --journal URL or TENURE_JOURNAL; see `tenure tx --help`",
             ));
         }
-        url if !url.starts_with("sqlite:") => url.to_owned(),
+        url if !url.to_ascii_lowercase().starts_with("sqlite:") => url.to_owned(),
         url => format!("{url}{}create=false", if url.contains('?') { '&' } else { '?' }),
     };
     Ok(open_journal(&url).await?)
 }
 
 fn name_and_url<'a>(text: &'a str, option: &str) -> Result<(&'a str, &'a str)> {
-    text.split_once('=').ok_or_else(|| Failure::usage(format!("{option} needs NAME=URL")))
+    // A URL without a name may have a `=` in its options. Its password would then be shown as a part of the name.
+    text.split_once('=')
+        .filter(|(name, _)| !name.contains("://"))
+        .ok_or_else(|| Failure::usage(format!("{option} needs NAME=URL")))
 }
 
 /// Adds the participants of all records, or of one, as far as they can be reached from here.
@@ -182,13 +187,14 @@ async fn with_participants(
             out.error(&message, None);
             continue;
         }
-        let added = match url.split(':').next().unwrap_or_default() {
-            "redis" | "rediss" | "redis+unix" => {
+        let added = match Layout::of(&url) {
+            Ok(Layout::Server(_)) => {
                 RedisParticipant::connect(&*name, &url).await.and_then(|it| coordinator.clone().participant(it))
             }
-            "postgres" | "postgresql" => {
+            Ok(Layout::Postgres(_)) => {
                 PostgresParticipant::connect(&*name, &url).await.and_then(|it| coordinator.clone().participant(it))
             }
+            Err(error) if ["redis", "valkey", "postgres"].iter().any(|scheme| url.starts_with(scheme)) => Err(error),
             // It lives in the program that uses it.
             _ => continue,
         };

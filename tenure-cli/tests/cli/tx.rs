@@ -284,3 +284,20 @@ async fn a_journal_on_postgres_is_reached_over_tls() {
         assert!(said.contains("ssl") && !said.contains(password), "{said}");
     }
 }
+
+#[test]
+fn no_password_of_a_journal_or_a_participant_is_shown() {
+    let server = testkit::Redis::start_durable();
+    let (journal, secret) = (server.url(), "redis://:s3cret@127.0.0.1:1?prefix=a");
+    for args in [
+        &["postgres://odd:open?s3cret@127.0.0.1:1/db", "ls"][..],
+        &["redis://:s3cret/x@127.0.0.1:1", "ls"],
+        &[&journal, "show", secret],
+        &[&journal, "recover", secret],
+        &[&journal, "recover", "--participant", secret],
+        &[&journal, "recover", "--participant", &format!("stock={secret}")],
+    ] {
+        let output = crate::support::Store::sqlite().output(&[&["tx", "--journal"], args].concat());
+        assert!(!output.stderr.is_empty() && !format!("{output:?}").contains("s3cret"), "{output:?}");
+    }
+}

@@ -35,6 +35,7 @@
 //! *rolled back*, so an expiry could undo a decision. `tenure tx ls` lists them, and recovery settles them. Finished
 //! ones expire ([`Keep::For`]).
 
+mod earlier;
 mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -50,6 +51,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tenure::internals::Layout;
 use tenure::{Error, ErrorKind, Result};
 
 pub use self::memory::MemoryJournal;
@@ -147,17 +149,20 @@ pub enum Written {
 ///
 /// A file may have been created.
 pub async fn open_journal(url: &str) -> Result<Arc<dyn Journal>> {
-    match url.split(':').next().unwrap_or_default() {
+    let expected = "expected sqlite:path, redis://host or postgres://host/database. Each needs the feature of its name";
+    match Layout::of(url) {
         #[cfg(feature = "sqlite")]
-        "sqlite" => Ok(Arc::new(SqliteJournal::connect(url).await?)),
+        Ok(Layout::File(_)) => Ok(Arc::new(SqliteJournal::connect(url).await?)),
         #[cfg(feature = "redis")]
-        "redis" | "rediss" | "redis+unix" => Ok(Arc::new(RedisJournal::connect(url).await?)),
+        Ok(Layout::Server(_)) => Ok(Arc::new(RedisJournal::connect(url).await?)),
         #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Ok(Arc::new(PostgresJournal::connect(url).await?)),
-        _ => Err(invalid(
-            "unsupported journal URL: expected sqlite:path, redis://host or postgres://host/database. Each needs the feature of \
-             its name",
-        )),
+        Ok(Layout::Postgres(_)) => Ok(Arc::new(PostgresJournal::connect(url).await?)),
+        Err(error)
+            if ["sqlite", "redis", "valkey", "unix", "postgres"].iter().any(|scheme| url.starts_with(scheme)) =>
+        {
+            Err(error)
+        }
+        _ => Err(invalid(format!("unsupported journal URL: {expected}"))),
     }
 }
 
@@ -199,7 +204,8 @@ impl Entry {
                 format!("the journal record {id:?} has format {format}, but this program reads {FORMAT}: upgrade it");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        serde_json::from_slice(&self.value).map(Some).map_err(damaged)
+        let converted = |error| earlier::convert(&self.value).map_or(Err(error), serde_json::from_value);
+        serde_json::from_slice(&self.value).or_else(converted).map(Some).map_err(damaged)
     }
 
     /// The lock of the record, even if the rest cannot be read.

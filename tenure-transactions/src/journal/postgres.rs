@@ -17,18 +17,7 @@ use super::{Entry, Journal, Keep, LONGEST, Written};
 ///
 /// # TLS
 ///
-/// The URL may contain `sslmode` and `sslrootcert`, as for every Postgres client:
-///
-/// | `sslmode=` | encrypted | the server's certificate |
-/// | --- | --- | --- |
-/// | `disable` | no | |
-/// | `prefer` (the default) | if the server supports it | is not verified |
-/// | `require` | yes | is not verified; with `sslrootcert` as `verify-ca` |
-/// | `verify-ca` | yes | must be signed by a trusted authority |
-/// | `verify-full` | yes | must also be for the name in the URL: only this protects against a man in the middle |
-///
-/// `sslrootcert=/path/ca.pem` names the trusted authority. Without it, or with `system`, the authorities of the machine are
-/// trusted. Client certificates are not supported.
+/// The URL may contain `sslmode`, `sslrootcert` and the other options of [`tenure::store::Postgres`] for its connection.
 #[derive(Clone, Debug)]
 pub struct PostgresJournal(PostgresServer);
 

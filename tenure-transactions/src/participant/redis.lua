@@ -110,8 +110,9 @@ if step == 'prepare' then
     end
   end
   local ops = cjson.decode(work)
+  ops.reserve = ops.reserve or {}
   -- The commit and the rollback follow the reservation, so they are checked together with it.
-  for _, later in ipairs({ ops.commit, ops.rollback }) do
+  for _, later in ipairs({ ops.commit or {}, ops.rollback or {} }) do
     local both = {}
     for _, op in ipairs(ops.reserve) do both[#both + 1] = op end
     for _, op in ipairs(later) do both[#both + 1] = op end
@@ -132,7 +133,7 @@ if step == 'commit' or step == 'rollback' then
   local letter = step == 'commit' and 'c' or 'r'
   if state == letter then return { 'done' } end
   if state == 's' then
-    local ops = cjson.decode(staged)[step]
+    local ops = cjson.decode(staged)[step] or {}
     local wrong = fault(ops)
     if wrong then return { 'unable', wrong } end
     put(letter, '0', '')
