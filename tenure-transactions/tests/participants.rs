@@ -9,12 +9,13 @@ use async_trait::async_trait;
 use tenure::{ErrorKind, Fence};
 use tenure_transactions::conformance::participant::{Bench, check};
 use tenure_transactions::coordinator::{Coordinator, TransactionOutcome};
-use tenure_transactions::journal::SqliteJournal;
+use tenure_transactions::journal::{MemoryJournal, SqliteJournal};
 use tenure_transactions::participant::Participant;
 use tenure_transactions::participant::{
     Branch, PostgresParticipant, RedisOp, RedisParticipant, RedisWork, SqlWork, Statement, Vote,
 };
 
+mod earlier;
 #[path = "../examples/participant.rs"]
 mod files;
 
@@ -189,4 +190,53 @@ async fn postgres_refuses_work_without_a_parameter() {
     let branch = Branch { id: format!("{:032x}", 7).parse().unwrap(), lock: "l".into(), fence: Fence::new(1) };
     let vote = participant.prepare(&branch, &Vec::from(work)).await.unwrap();
     assert!(matches!(vote, Vote::Unable(_)), "{vote:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_never_puts_an_earlier_value_of_a_hold_back() {
+    let (redis, postgres) = (testkit::Redis::start_durable(), testkit::Postgres::start());
+    // The first commit fails at Postgres: its second run, after the trial, divides by zero.
+    postgres.psql("CREATE TABLE orders AS SELECT 'new'::text AS state; CREATE SEQUENCE runs");
+    let update = Statement::new("UPDATE orders SET state = $1 WHERE 1 / (nextval('runs') - 2) IS NOT NULL");
+    let orders = PostgresParticipant::connect("orders", &postgres.url()).await.unwrap();
+    orders.migrate().await.unwrap();
+    let proxy = testkit::Proxy::to(redis.port());
+    let cache = RedisParticipant::connect("cache", &redis.url()).await.unwrap();
+    let post = RedisParticipant::connect("post", &proxy.url()).await.unwrap();
+    let coordinator = Coordinator::new(Arc::new(MemoryJournal::new())).await.unwrap();
+    let coordinator = coordinator.participant(orders).unwrap().participant(cache).unwrap().participant(post).unwrap();
+    let client = tenure::open("memory:").await.unwrap();
+    let guard = client.lock("l").await.unwrap();
+    let set = |state: &str| RedisWork::new().commit(RedisOp::Set { key: "state".into(), value: state.into() });
+    for (state, left) in [("paid", 1), ("shipped", 0)] {
+        let outcome =
+            coordinator.begin(&guard).work("orders", SqlWork::new().commit(update.clone().param(state))).commit().await;
+        assert!(
+            matches!(&outcome, Ok(TransactionOutcome::Committed { pending, .. }) if pending.len() == left),
+            "{outcome:?}"
+        );
+    }
+
+    // On Redis, another participant's reservation is in the way of the first commit.
+    let paid = set("paid").commit(RedisOp::Take { key: "stamps".into(), by: 1 });
+    let reserving = RedisWork::new().reserve(RedisOp::Take { key: "stamps".into(), by: 1 });
+    redis.command(&["SET", "stamps", "1"]);
+    proxy.hold_requests(true);
+    let commit = coordinator.begin(&guard).work("cache", paid).work("post", reserving);
+    let id = commit.id().to_string();
+    let after_the_first_prepare = async {
+        while !redis.command(&["HEXISTS", "tenure:share:cache:l", &id]).starts_with(":1") {
+            tokio::task::yield_now().await;
+        }
+        proxy.hold_requests(false);
+    };
+    let (outcome, ()) = tokio::join!(commit.commit(), after_the_first_prepare);
+    assert!(matches!(&outcome, Ok(TransactionOutcome::Committed { pending, .. }) if pending.len() == 1), "{outcome:?}");
+    redis.command(&["SET", "stamps", "1"]);
+    assert!(coordinator.begin(&guard).work("cache", set("shipped")).commit().await.unwrap().is_committed());
+
+    guard.release().await.unwrap();
+    assert!(coordinator.recover(&client.lock("l").await.unwrap()).await.unwrap().is_complete());
+    assert_eq!(postgres.psql("SELECT state FROM orders"), "shipped");
+    assert!(redis.command(&["GET", "state"]).contains("shipped"));
 }

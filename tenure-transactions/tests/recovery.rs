@@ -343,3 +343,36 @@ async fn a_transaction_that_is_under_way_is_left_alone_under_its_own_hold_only()
     let (outcome, ()) = tokio::join!(committing, recovering);
     assert!(outcome.unwrap().is_committed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_never_overtakes_an_earlier_one_of_its_hold() {
+    let (journal, shelf) = (MemoryJournal::new(), Shelf::at("here"));
+    let (_client, lock) = lock("l").await;
+    let (coordinator, guard) = (coordinator(&journal, &shelf).await, lock.lock().await.unwrap());
+    let first = leave(&coordinator, &shelf, &guard).await;
+
+    *shelf.deaf.lock().unwrap() = Some(ErrorKind::Denied);
+    let outcome = coordinator.begin(&guard).work("stock", "").commit().await.unwrap();
+    let TransactionOutcome::RolledBack { reason, .. } = outcome else { panic!("{outcome:?}") };
+    assert!(reason.to_string().contains(&format!("{first} of this hold is not settled there: deaf")), "{reason}");
+
+    *shelf.deaf.lock().unwrap() = None;
+    assert!(coordinator.begin(&guard).work("stock", "").commit().await.unwrap().is_committed());
+    assert_eq!(shelf.state(first), None, "done and forgotten");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_that_one_hold_runs_at_once_take_turns() {
+    let (journal, shelf) = (MemoryJournal::new(), Shelf::at("here"));
+    let (_client, lock) = lock("l").await;
+    let (coordinator, guard) = (coordinator(&journal, &shelf).await, lock.lock().await.unwrap());
+    *shelf.deaf.lock().unwrap() = Some(ErrorKind::Unavailable);
+    let commit = || coordinator.begin(&guard).work("stock", "").commit();
+    let watch = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(journal.list().await.unwrap().len(), 1, "the second one has begun");
+        *shelf.deaf.lock().unwrap() = None;
+    };
+    let (first, second, ()) = tokio::join!(commit(), commit(), watch);
+    assert!(first.unwrap().is_committed() && second.unwrap().is_committed());
+}

@@ -12,7 +12,8 @@
 //! The holder of the lock coordinates. The journal decides: each arrow in its row is one compare-and-set.
 //!
 //! 1. **Begin.** The coordinator writes the record *preparing*, with the lock, the fence and the participants.
-//! 2. **Prepare.** All participants stage their work durably and reserve what the commit needs, or refuse.
+//! 2. **Prepare.** All participants stage their work durably and reserve what the commit needs, or refuse. Before that,
+//!    the coordinator settles what the same hold has left staged there.
 //! 3. **Decide.** If all have prepared and the lock is still held, *preparing* becomes *committed*, otherwise
 //!    *aborted*. When no reply comes, the coordinator reads the journal and tries again. It never guesses.
 //! 4. **Tell.** Only now the participants learn the decision, again and again until each has acknowledged it. A
@@ -35,6 +36,7 @@
 //! management system* (1986), with fences and tombstones instead of sessions. The project's `models/` check it with
 //! every order of events.
 
+mod order;
 mod outcome;
 mod record;
 mod recover;

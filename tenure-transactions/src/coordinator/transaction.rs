@@ -6,7 +6,7 @@ use tenure::{Error, ErrorKind, Guard, Result};
 use tracing::Instrument;
 
 use super::record::TransactionRecord;
-use super::{Coordinator, TransactionOutcome};
+use super::{Coordinator, TransactionOutcome, order};
 use crate::participant::{Branch, Vote};
 use crate::retry::retry;
 use crate::running::Running;
@@ -39,8 +39,11 @@ impl<'a> TwoPhase<'a> {
 
     /// Commits the work of all participants, or of none.
     ///
-    /// If participants are still `pending` afterwards, or the outcome is unknown, [resolve](Coordinator::resolve) the transaction
-    /// before another one under the same hold writes the same data. Otherwise the older work may be carried out after the newer.
+    /// The transactions of one hold take effect in order. This one waits for those that the process is running at the same
+    /// participants, and settles those that were left staged there. If one of them cannot be settled, this one is rolled back.
+    ///
+    /// A participant that is still `pending` afterwards shows the old data. [Resolve](Coordinator::resolve) the transaction
+    /// before you read from it.
     ///
     /// # Errors
     ///
@@ -89,6 +92,12 @@ impl<'a> TwoPhase<'a> {
             |reason| TransactionOutcome::RolledBack { id, reason, pending: Vec::new(), heuristics: BTreeMap::new() };
         let lost = || Error::new(ErrorKind::Lost, "the lock may have been lost");
         let journal = |error: Error| Error::with_source(error.kind(), format!("the journal failed: {error}"), error);
+        let names = self.work.iter().map(|(name, _)| name.as_str()).collect();
+        let _turn = tokio::select! {
+            biased;
+            turn = order::turn(guard, names) => turn,
+            _ = guard.lost() => return rolled_back(lost()),
+        };
         if !guard.is_held() {
             return rolled_back(lost());
         }
@@ -142,10 +151,12 @@ impl<'a> TwoPhase<'a> {
     async fn prepare_one(&self, name: &str, branch: &Branch, work: &[u8]) -> Result<()> {
         let Coordinator { env, timeout, .. } = self.coordinator;
         let participant = self.coordinator.named(name).expect("`check` has found it");
+        let failed = |error: Error| Error::with_source(error.kind(), format!("{name} failed: {error}"), error);
+        self.coordinator.settle_earlier(&**participant, branch, self.guard).await.map_err(failed)?;
         let refusal = match retry(env, *timeout, || participant.prepare(branch, work)).await {
             Ok(Vote::Prepared) => return Ok(()),
             Ok(refusal) => refusal,
-            Err(error) => return Err(Error::with_source(error.kind(), format!("{name} failed: {error}"), error)),
+            Err(error) => return Err(failed(error)),
         };
         if let Vote::InDoubt { id } = refusal {
             // The next transaction can begin. This one cannot go on, because it may depend on data that changes now.

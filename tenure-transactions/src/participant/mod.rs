@@ -83,6 +83,12 @@ pub trait Participant: Debug + Send + Sync + 'static {
 
     /// The transactions that it may not forget yet, under this lock or under any. The oldest fence comes first.
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>>;
+
+    /// Whether work may be staged under this lock. If so, the coordinator [lists](Self::list) it before a prepare, and first
+    /// settles what the same hold left. Implement it if a list takes long.
+    async fn may_have_staged(&self, _lock: &str) -> Result<bool> {
+        Ok(true)
+    }
 }
 
 /// A transaction, as participants know it.
@@ -189,10 +195,15 @@ pub enum ShareState {
 /// **Reserve instead of checking.** Others may change the data between prepare and commit. So withdraw in `reserve` what the
 /// commit needs, and return it in `rollback`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 #[must_use]
 pub struct Work<Op> {
+    // Work that the first release staged lacks its empty steps.
+    #[serde(default = "Vec::new")]
     reserve: Vec<Op>,
+    #[serde(default = "Vec::new")]
     commit: Vec<Op>,
+    #[serde(default = "Vec::new")]
     rollback: Vec<Op>,
 }
 

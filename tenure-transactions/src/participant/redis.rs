@@ -164,6 +164,12 @@ impl Participant for RedisParticipant {
         self.step("forget", branch, b"").await.map(drop)
     }
 
+    /// The hash has a field for each transaction of the present hold, and usually all of them are finished.
+    async fn may_have_staged(&self, lock: &str) -> Result<bool> {
+        let open = self.server.ask("listing the shares", redis::cmd("HGET").arg(self.key(lock)).arg("open")).await?;
+        Ok(!matches!(redis::from_redis_value::<Option<i64>>(open), Ok(None | Some(0))))
+    }
+
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
         let mut found = match lock {
             Some(lock) => self.shares(lock).await?,
