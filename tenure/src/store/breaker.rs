@@ -14,19 +14,18 @@
 //! While it is open, `Acquire`, `read` and `scan` fail fast. `Renew`, `Release` and `ping` always pass, so the breaker never costs
 //! a hold. There are few of them, and an answer to one closes the breaker before the cool-down is over.
 
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use self::circuit::{Circuit, Pass};
-use super::{Capabilities, CommitStore, HoldListener, Snapshot, Store, Watch};
+use super::{Capabilities, CommitStore, HoldListener, Note, NoteStore, Snapshot, Store, Watch};
 use crate::base::duration::within;
 use crate::base::env::Env;
-#[cfg(doc)]
-use crate::base::error::ErrorKind;
-use crate::base::error::{Error, Result, invalid};
+use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Reply, RequestId};
@@ -51,8 +50,8 @@ mod circuit;
 /// gave up after [`silence`](BreakerBuilder::silence). Any other answer shows that the store is up. A request that fails fast
 /// was not sent, so it was certainly not carried out.
 ///
-/// A breaker is for a store with one node. A quorum and a ring leave out their dead nodes themselves. Around a Redis Cluster, a breaker
-/// also refuses the locks of healthy nodes while one is dead.
+/// Around a Redis Cluster or a ring, each node has a circuit of its own, so only the locks of a failing node are refused. A quorum
+/// counts as one node: it leaves out its dead members itself.
 ///
 /// A client that waits for a lock keeps asking. The first one that asks after the cool-down finds out whether the store is back.
 #[derive(Clone, Debug)]
@@ -61,7 +60,86 @@ pub struct Breaker(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     store: Arc<dyn Store>,
-    circuit: Circuit,
+    /// For node 0, which is the whole store, and for requests without a key.
+    circuit: Arc<Circuit>,
+    /// For the other nodes, by [`Store::node_of`].
+    nodes: Mutex<BTreeMap<usize, NodeCircuit>>,
+}
+
+#[derive(Debug)]
+struct NodeCircuit {
+    circuit: Arc<Circuit>,
+    /// One of the node's keys. When another node has it, this one may be gone, and nothing would close its circuit.
+    key: Key,
+}
+
+impl Inner {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn present_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
+        let mut nodes = self.nodes();
+        nodes.retain(|number, node| self.store.node_of(&node.key) == *number);
+        nodes
+    }
+
+    fn circuit_of(&self, key: &Key) -> Arc<Circuit> {
+        let number = self.store.node_of(key);
+        if number == 0 {
+            return self.circuit.clone();
+        }
+        if let Some(node) = self.nodes().get(&number) {
+            return node.circuit.clone();
+        }
+        let new = || NodeCircuit { circuit: Arc::new(self.circuit.sibling()), key: key.clone() };
+        self.present_nodes().entry(number).or_insert_with(new).circuit.clone()
+    }
+
+    /// Sends a request through the circuit of the key's node.
+    async fn guard<T>(&self, key: &Key, pass: Pass, send: impl Future<Output = Result<T>>) -> Result<T> {
+        let circuit = self.circuit_of(key);
+        let request = circuit.admit(pass)?;
+        request.end(send.await)
+    }
+
+    /// Sends requests in one batch for each node and pass. A batch counts as one request.
+    async fn guard_many<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
+        &self,
+        items: &[I],
+        about: fn(&I) -> (&Key, Pass),
+        send: impl Fn(Vec<I>) -> F,
+    ) -> Vec<Result<T>> {
+        let mut batches: BTreeMap<(usize, Pass), Vec<usize>> = BTreeMap::new();
+        for (place, (key, pass)) in items.iter().map(about).enumerate() {
+            batches.entry((self.store.node_of(key), pass)).or_default().push(place);
+        }
+        let (send, mut sent) = (&send, Vec::new());
+        for places in batches.values() {
+            let (key, pass) = about(&items[places[0]]);
+            let (circuit, batch): (_, Vec<I>) =
+                (self.circuit_of(key), places.iter().map(|place| items[*place].clone()).collect());
+            sent.push(async move {
+                let mut request = match circuit.admit(pass) {
+                    Ok(request) => request,
+                    Err(refusal) => return vec![Err(refusal); batch.len()],
+                };
+                let replies = send(batch).await;
+                // One answer shows that the node is up.
+                let answered = replies.iter().any(|reply| !reply.as_ref().is_err_and(Error::is_transient));
+                request.judge(replies.iter().find_map(|reply| reply.as_ref().err()).filter(|_| !answered));
+                replies
+            });
+        }
+        let replies = join_all(sent).await.into_iter().flatten();
+        batches.values().flatten().zip(replies).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    fn notes(&self) -> Result<&dyn NoteStore> {
+        self.store
+            .note_store()
+            .ok_or_else(|| Error::new(ErrorKind::Unsupported, "the store behind the breaker has no notes"))
+    }
 }
 
 /// The state of a [`Breaker`].
@@ -91,9 +169,16 @@ impl Breaker {
         BreakerBuilder { store, failures: 5, cool_down, silence, env: Env::system() }
     }
 
-    /// Its present state.
+    /// Its present state. Around several nodes it is `Closed` only if it is closed for all of them.
     pub fn state(&self) -> BreakerState {
-        self.0.circuit.state()
+        let nodes = self.0.present_nodes();
+        let mut states = nodes.values().map(|node| node.circuit.state());
+        states.find(|state| *state != BreakerState::Closed).unwrap_or_else(|| self.0.circuit.state())
+    }
+
+    /// Its present state for the node that has that lock.
+    pub fn state_of(&self, key: &Key) -> BreakerState {
+        self.0.circuit_of(key).state()
     }
 }
 
@@ -152,7 +237,7 @@ impl BreakerBuilder {
         within("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
         let (kind, status) = (store.capabilities().kind, Default::default());
         let circuit = Circuit { kind, failures, cool_down, silence, env, status };
-        Ok(Breaker(Arc::new(Inner { store, circuit })))
+        Ok(Breaker(Arc::new(Inner { store, circuit: Arc::new(circuit), nodes: Mutex::default() })))
     }
 }
 
@@ -160,29 +245,16 @@ impl BreakerBuilder {
 #[async_trait]
 impl Store for Breaker {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        let request = self.0.circuit.admit(Pass::of(op))?;
-        request.end(self.0.store.apply(key, op).await)
+        self.0.guard(key, Pass::of(op), self.0.store.apply(key, op)).await
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        let Some(pass) = ops.first().map(|(_, op)| Pass::of(op)) else { return Vec::new() };
-        if ops.iter().any(|(_, op)| Pass::of(op) != pass) {
-            return join_all(ops.iter().map(|(key, op)| self.apply(key, op))).await;
-        }
-        let mut request = match self.0.circuit.admit(pass) {
-            Ok(request) => request,
-            Err(refusal) => return vec![Err(refusal); ops.len()],
-        };
-        let replies = self.0.store.apply_many(ops).await;
-        // One answer shows that the store is up.
-        let answered = replies.iter().any(|reply| !reply.as_ref().is_err_and(Error::is_transient));
-        request.judge(replies.iter().find_map(|reply| reply.as_ref().err()).filter(|_| !answered));
-        replies
+        let send = |ops: Vec<(Key, Op)>| async move { self.0.store.apply_many(&ops).await };
+        self.0.guard_many(ops, |(key, op)| (key, Pass::of(op)), send).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        let request = self.0.circuit.admit(Pass::AsTrial)?;
-        request.end(self.0.store.read(key).await)
+        self.0.guard(key, Pass::AsTrial, self.0.store.read(key)).await
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
@@ -221,11 +293,12 @@ impl Store for Breaker {
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        self.0.store.read_many(keys).await
+        let send = |keys: Vec<Key>| async move { self.0.store.read_many(&keys).await };
+        self.0.guard_many(keys, |key| (key, Pass::AsTrial), send).await
     }
 
-    fn note_store(&self) -> Option<&dyn super::NoteStore> {
-        self.0.store.note_store()
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        self.0.store.note_store().and(Some(&*self.0))
     }
 
     /// A commit is made under a hold, so it always passes.
@@ -235,5 +308,26 @@ impl Store for Breaker {
 
     fn capabilities(&self) -> Capabilities {
         self.0.store.capabilities()
+    }
+}
+
+#[async_trait]
+impl NoteStore for Inner {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        self.guard(key, Pass::AsTrial, self.notes()?.get(key)).await
+    }
+
+    /// It always passes, because it may record work that was done under a hold.
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        self.guard(key, Pass::Always, self.notes()?.raise(key, note)).await
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        let request = self.circuit.admit(Pass::AsTrial)?;
+        request.end(self.notes()?.list().await)
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        self.guard(key, Pass::AsTrial, self.notes()?.remove(key)).await
     }
 }

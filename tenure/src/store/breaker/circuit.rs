@@ -40,7 +40,7 @@ struct Open {
 }
 
 /// Whether a request passes an open breaker.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pass {
     Always,
     AsTrial,
@@ -53,6 +53,11 @@ impl Pass {
 }
 
 impl Circuit {
+    /// A closed circuit with the same thresholds.
+    pub(super) fn sibling(&self) -> Self {
+        Self { env: self.env.clone(), status: Mutex::default(), ..*self }
+    }
+
     pub(super) fn state(&self) -> BreakerState {
         let now = self.env.now();
         match self.status().open {
