@@ -35,16 +35,20 @@ pub(crate) enum Action {
     Finish,
     /// Undo a change that was interrupted
     Undo,
+    /// Make the longest_ttl, members_ttl and retention of this URL those of all clients; locks stop meanwhile
+    SetOptions,
 }
 
 pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Result<u8> {
-    let quorum = match store.url().split(':').next() {
+    let quorum = match store.url().split(':').next().map(str::to_ascii_lowercase).as_deref() {
         Some("redlock" | "redlocks" | "ring" | "rings") => Quorum::connect(store.url()).await?,
         _ => return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store")),
     };
     let report = |step: ChangeStep| out.report(&step, &text(&step));
     if let Action::Init = action {
         quorum.init().await?;
+    } else if let Action::SetOptions = action {
+        quorum.set_options(report).await?;
     } else if !matches!(action, Action::Status)
         && let Some(members) = changed(quorum.members().await?, &named(action, store.url())?)?
     {
@@ -65,7 +69,7 @@ fn named(action: &Action, url: &str) -> Result<Action> {
         _ => Vec::new(),
     };
     for node in nodes {
-        if node.contains('@') {
+        if node.contains('@') || node.to_ascii_lowercase().contains("password=") {
             return Err(Failure::usage(
                 "everybody can see the names of the members, so they cannot contain a login: use a store URL of the form \
                  redlock://user:password@host,host, whose login is for all nodes",
@@ -86,7 +90,7 @@ fn changed(Members { mut members, becoming, .. }: Members, action: &Action) -> R
         Action::Replace { old, new } => (Some(old), Some(new)),
         Action::Finish => return Ok(becoming),
         Action::Undo => return Ok(becoming.map(|_| members)),
-        Action::Status | Action::Init => return Ok(None),
+        Action::Status | Action::Init | Action::SetOptions => return Ok(None),
     };
     if let Some(new) = new.filter(|new| members.contains(new)) {
         return Err(Failure::usage(format!("{new} is already a member")));
@@ -106,8 +110,8 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         members: Members,
         nodes: Vec<NodeStatus>,
     }
-    // The status first: a node that has just failed is left alone for a moment, and would not tell why.
-    let (nodes, members) = (quorum.status().await, quorum.members().await?);
+    // The members first: they may be others than the URL names.
+    let (members, nodes) = (quorum.members().await?, quorum.status().await);
     let row = |node: &NodeStatus| {
         let state = match (&node.error, node.votes) {
             (Some(error), _) => format!("down: {error}"),
@@ -137,6 +141,7 @@ fn text(step: &ChangeStep) -> String {
         ChangeStep::Joint { wait_ms } => {
             format!("old and new members must agree for {} s; locks work meanwhile", wait_ms.div_ceil(1000))
         }
+        ChangeStep::Paused { wait_ms } => format!("no lock is granted or renewed for {} s", wait_ms.div_ceil(1000)),
         _ => "the new members are in force".to_owned(),
     }
 }

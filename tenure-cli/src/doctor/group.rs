@@ -19,7 +19,9 @@ pub(super) async fn check_quorum(
     servers: &[Seen],
     findings: &mut Findings,
 ) {
-    check_size(nodes.len(), findings);
+    let quorum = Quorum::connect(url).await;
+    let votes = quorum.as_ref().map_or(nodes.len() / 2 + 1, Quorum::votes);
+    check_size(nodes.len(), votes, findings);
     let why = "This server has several votes, and the quorum depends on it.";
     check_distinct(Level::Error, why, nodes.len(), servers, findings);
     let found = format!("longest_ttl is {}", duration::text(longest_ttl));
@@ -27,12 +29,14 @@ pub(super) async fn check_quorum(
         findings.ok("longest-ttl", found);
     } else {
         let why = "A lock with a longer ttl is refused, and the default ttl is 30s.";
-        let fix = ["longest_ttl=60s in the URL of every client; or a shorter ttl for every lock"];
+        let fix = [
+            "longest_ttl=60s in the URL of every client, then tenure quorum set-options; or a shorter ttl for every lock",
+        ];
         findings.note("longest-ttl", found, why, &fix);
     }
-    match Quorum::connect(url).await {
+    match quorum {
         Ok(quorum) => {
-            check_votes(&quorum.status().await, longest_ttl, findings);
+            check_votes(&quorum.status().await, votes, longest_ttl, findings);
             check_members(quorum.members().await, nodes, findings);
         }
         Err(error) => {
@@ -66,12 +70,15 @@ pub(super) async fn check_single(session: &Session, server: &Server, findings: &
     }
 }
 
-fn check_size(nodes: usize, findings: &mut Findings) {
-    let found = format!("{nodes} nodes; {} must agree, so {} may be down", nodes / 2 + 1, (nodes - 1) / 2);
+fn check_size(nodes: usize, votes: usize, findings: &mut Findings) {
+    let found = format!("{nodes} nodes; {votes} must agree, so {} may be down", nodes - votes);
     let fix = ["use three nodes, or five"];
     match nodes {
         1 | 2 => findings.warning("size", found, "If any node is down, no lock can be taken.", &fix),
-        _ if nodes.is_multiple_of(2) => {
+        _ if votes == nodes => {
+            findings.warning("size", found, "If any node is down, no lock can be taken.", &["give fewer votes"])
+        }
+        _ if nodes.is_multiple_of(2) && votes == nodes / 2 + 1 => {
             findings.note("size", found, "With one node less, just as many may be down, and locks are faster.", &fix);
         }
         _ => findings.ok("size", found),
@@ -94,7 +101,7 @@ fn check_distinct(level: Level, why: &str, nodes: usize, servers: &[Seen], findi
     }
 }
 
-fn check_votes(nodes: &[NodeStatus], longest_ttl: Duration, findings: &mut Findings) {
+fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findings: &mut Findings) {
     let names = |is: fn(&NodeStatus) -> bool| {
         nodes.iter().filter(|node| is(node)).map(|node| node.name.as_str()).collect::<Vec<_>>()
     };
@@ -116,10 +123,10 @@ fn check_votes(nodes: &[NodeStatus], longest_ttl: Duration, findings: &mut Findi
     ];
     if voting.len() == nodes.len() {
         findings.ok("votes", found);
-    } else if voting.len() > nodes.len() / 2 {
+    } else if voting.len() >= votes {
         findings.note("votes", found, "Locks work, but fewer other nodes may go down.", &fix);
     } else {
-        findings.error("votes", found, "That is no majority, so no lock can be taken or renewed now.", &fix);
+        findings.error("votes", found, "That is too few, so no lock can be taken or renewed now.", &fix);
     }
 }
 
@@ -127,8 +134,9 @@ fn check_members(members: tenure::Result<Members>, nodes: &[Node], findings: &mu
     let Members { members, becoming, .. } = match members {
         Ok(members) => members,
         Err(error) if error.kind() == ErrorKind::Invalid => {
-            let why = "Two clients that name different nodes could both get the same lock, so this URL is refused.";
-            let fix = ["name the members in the URL, or change the members: tenure quorum --help"];
+            let why =
+                "Two clients with different nodes or options could both get the same lock, so this URL is refused.";
+            let fix = ["give the stored members and options in the URL, or change them: tenure quorum --help"];
             return findings.error("members", error.to_string(), why, &fix);
         }
         Err(error) => {

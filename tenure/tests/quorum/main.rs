@@ -7,12 +7,16 @@
 
 mod asking;
 mod background;
+mod breaker;
 mod cancelling;
 mod contention;
+mod crowds;
 mod fences;
 mod history;
 mod members;
 mod network;
+mod notes;
+mod options;
 mod owners;
 #[cfg(feature = "redis")]
 mod redlock;

@@ -372,3 +372,32 @@ async fn a_client_that_only_reads_follows_the_members() {
     assert_eq!(theirs.locks.list().await.unwrap().len(), 1);
     guard.release().await.unwrap();
 }
+
+/// Commit 2261b23 wrote this entry when the fourth node joined, and then kept sixteen locks at these nodes.
+#[tokio::test(start_paused = true)]
+async fn the_members_of_the_first_release_are_read_kept_and_changed() {
+    let meta = r#"{"epoch":1798203179148820,"groups":[[{"name":"127.0.0.1:42651","weight":1},{"name":"127.0.0.1:59471","weight":2},{"name":"127.0.0.1:49015","weight":5},{"name":"127.0.0.1:38609","weight":1}]]}"#;
+    let (fence, homes) = (1_798_203_179_148_820, [2, 3, 2, 1, 1, 3, 1, 2, 3, 2, 1, 2, 2, 2, 2, 0]);
+    let entry = Acquire {
+        id: id(fence.into()),
+        permits: Permits::SHARED,
+        ttl: secs(1),
+        meta: meta.into(),
+        fence,
+        ..request(1)
+    };
+    let nodes = [42651, 59471, 49015, 38609].map(|port| Node::new(format!("127.0.0.1:{port}")));
+    nodes.iter().for_each(|node| _ = node.apply_now(&key("\u{1}tenure/members"), &Op::Acquire(entry.clone())));
+    // The first client extends the entry for the second one.
+    for seed in [1, 2] {
+        let (ring, ..) = ring::ring(&nodes, 3, seed);
+        assert_eq!(ring.members().await.unwrap().members.len(), 4);
+        for (i, home) in homes.into_iter().enumerate() {
+            assert_eq!(ring.nodes_of(&key(&format!("lock{i}x"))), [nodes[home].name()]);
+        }
+        sleep(secs(2)).await;
+    }
+    let rest = [1, 2, 3].map(|i| nodes[i].name());
+    ring::ring(&nodes, 3, 3).0.change_members(&rest, |_| ()).await.unwrap();
+    assert_eq!(ring::ring(&nodes, 3, 4).0.members().await.unwrap().members, rest);
+}

@@ -8,7 +8,7 @@
 //!
 //! As on a real network, a request arrives even if its sender does not wait for the answer any more.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure::record::{Inbox, Notification, Op, Record, Reply, RequestId};
-use tenure::store::{Capabilities, HoldListener, Hub, Snapshot, Store, Watch};
+use tenure::store::{Capabilities, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Watch};
 use tenure::{Error, ErrorKind, Key, Result};
 use tokio::time::{Instant, sleep};
 
@@ -50,6 +50,9 @@ struct Inner {
 
 struct State {
     records: HashMap<Key, Record>,
+    notes: BTreeMap<Key, Note>,
+    /// How long each request keeps it busy, and when it has served those that have arrived.
+    service: (Duration, Instant),
     fault: Fault,
     skew: i64,
     kept_since: u64,
@@ -64,8 +67,16 @@ const EPOCH: u64 = 1_735_689_600_000_000;
 
 impl Node {
     pub(crate) fn new(name: impl Into<String>) -> Self {
-        let state =
-            State { records: HashMap::new(), fault: Fault::None, skew: 0, kept_since: 0, asked: 0, done: Vec::new() };
+        let state = State {
+            records: HashMap::new(),
+            notes: BTreeMap::new(),
+            service: (Duration::ZERO, Instant::now()),
+            fault: Fault::None,
+            skew: 0,
+            kept_since: 0,
+            asked: 0,
+            done: Vec::new(),
+        };
         Self(Arc::new(Inner { name: name.into(), start: Instant::now(), hub: Hub::new(), state: Mutex::new(state) }))
     }
 
@@ -80,6 +91,18 @@ impl Node {
     /// For requests of all clients.
     pub(crate) fn fault(&self, fault: Fault) {
         self.state().fault = fault;
+    }
+
+    /// From now on it serves one request after another, each in that time.
+    pub(crate) fn serve_in(&self, time: Duration) {
+        self.state().service.0 = time;
+    }
+
+    /// When a request is served that arrives now; `None`: at once.
+    fn served_at(&self) -> Option<Instant> {
+        let (time, done) = &mut self.state().service;
+        *done = Instant::now().max(*done) + *time;
+        (!time.is_zero()).then_some(*done)
     }
 
     pub(crate) fn skew(&self, micros: i64) {
@@ -124,6 +147,10 @@ impl Node {
     pub(crate) fn record(&self, name: &str) -> Record {
         let now = self.now();
         self.state().records.get(&Key::new(name).unwrap()).cloned().unwrap_or_default().snapshot_at(now)
+    }
+
+    pub(crate) fn edit(&self, name: &str, edit: impl FnOnce(&mut Record)) {
+        edit(self.state().records.get_mut(&Key::new(name).unwrap()).unwrap());
     }
 
     /// The numbers of holders and waiters.
@@ -225,6 +252,9 @@ impl Link {
                 Fault::Late(time) => sleep(time).await,
                 _ => {}
             }
+            if let Some(at) = node.served_at() {
+                tokio::time::sleep_until(at).await;
+            }
             let answer = query(&node);
             let (back, now) = link.way();
             sleep(back).await;
@@ -274,6 +304,18 @@ impl Store for Link {
         self.carry(None, move |node| Snapshot { record: node.record(key.as_str()), now: node.now() }).await
     }
 
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let (count, keys) = (keys.len(), keys.to_vec());
+        let read = move |node: &Node| {
+            keys.iter().map(|key| Ok(Snapshot { record: node.record(key.as_str()), now: node.now() })).collect()
+        };
+        self.carry(None, read).await.unwrap_or_else(|error| vec![Err(error); count])
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
     async fn scan(&self) -> Result<Vec<Key>> {
         // A server looks at all its keys.
         sleep(Duration::from_secs(1)).await;
@@ -286,5 +328,35 @@ impl Store for Link {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities { kept_since: self.node.state().kept_since, ..Capabilities::new("node") }
+    }
+}
+
+#[async_trait]
+impl NoteStore for Link {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        let key = key.clone();
+        self.carry(None, move |node| node.state().notes.get(&key).cloned()).await
+    }
+
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        let (key, note) = (key.clone(), note.clone());
+        let raise = move |node: &Node| {
+            let mut state = node.state();
+            let stored = state.notes.entry(key).or_insert(note.clone());
+            if note.version > stored.version {
+                *stored = note;
+            }
+            stored.clone()
+        };
+        self.carry(None, raise).await
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        self.carry(None, |node| node.state().notes.keys().cloned().collect()).await
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        let key = key.clone();
+        self.carry(None, move |node| _ = node.state().notes.remove(&key)).await
     }
 }

@@ -133,6 +133,9 @@ fn members_that_changed_and_a_change_that_stopped() {
 
     // The change takes a minute, so that it can be interrupted.
     let url = format!("redlock://{members}?longest_ttl=50s&members_ttl=1s&retention=1s");
+    doctor(&url).has("error", "members", "longest_ttl=1s (this client: longest_ttl=50s)");
+    let set = tenure(&url, &["quorum", "set-options"]).output().unwrap();
+    assert!(set.status.success(), "{set:?}");
     let mut change = Running::start(&mut tenure(&url, &["quorum", "remove", &new]));
     let is_under_way = || {
         let output = tenure(&url, &["quorum", "status", "--json"]).output().unwrap();

@@ -3,6 +3,9 @@
 //! Each round asks the nodes for the lock under one fence. At first it asks only as many as are enough if all agree, and the
 //! others as soon as one of them does not agree or is slow. A request that loses a round releases what it got. If it waits,
 //! it stays in the queue of its home, and votes again when it is granted there.
+//!
+//! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two rounds it
+//! therefore *renews* what the nodes have granted it, under a fence that is later than all of theirs. A node always takes that.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,14 +13,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::ask::Answer;
+use super::ask::{Answer, admit};
 use super::node::{Trust, with_reasons};
 use super::requests::State;
 use super::votes::{Ballot, Decision, Round, Vote, is_remembered};
 use super::{Inner, unavailable};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
-use crate::record::{Acquire, Op, Outcome, Reply, micros};
+use crate::record::{Acquire, Op, Outcome, Refusal, Renew, Reply, micros};
 
 /// How many rounds one call may take.
 const ROUNDS: u32 = 4;
@@ -30,24 +33,25 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(4), Duration::from_mi
 
 impl Inner {
     pub(super) async fn acquire(self: &Arc<Self>, key: &Key, op: &Acquire) -> Result<Reply> {
-        if op.ttl > self.longest_ttl {
-            return Err(invalid(format!(
-                "a ttl of {:?} is longer than this quorum allows. Use at most {:?}, or set a higher longest_ttl at every client",
-                op.ttl, self.longest_ttl
-            )));
-        }
+        self.check_ttl(op.ttl)?;
         // The nodes have to remember the last fence.
         let op = &Acquire { retention: self.retention, ..op.clone() };
+        let ttl = op.ttl.max(op.queue_ttl) + 2 * self.node_timeout;
+        self.requests().entry(op.id, self.env.now(), ttl).begin(op);
+        let admission = admit(&self.preferred(key).arriving).await;
         let voters = self.voters_now(key, op.permits.limit()).await?;
-        let nodes = self.by_preference(key, voters.nodes());
+        let nodes = self.by_preference(&self.view(), key, voters.nodes());
         let (notified, home, granted) = {
-            let (mut requests, ttl) = (self.requests(), op.ttl.max(op.queue_ttl) + 2 * self.node_timeout);
+            let mut requests = self.requests();
             let request = requests.entry(op.id, self.env.now(), ttl);
-            request.is_over = false;
+            if request.is_over {
+                return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
+            }
+            request.is_unsent = false;
             request.acquire.get_or_insert_with(|| op.clone());
             (request.take_notified(), request.home, request.fence)
         };
-        let mut ballot = Ballot { key, op, voters, nodes, home: None };
+        let mut ballot = Ballot { key, op, voters, nodes, home: None, admission };
         let mut fence = match granted.max(op.fence) {
             // One node alone chooses the fence itself.
             0 if ballot.nodes.len() == 1 => 0,
@@ -63,6 +67,8 @@ impl Inner {
                         (ballot.home, fence) = (Some(home), granted);
                     }
                     Ok(reply) => return Ok(reply),
+                    // There is no other queue to go to, so it keeps its entry.
+                    Err(error) if ballot.nodes.len() == 1 => return Err(error),
                     Err(_) => _ = self.give_up(key, op.id, None),
                 },
             },
@@ -77,9 +83,23 @@ impl Inner {
         self.vote(&ballot, fence).await
     }
 
+    /// A node that lost its data votes again after `longest_ttl`, so no hold may last longer.
+    pub(super) fn check_ttl(&self, ttl: Duration) -> Result<()> {
+        if ttl <= self.longest_ttl {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "a ttl of {ttl:?} is longer than this quorum allows. Use at most {:?}, or set a higher longest_ttl at every client and \
+             with `tenure quorum set-options`",
+            self.longest_ttl
+        )))
+    }
+
     /// Votes until the request is granted or refused.
     async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64) -> Result<Reply> {
-        let mut round = 0;
+        let (mut round, mut outbid, is_shared) = (0, 0, !ballot.op.permits.is_exclusive());
+        // Each node can outbid a renewal once.
+        let rounds = if is_shared { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         loop {
             round += 1;
             self.rounds.fetch_add(1, Relaxed);
@@ -87,16 +107,22 @@ impl Inner {
             if fence > 0 && !is_remembered(fence, ballot.op.retention, now + micros(self.node_timeout)) {
                 fence = now;
             }
-            let (decision, mut errors) = self.round(ballot, fence).await;
+            let renews = is_shared && outbid >= 2;
+            if renews {
+                // No node checks that this fence is unused, and others have seen the same latest one.
+                fence += (self.env.bits() % 1_000) as u64;
+            }
+            let (decision, mut errors) = self.round(ballot, fence, renews).await;
             let refused = match decision {
                 Decision::Granted(reply) => return Ok(reply),
-                Decision::Outbid(latest) if round < ROUNDS => {
+                Decision::Outbid(latest) if round < rounds => {
+                    outbid += 1;
                     // A node tells the fence of this request, and may have granted later ones since.
                     fence = now.max(latest + 1);
                     continue;
                 }
                 Decision::Outbid(_) => {
-                    errors.push(format!("the nodes granted it under different fences {ROUNDS} times"));
+                    errors.push(format!("the nodes granted it under different fences {rounds} times"));
                     None
                 }
                 Decision::TooFew => None,
@@ -113,6 +139,8 @@ impl Inner {
                 return Ok(reply);
             }
             let pause = self.env.jitter((PAUSE.0 * 2_u32.pow(lost_rounds.min(8))).min(PAUSE.1));
+            // Nobody is ahead of a request that its home has granted.
+            let ahead = if at_home.is_some() { 0 } else { ahead };
             let busy = Reply { outcome: Outcome::Busy { ahead, retry_in: pause }, ..reply };
             if at_home.is_none() {
                 return Ok(busy);
@@ -131,9 +159,10 @@ impl Inner {
     }
 
     /// Asks the nodes for the lock under that fence until there is a decision. Returns it with the errors of the nodes.
-    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64) -> (Decision, Vec<String>) {
+    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64, renews: bool) -> (Decision, Vec<String>) {
         let (first, mut others) = self.first_and_others(ballot);
-        let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence));
+        let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
+        pending.admission = ballot.admission.clone();
         let votes = vec![Vote::Pending; self.node_count()];
         let mut round = Round { ballot, fence, votes, is_slow: false, is_latest: false };
         let (mut errors, slow_at) = (Vec::new(), self.env.now() + SLOW);
@@ -144,7 +173,7 @@ impl Inner {
             }
             if !others.is_empty() && (pending.is_empty() || round.needs_others()) {
                 let fence = round.owner_fence().unwrap_or(fence);
-                pending.add(self.send(ballot.key, self.proposals(ballot, &std::mem::take(&mut others), fence)));
+                pending.add(self.send(ballot.key, self.proposals(ballot, &std::mem::take(&mut others), fence, renews)));
                 continue;
             }
             let answer = tokio::select! {
@@ -172,6 +201,8 @@ impl Inner {
                 }
             }
         };
+        // A slow node must not hold up the next requests.
+        pending.admission = None;
         if let Decision::Granted(reply) = &decision {
             // The first nodes were enough to be fast. The hold survives further failures once all nodes have it.
             self.held(ballot.key, ballot.op.id, reply, ballot.nodes.clone(), pending);
@@ -185,14 +216,18 @@ impl Inner {
         if let Vote::Yes { trust: Trust::None, .. } = vote {
             errors.push(self.has_no_vote(*node));
         }
-        round.votes[*node] = vote;
+        // A node that has lost what it granted does not say whether the lock is busy.
+        round.votes[*node] = if vote.was().is_some() { Vote::Failed } else { vote };
     }
 
     /// The operations that ask those nodes for the lock under that fence. Only the home queues the request.
-    fn proposals(&self, ballot: &Ballot<'_>, nodes: &[usize], fence: u64) -> Vec<(usize, Op)> {
+    fn proposals(&self, ballot: &Ballot<'_>, nodes: &[usize], fence: u64, renews: bool) -> Vec<(usize, Op)> {
         let mut requests = self.requests();
         let request = requests.entry(ballot.op.id, self.env.now(), ballot.op.ttl);
         let proposal = |node: &usize| {
+            if renews && request.state(*node) == State::Holder {
+                return (*node, Op::Renew(Renew { id: request.id_at(*node), ttl: ballot.op.ttl, fence }));
+            }
             let queue_ttl = if Some(*node) == ballot.home { ballot.op.queue_ttl } else { Duration::ZERO };
             (*node, request.acquire_at(*node, &Acquire { queue_ttl, fence, ..ballot.op.clone() }))
         };
@@ -242,8 +277,10 @@ impl Inner {
             let answer = read.iter().find(|(other, ..)| *other == node);
             agrees(node) || answer.map_or(if_silent, |(_, trust, _)| *trust == Trust::Full)
         };
-        let is_known = ballot.voters.overlap_with(|node| remembers(node, false))
-            || !ballot.voters.overlap_with(|node| remembers(node, true));
+        // Other clients may need fewer votes than this one.
+        let voters = self.voters(&self.view(), ballot.key, ballot.op.permits.limit());
+        let is_known =
+            voters.overlap_with(|node| remembers(node, false)) || !voters.overlap_with(|node| remembers(node, true));
         let fences = read.iter().filter(|(_, trust, _)| *trust == Trust::Full).map(|(.., fence)| *fence);
         is_known.then(|| fences.max().unwrap_or(0))
     }
@@ -265,7 +302,7 @@ impl Inner {
 
     /// The node in whose queue clients wait, of those in order of preference: the same for all clients that see the same nodes
     /// up. A node that failed is tried again by requests that need not wait for it.
-    fn home(&self, nodes: Vec<usize>) -> Option<usize> {
+    pub(super) fn home(&self, nodes: Vec<usize>) -> Option<usize> {
         let now = self.env.wall();
         let serves = |node: &usize| self.node(*node).is_well() && self.trust(*node, now, Duration::ZERO) > Trust::None;
         nodes.into_iter().find(serves)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 use super::Inner;
@@ -24,12 +25,23 @@ const COMPLETE_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Durati
 pub(super) type Answer = (usize, Result<Reply>);
 
 /// Operations under way, at one node each. Dropping it cancels none of them.
-pub(super) struct Pending(FuturesUnordered<BoxFuture<'static, Answer>>);
+pub(super) struct Pending {
+    answers: FuturesUnordered<BoxFuture<'static, Answer>>,
+    /// A request that is cancelled keeps its admission until the nodes have answered.
+    pub(super) admission: Admission,
+}
+
+/// The right of a request to be under way; see [`Node::arriving`](super::node::Node::arriving).
+pub(super) type Admission = Option<Arc<OwnedSemaphorePermit>>;
+
+pub(super) async fn admit(gate: &Arc<Semaphore>) -> Admission {
+    gate.clone().acquire_owned().await.ok().map(Arc::new)
+}
 
 impl Pending {
     /// The next answer; `None` when all nodes have answered.
     pub(super) async fn next(&mut self) -> Option<Answer> {
-        self.0.next().await
+        self.answers.next().await
     }
 
     /// All answers.
@@ -43,20 +55,24 @@ impl Pending {
 
     /// Whether all nodes have answered.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.answers.is_empty()
     }
 
     /// Adds the operations of `other`.
     pub(super) fn add(&mut self, mut other: Self) {
-        self.0.extend(std::mem::take(&mut other.0));
+        self.answers.extend(std::mem::take(&mut other.answers));
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        let mut answers = std::mem::take(&mut self.0);
+        let mut answers = std::mem::take(&mut self.answers);
         if !answers.is_empty() {
-            spawn(async move { while answers.next().await.is_some() {} });
+            let admission = self.admission.take();
+            spawn(async move {
+                while answers.next().await.is_some() {}
+                drop(admission);
+            });
         }
     }
 }
@@ -68,7 +84,7 @@ impl Inner {
             let (inner, key) = (self.clone(), key.clone());
             async move { (node, inner.ask(node, &key, &op).await) }.boxed()
         };
-        Pending(ops.into_iter().map(ask).collect())
+        Pending { answers: ops.into_iter().map(ask).collect(), admission: None }
     }
 
     /// Carries out an operation at one node.

@@ -1,7 +1,7 @@
 //! Changing the members while locks are held, by joint consensus.
 //!
 //! ```text
-//!   read the members ──▶ write (old and new) ──▶ wait ──▶ write (new)
+//!   read the members ──▶ write (old and new) ──▶ wait ──▶ copy the notes ──▶ write (new)
 //! ```
 //!
 //! After the first write a majority of the old members and a majority of the new ones have to agree. The change then waits for
@@ -22,11 +22,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use super::members::{Membership, View, change_key, members_key, remove};
+use super::members::View;
 use super::node::{Trust, with_reasons};
+use super::stored::{Membership, change_key, members_key, remove};
 use super::voters::Voters;
 use super::{Inner, Quorum, unavailable};
-use crate::base::error::{Result, invalid};
+use crate::base::error::{Error, Result, invalid};
 use crate::record::{Acquire, Op, Outcome, Permits, Reply, RequestId};
 
 /// For how long a client that begins a change may keep others from it.
@@ -44,7 +45,7 @@ pub struct Members {
     pub becoming: Option<Vec<String>>,
 }
 
-/// The progress of a change of members.
+/// The progress of a change of members or options.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -56,6 +57,11 @@ pub enum ChangeStep {
     },
     /// The new members are enough.
     Done,
+    /// No lock is granted or renewed, until nothing is left of the clients with the options before.
+    Paused {
+        /// For how long.
+        wait_ms: u64,
+    },
 }
 
 impl Quorum {
@@ -63,19 +69,22 @@ impl Quorum {
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) where no majority of the known members answers.
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) where no majority of the known members answers,
+    /// [`Invalid`](crate::ErrorKind::Invalid) where this client has other members or options than the quorum.
     ///
     /// # Cancel safety
     ///
     /// Nothing is left behind.
     pub async fn members(&self) -> Result<Members> {
         let view = self.0.read_members(Duration::ZERO).await?;
+        view.options.check()?;
         let mut groups = view.membership.groups.iter().cloned();
         let members = groups.next().unwrap_or_default();
         Ok(Members { epoch: view.membership.epoch, members, becoming: groups.next() })
     }
 
-    /// Replaces all members by those named. Locks that are held stay held.
+    /// Replaces all members by those named. Locks that are held stay held, and notes are copied. In a ring the members keep
+    /// their weights, a member that replaces another one gets its weight, and further ones have the weight 1.
     ///
     /// It takes `members_ttl`, `longest_ttl` and `retention` together, 130 s by default. Meanwhile a majority of the old
     /// and one of the new members have to agree.
@@ -138,7 +147,13 @@ impl Inner {
                 )));
             }
         };
-        let mut both = self.resolve(Membership { epoch: 0, groups })?;
+        let mut weights = before.membership.weights.clone();
+        let only_in =
+            |group: usize| groups[group].iter().filter(|name| !groups[1 - group].contains(name)).collect::<Vec<_>>();
+        for (old, new) in only_in(0).into_iter().zip(only_in(1)).filter(|_| before.groups.len() == 1) {
+            weights.extend(before.membership.weights.get(old).map(|weight| (new.clone(), *weight)));
+        }
+        let mut both = self.resolve(Membership::new(0, groups, weights))?;
         self.admit(both.nodes().into_iter().filter(|node| !before.nodes().contains(node))).await?;
 
         // The epoch is fixed before anything is written. If somebody else changes the members later, that change has a later
@@ -165,6 +180,7 @@ impl Inner {
         let written = self.env.now();
         self.write(&both.membership.entry(), Some(&before.membership), &both, &both.majority()).await?;
         self.follow(View { read_at: Some(written), ..both.clone() });
+        self.store_options(&both).await?;
         Ok(Some((both, members)))
     }
 
@@ -175,11 +191,17 @@ impl Inner {
         members: Vec<String>,
         progress: impl Fn(ChangeStep) + Send + Sync,
     ) -> Result<()> {
-        // Clocks may run at rates that differ by a hundredth.
-        let wait = (self.members_ttl + self.longest_ttl + self.retention).mul_f64(1.02) + self.node_timeout;
+        let wait = self.options(both).drain_time() + self.node_timeout;
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;
-        let after = self.resolve(Membership { epoch: both.membership.epoch + 4, groups: vec![members] })?;
+        let after =
+            self.resolve(Membership::new(both.membership.epoch + 4, vec![members], both.membership.weights.clone()))?;
+        self.copy_notes(both, &after).await.map_err(|error| {
+            let message = format!(
+                "the notes of jobs could not be copied to the new members: {error}. Finish or undo the change later"
+            );
+            Error::with_source(error.kind(), message, error)
+        })?;
         let written = self.env.now();
         // Former members get them as well, for the clients that still ask them.
         self.write(&after.membership.entry(), Some(&both.membership), both, &after.majority()).await?;

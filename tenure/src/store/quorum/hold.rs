@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Inner;
 use super::acquire::SLOW;
-use super::ask::left;
+use super::ask::{admit, left};
 use super::node::{Trust, with_reasons};
 use super::requests::{State, longest};
 use super::voters::Voters;
@@ -21,8 +21,13 @@ const PAUSE: Duration = Duration::from_millis(4);
 
 impl Inner {
     pub(super) async fn renew(self: &Arc<Self>, key: &Key, op: &Renew) -> Result<Reply> {
+        self.check_ttl(op.ttl)?;
+        self.insist(&self.view().majority());
+        let view = self.fresh_view().await?;
+        self.store_options(&view).await?;
         let (acquire, granted) = self.known(key, op.id, op.ttl, op.fence).await?;
-        let voters = self.voters(&*self.fresh_view().await?, key, limit_of(&acquire));
+        let voters = self.granting(&view, key, limit_of(&acquire));
+        self.insist(&voters);
         let ops: Vec<(usize, Op)> = {
             let mut requests = self.requests();
             let request = requests.entry(op.id, self.env.now(), op.ttl);
@@ -85,8 +90,19 @@ impl Inner {
     }
 
     pub(super) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
+        let is_holder = match self.requests().get(op.id) {
+            Some(request) if request.is_unsent => {
+                request.is_over = true;
+                return Ok(Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 0 });
+            }
+            request => op.fence > 0 || request.is_some_and(|request| request.fence > 0),
+        };
+        let _admission = if is_holder { None } else { admit(&self.preferred(key).leaving).await };
         let (acquire, granted) = self.known(key, op.id, self.longest_ttl, op.fence).await?;
         let voters = self.voters(&self.view(), key, limit_of(&acquire));
+        if is_holder {
+            self.insist(&voters);
+        }
         let (ops, was_held) = {
             let (mut requests, now) = (self.requests(), self.env.now());
             let request = requests.entry(op.id, now, self.longest_ttl.max(op.tombstone));

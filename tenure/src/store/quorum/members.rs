@@ -14,56 +14,25 @@
 //! reads again, and follows the latest epoch that it finds. So a client that missed a change catches up, and a client that
 //! cannot read the members stops. `change.rs` changes the members.
 
-use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
+use futures_util::future::{join_all, try_join};
 use tokio::sync::oneshot;
 
 use super::node::{Node, Trust, no_opener};
+use super::options::Agreement;
+use super::stored::{Membership, is_reserved, lasts, members_key, options_key, remove};
 use super::voters::{Group, Voters, votes_needed};
 use super::{Inner, Quorum, unavailable};
 use crate::base::env::{Moment, spawn};
 use crate::base::error::{Error, Result, invalid};
 use crate::base::key::Key;
-use crate::record::{Acquire, Entry, Micros, Op, Permits, Release, RequestId, micros};
+use crate::record::{Acquire, Entry, Micros, Op, Permits, micros};
 use crate::store::{Snapshot, Store};
-
-/// How long a node remembers a membership that nobody reads. Each reader extends it.
-const REMEMBERED: Duration = Duration::from_secs(60 * 86_400);
 
 /// How soon a client reads the members again while too few nodes have a vote.
 const READ_AGAIN: Duration = Duration::from_millis(250);
-
-/// What the names of the quorum's own records begin with.
-const RESERVED: &str = "\u{1}tenure/";
-
-pub(super) fn is_reserved(name: &Key) -> bool {
-    name.as_str().starts_with(RESERVED)
-}
-
-/// The name of the record with the members.
-pub(super) fn members_key() -> Key {
-    Key::new(format!("{RESERVED}members")).expect("it is short")
-}
-
-/// The name of the lock that a client holds while it changes the members.
-pub(super) fn change_key() -> Key {
-    Key::new(format!("{RESERVED}change")).expect("it is short")
-}
-
-/// The members, as the nodes store them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Membership {
-    /// Zero before the first change. A multiple of eight while a change is under way, and four more after it.
-    pub(super) epoch: u64,
-    /// The members. While a change is under way there are two groups: the members before it and after it.
-    pub(super) groups: Vec<Vec<String>>,
-}
 
 /// The members that this client uses, and what it learned when it last read them.
 #[derive(Clone, Debug)]
@@ -78,11 +47,21 @@ pub(super) struct View {
     pub(super) without_vote: Vec<usize>,
     /// Why this client takes no new locks, if a node votes for other members.
     pub(super) conflict: Option<Error>,
+    /// Whether the nodes have the options of this client.
+    pub(super) options: Agreement,
 }
 
 impl View {
     pub(super) fn new(membership: Membership, groups: Vec<Vec<usize>>) -> Self {
-        Self { membership, groups, read_at: None, is_new: false, without_vote: Vec::new(), conflict: None }
+        Self {
+            membership,
+            groups,
+            read_at: None,
+            is_new: false,
+            without_vote: Vec::new(),
+            conflict: None,
+            options: Agreement::NotStored,
+        }
     }
 
     fn have_votes(&self, voters: &Voters) -> bool {
@@ -105,55 +84,6 @@ impl View {
     }
 }
 
-impl Membership {
-    /// Its fence in the record. Zero would be no fence.
-    pub(super) fn fence(&self) -> u64 {
-        self.epoch.max(1)
-    }
-
-    /// The id of its entry in the record.
-    pub(super) fn id(&self) -> RequestId {
-        RequestId::new(self.fence().into())
-    }
-
-    /// The membership that an entry of the record has.
-    pub(super) fn read(entry: &Entry) -> Option<Self> {
-        let membership = serde_json::from_slice::<Self>(&entry.meta).ok()?;
-        let is_right = membership.id() == entry.id && (membership.epoch == 0 || membership.epoch == entry.fence);
-        is_right.then_some(membership)
-    }
-
-    /// The operation that adds it to the record of a node.
-    pub(super) fn entry(&self) -> Acquire {
-        Acquire {
-            id: self.id(),
-            permits: Permits::SHARED,
-            ttl: REMEMBERED,
-            queue_ttl: Duration::ZERO,
-            owner: None,
-            owner_limit: 1,
-            retention: Duration::from_secs(60),
-            meta: Bytes::from(serde_json::to_vec(self).expect("names and numbers can be written as JSON")),
-            fence: self.fence(),
-        }
-    }
-
-    fn sorted(&self) -> Vec<BTreeSet<&String>> {
-        self.groups.iter().map(|group| group.iter().collect()).collect()
-    }
-}
-
-impl fmt::Display for Membership {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.groups.iter().map(|names| names.join(", ")).collect::<Vec<_>>().join(" → "))
-    }
-}
-
-/// The release that removes an entry from the record.
-pub(super) fn remove(id: RequestId) -> Release {
-    Release { id, tombstone: Duration::ZERO, fence: 0 }
-}
-
 impl Quorum {
     /// Lets a new quorum grant locks at once, instead of after [`longest_ttl`](super::QuorumBuilder::longest_ttl).
     ///
@@ -164,7 +94,7 @@ impl Quorum {
     /// # Errors
     ///
     /// [`Unavailable`](crate::ErrorKind::Unavailable) where a node does not answer, [`Invalid`](crate::ErrorKind::Invalid) where
-    /// a node has locks or belongs to another quorum.
+    /// a node has locks or belongs to another quorum, or the quorum has other options.
     ///
     /// # Cancel safety
     ///
@@ -176,8 +106,9 @@ impl Quorum {
             return Err(conflict.clone());
         }
         let all = view.voters(|members| members);
+        view.options.check()?;
         if !view.is_new && view.have_votes(&all) {
-            return Ok(());
+            return inner.store_options(&view).await;
         }
         for (node, names) in inner.scan_all(&all).await? {
             if let Some(name) = names.iter().find(|name| !is_reserved(name)) {
@@ -187,8 +118,9 @@ impl Quorum {
                 )));
             }
         }
-        match inner.register(true).await?.have_votes(&all) {
-            true => Ok(()),
+        let view = inner.register(true).await?;
+        match view.have_votes(&all) {
+            true => inner.store_options(&view).await,
             false => Err(inner.cannot_vote()),
         }
     }
@@ -198,18 +130,19 @@ impl Inner {
     /// The nodes that decide about a request for that lock. The members are read again if they are old.
     pub(super) async fn voters_now(self: &Arc<Self>, key: &Key, limit: u32) -> Result<Voters> {
         let mut view = self.fresh_view().await?;
+        view.options.check()?;
         if view.is_new {
             view = self.register(false).await?;
         }
-        let mut voters = self.voters(&view, key, limit);
+        let mut voters = self.granting(&view, key, limit);
         if !view.have_votes(&voters) {
             view = self.read_members(READ_AGAIN).await?;
-            voters = self.voters(&view, key, limit);
+            voters = self.granting(&view, key, limit);
         }
         match &view.conflict {
             // The lock on changes must be available, because a change solves the conflict.
             Some(conflict) if !is_reserved(key) => Err(conflict.clone()),
-            _ if view.have_votes(&voters) => Ok(voters),
+            _ if view.have_votes(&voters) => self.store_options(&view).await.map(|()| voters),
             // Nothing was sent to the nodes, so `init` finds them unused.
             _ => Err(unavailable(format!(
                 "this quorum cannot grant locks yet: a node that is new or lost its data has no vote for {:?}. If nobody has \
@@ -253,16 +186,18 @@ impl Inner {
         if view.read_at.is_some_and(|read_at| self.env.now() - read_at < age) {
             return Ok(view);
         }
-        let key = &members_key();
+        let (key, options_key) = (&members_key(), &options_key());
         let read = |store: Arc<dyn Store>| async move {
-            let snapshot = store.read(key).await?;
+            let records = try_join(store.read(key), store.read(options_key)).await?;
             // The marker tells each client later when the node lost its data.
             store.mark(false).await?;
-            Ok(snapshot)
+            Ok(records)
         };
         loop {
             let asked_at = self.env.now();
-            let snapshots = self.ask_all(&view.majority(), read).await?;
+            let records = self.ask_all(&view.majority(), read).await?.into_iter();
+            let (snapshots, options): (Vec<_>, Vec<_>) =
+                records.map(|(node, (members, options))| ((node, members), (node, options))).unzip();
             let entries = snapshots.iter().flat_map(|(_, snapshot)| &snapshot.record.holders);
             let latest = entries.filter_map(Membership::read).max_by_key(|known| known.epoch);
             let is_new = latest.is_none();
@@ -280,19 +215,29 @@ impl Inner {
             if !is_new {
                 self.spread(&view.membership, &snapshots).await;
             }
-            return self.learn(View { read_at: Some(asked_at), is_new, ..View::clone(&view) }, &snapshots).await;
+            let options = self.learn_options(&view, &options).await;
+            return self
+                .learn(View { read_at: Some(asked_at), is_new, options, ..View::clone(&view) }, &snapshots)
+                .await;
         }
     }
 
     /// Writes the members to nodes that were away or forgot them, and to those that would soon forget them.
     async fn spread(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
-        let (id, op) = (membership.id(), &Op::Acquire(membership.entry()));
-        let knows = |snapshot: &Snapshot| {
-            let lasts = |entry: &Entry| entry.id == id && entry.until > snapshot.now + micros(REMEMBERED / 2);
-            snapshot.record.holders.iter().any(lasts)
-        };
-        let others = snapshots.iter().filter(|(_, snapshot)| !knows(snapshot));
-        join_all(others.map(|(node, _)| async move { self.apply_at(*node, &members_key(), op).await })).await;
+        let mut writes = Vec::new();
+        for (node, Snapshot { record, now }) in snapshots {
+            // The first release gave its entries other ids.
+            let is_same = |entry: &&Entry| {
+                entry.id == membership.id() || Membership::read(entry).is_some_and(|known| known == *membership)
+            };
+            let known = record.holders.iter().find(is_same);
+            if known.is_none_or(|entry| !lasts(entry, *now)) {
+                let op =
+                    Op::Acquire(Acquire { id: known.map_or(membership.id(), |entry| entry.id), ..membership.entry() });
+                writes.push(async move { self.apply_at(*node, &members_key(), &op).await });
+            }
+        }
+        join_all(writes).await;
     }
 
     /// Whether these nodes would know of a change since the members were last read: a majority has forgotten nothing since
@@ -384,7 +329,7 @@ impl Inner {
             let memberships = snapshot.record.holders.iter().filter_map(Membership::read);
             memberships.filter(|known| known.epoch == ours.epoch).map(|known| (*node, snapshot.now, known))
         });
-        let (same, others): (Vec<_>, Vec<_>) = known.partition(|(.., known)| known.sorted() == ours.sorted());
+        let (same, others): (Vec<_>, Vec<_>) = known.partition(|(.., known)| known.is_like(ours));
         let is_known = view.majority().agree(|node| same.iter().any(|(other, ..)| *other == node));
         let mut conflict = None;
         for (node, now, other) in others {

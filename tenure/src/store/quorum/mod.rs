@@ -23,6 +23,8 @@
 //! | `votes.rs`, `voters.rs` | what the answers of the nodes come to; pure functions |
 //! | `ask.rs`, `node.rs`, `requests.rs` | asking nodes, in the background too, and what is known of each node and each request |
 //! | `members.rs`, `change.rs` | who the members are, and how they change |
+//! | `options.rs`, `stored.rs` | the options that all clients share, and how the nodes store members and options |
+//! | `notes.rs`, `replica.rs` | notes, and reading from the nodes' replicas |
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -33,11 +35,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
-use self::members::{View, is_reserved};
+use self::members::View;
 use self::node::{Node, Opener, Trust};
+use self::options::PlaceOf;
+use self::replica::Replicas;
 use self::requests::Requests;
-use self::voters::{Group, Voters, preference, votes_needed};
-use super::{Capabilities, HoldListener, Hub, Snapshot, Store, Watch};
+use self::stored::is_reserved;
+use self::voters::{Group, Voters, preference, votes_needed, weighted};
+use super::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
@@ -51,8 +56,12 @@ mod change;
 mod hold;
 mod members;
 mod node;
+mod notes;
+mod options;
 mod read;
+mod replica;
 mod requests;
+mod stored;
 #[cfg(feature = "redis")]
 mod url;
 pub(crate) mod voters;
@@ -93,10 +102,15 @@ pub(crate) use url::quorum_nodes;
 ///
 /// | option | meaning | default |
 /// | --- | --- | --- |
+/// | `votes` | how many nodes of a quorum must agree, from a majority to all | a majority |
+/// | `weights` | the shares of a ring's nodes, such as `1,1,2` | all 1 |
+/// | `read` | `replica`: `info` and `list` ask the nodes' replicas, which may lag | `master` |
 /// | `node_timeout` | how long the client waits for the answer of one node | `250ms` |
 /// | `members_ttl` | how long a client uses the members that it has read | `10s` |
 /// | `retention` | how long the nodes remember the last fence of a free lock | `60s` |
 /// | `longest_ttl` | the longest ttl that any client may ask for. A node that lost its data has no vote for as long | `60s` |
+///
+/// The nodes store the last three, and a client with other values is refused. [`set_options`](Self::set_options) changes them.
 ///
 /// # Guarantees of a quorum
 ///
@@ -128,6 +142,10 @@ struct Inner {
     /// Held while the members are read, so that they are read once for all.
     reading: tokio::sync::Mutex<()>,
     opener: Option<Opener>,
+    place_of: Option<PlaceOf>,
+    replicas: Replicas,
+    /// How many nodes have to grant and renew a lock at least. Zero: as many as the lock needs.
+    votes: usize,
     /// Whether each key has one node, instead of a majority of them.
     is_ring: bool,
     node_timeout: Duration,
@@ -157,6 +175,12 @@ impl Quorum {
     pub fn nodes_of(&self, key: &Key) -> Vec<String> {
         let nodes = self.0.voters(&self.0.view(), key, Permits::ALL).nodes();
         nodes.into_iter().map(|node| self.0.node(node).name.to_string()).collect()
+    }
+
+    /// How many nodes have to agree on a mutex: one in a ring.
+    pub fn votes(&self) -> usize {
+        let members = self.0.view().groups[0].len();
+        if self.0.is_ring { 1 } else { self.0.votes.clamp(members / 2 + 1, members) }
     }
 
     /// How many rounds of voting this client took part in.
@@ -216,10 +240,27 @@ impl Inner {
             return view.voters(|members| votes_needed(members, limit));
         }
         let first = |members: &Vec<usize>| {
-            let members = self.by_preference(key, members.clone()).into_iter().take(1).collect();
+            let members = self.by_preference(view, key, members.clone()).into_iter().take(1).collect();
             Group { members, votes: 1 }
         };
         Voters(view.groups.iter().map(first).collect())
+    }
+
+    /// The same with the option `votes`. It only concerns what this client is granted: others may need no more than a majority.
+    fn granting(&self, view: &View, key: &Key, limit: u32) -> Voters {
+        let mut voters = self.voters(view, key, limit);
+        // A majority can replace a dead member.
+        if !is_reserved(key) {
+            voters.0.iter_mut().for_each(|group| group.votes = group.votes.max(self.votes.min(group.members.len())));
+        }
+        voters
+    }
+
+    /// Asks nodes that failed a moment ago again, if the others are too few. A holder cannot wait until they have rested.
+    fn insist(&self, voters: &Voters) {
+        if !voters.agree(|node| self.node(node).is_well()) {
+            voters.nodes().into_iter().for_each(|node| self.node(node).end_rest());
+        }
     }
 
     /// Whose answers are enough to know all keys.
@@ -228,9 +269,20 @@ impl Inner {
     }
 
     /// Nodes in the order in which the key prefers them: the same for all clients.
-    fn by_preference(&self, key: &Key, mut nodes: Vec<usize>) -> Vec<usize> {
-        nodes.sort_by_cached_key(|node| Reverse(preference(key.as_str(), &self.node(*node).name)));
+    fn by_preference(&self, view: &View, key: &Key, mut nodes: Vec<usize>) -> Vec<usize> {
+        let weights = &view.membership.weights;
+        nodes.sort_by_cached_key(|node| {
+            let name = &*self.node(*node).name;
+            let plain = preference(key.as_str(), name);
+            Reverse(if weights.is_empty() { plain } else { weighted(plain, weights.get(name).copied().unwrap_or(1)) })
+        });
         nodes
+    }
+
+    /// The member that the key prefers.
+    fn preferred(&self, key: &Key) -> Arc<Node> {
+        let view = self.view();
+        self.node(self.by_preference(&view, key, view.groups[0].clone())[0])
     }
 
     /// The stores of the nodes that decide about a key, as far as they were reached.
@@ -284,6 +336,15 @@ impl Store for Quorum {
         self.0.read(key).await
     }
 
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let _ = self.0.fresh_view().await;
+        self.0.read_many(keys).await
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        self.0.opened(self.0.view().nodes()).iter().all(|store| store.note_store().is_some()).then_some(self)
+    }
+
     async fn scan(&self) -> Result<Vec<Key>> {
         let _ = self.0.fresh_view().await;
         self.0.scan().await
@@ -297,7 +358,8 @@ impl Store for Quorum {
         if !self.0.is_ring {
             return 0;
         }
-        self.0.voters(&self.0.view(), key, Permits::ALL).nodes().first().copied().unwrap_or_default()
+        // To a breaker, node 0 is the whole store.
+        self.0.voters(&self.0.view(), key, Permits::ALL).nodes().first().map_or(0, |node| node + 1)
     }
 
     fn nodes(&self) -> Vec<NodeHealth> {
@@ -313,7 +375,7 @@ impl Store for Quorum {
             queue: false,
             notifications: all.iter().all(|one| one.notifications),
             durable: all.iter().all(|one| one.durable),
-            stale_reads: all.iter().any(|one| one.stale_reads),
+            stale_reads: self.0.replicas.are_used() || all.iter().any(|one| one.stale_reads),
             members: self.0.view().membership.epoch,
             ..Capabilities::new(if self.0.is_ring { "ring" } else { "redlock" })
         }

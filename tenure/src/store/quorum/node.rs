@@ -4,14 +4,15 @@
 //! a dead node costs its time limit once, and then nothing.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::{OnceCell, Semaphore, oneshot};
 
-use crate::base::env::{Env, spawn};
+use super::voters::Voters;
+use crate::base::env::{Env, Moment, spawn};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
 use crate::record::micros;
@@ -26,6 +27,10 @@ const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_s
 /// For how long one request tries a node for the others.
 const TRIAL: Duration = Duration::from_millis(500);
 
+/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that the
+/// renewals and releases of holders never queue behind a crowd.
+const AT_ONCE: usize = 64;
+
 pub(super) struct Node {
     pub(super) name: Arc<str>,
     /// Empty until the node was reached for the first time.
@@ -35,7 +40,13 @@ pub(super) struct Node {
     failures: AtomicU32,
     /// Until when it is left alone.
     rests_until: AtomicU64,
+    /// When it failed last, and why.
+    last_failure: Mutex<Option<(Moment, Error)>>,
     health: Health,
+    /// Admits requests for locks.
+    pub(super) arriving: Arc<Semaphore>,
+    /// Admits the releases of requests that hold nothing.
+    pub(super) leaving: Arc<Semaphore>,
 }
 
 /// How far an answer of a node is to be trusted, by how long the node has kept all its data.
@@ -59,7 +70,10 @@ impl Node {
             listeners,
             failures: AtomicU32::new(0),
             rests_until: AtomicU64::new(0),
+            last_failure: Mutex::default(),
             health: Health::default(),
+            arriving: Arc::new(Semaphore::new(AT_ONCE)),
+            leaving: Arc::new(Semaphore::new(AT_ONCE)),
         }
     }
 
@@ -108,15 +122,14 @@ impl Node {
     ) -> Result<T> {
         let sent = env.now();
         let rests_until = self.rests_until.load(Relaxed);
-        let left_alone = |why: &str| Err(Error::new(ErrorKind::Unavailable, format!("{}: {why}", self.name)));
         if rests_until > sent.0 {
-            return left_alone("failed a moment ago, and is not asked yet");
+            return Err(self.left_alone());
         }
         // After its rest the first request tries it for the others.
         if rests_until > 0
             && self.rests_until.compare_exchange(rests_until, (sent + limit.min(TRIAL)).0, Relaxed, Relaxed).is_err()
         {
-            return left_alone("failed a moment ago, and another request is trying it");
+            return Err(self.left_alone());
         }
         let answer = env.timeout(limit, async { query(self.open().await?).await }).await;
         let answer =
@@ -126,9 +139,7 @@ impl Node {
             Err(error) => {
                 if error.is_transient() {
                     self.health.failed(sent, now, error.is_ambiguous());
-                    let failures = self.failures.fetch_add(1, Relaxed);
-                    let rest = (REST.0 * 2_u32.pow(failures.min(8))).min(REST.1);
-                    self.rests_until.store((now + env.jitter(rest)).0, Relaxed);
+                    self.rest(env, sent, &error);
                 } else {
                     self.health.answered(sent, now);
                 }
@@ -141,6 +152,37 @@ impl Node {
                 Ok(answer)
             }
         }
+    }
+
+    /// Leaves it alone after a request failed that was sent at `sent`.
+    fn rest(&self, env: &Env, sent: Moment, error: &Error) {
+        let (mut last, now) = (self.last_failure(), env.now());
+        // Requests that were under way together are one failure.
+        if self.is_well() || last.as_ref().is_none_or(|(at, _)| sent >= *at) {
+            let rest = (REST.0 * 2_u32.pow(self.failures.fetch_add(1, Relaxed).min(8))).min(REST.1);
+            self.rests_until.store((now + env.jitter(rest)).0, Relaxed);
+            *last = Some((now, error.clone()));
+        }
+    }
+
+    pub(super) fn end_rest(&self) {
+        self.rests_until.store(0, Relaxed);
+    }
+
+    /// The error for a request that is not sent. It may be the only one that the caller sees, so it has the cause.
+    fn left_alone(&self) -> Error {
+        match self.last_failure().clone() {
+            Some((_, error)) => Error::with_source(
+                ErrorKind::Unavailable,
+                format!("{} (a moment ago)", named(&self.name, &error)),
+                error,
+            ),
+            None => Error::new(ErrorKind::Unavailable, format!("{}: failed a moment ago", self.name)),
+        }
+    }
+
+    fn last_failure(&self) -> MutexGuard<'_, Option<(Moment, Error)>> {
+        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn health(&self, holds: usize) -> NodeHealth {
@@ -190,6 +232,15 @@ pub(super) fn named(name: &str, error: &Error) -> String {
     let (text, address) = (error.to_string(), format!("Redis at {name}"));
     let why = text.strip_prefix(&address).map(|why| why.trim_start_matches([':', ' ']).to_owned());
     format!("{name}: {}", why.unwrap_or_else(|| text.replace(&address, "it")))
+}
+
+/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind of their errors.
+pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
+    let lasting = || errors.iter().filter(|(_, error)| !error.is_transient());
+    let may_pass = voters.agree(|node| lasting().all(|(other, _)| *other != node));
+    let kind = lasting().next().filter(|_| !may_pass).map_or(ErrorKind::Unavailable, |(_, error)| error.kind());
+    let reasons: Vec<String> = errors.iter().map(|(_, error)| error.to_string()).collect();
+    Error::new(kind, with_reasons(&format!("too few nodes of the quorum {did}"), &reasons))
 }
 
 /// What failed, and why at each node: `what: a, b: why; c: why`.

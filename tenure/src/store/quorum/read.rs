@@ -10,10 +10,11 @@ use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
 
 use super::acquire::SLOW;
-use super::members::is_reserved;
-use super::node::{Trust, with_reasons};
+use super::members::View;
+use super::node::{Trust, too_few};
+use super::stored::is_reserved;
 use super::voters::Voters;
-use super::{Inner, Quorum, unavailable};
+use super::{Inner, Quorum};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Permits, Record, RequestId};
@@ -52,7 +53,7 @@ impl Quorum {
 }
 
 /// How long a node may take to list its locks. Redis looks at all its keys for that.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Inner {
     /// Asks all voters, and returns the answers if enough of them gave one. A node that failed lately is awaited for a moment
@@ -65,51 +66,108 @@ impl Inner {
         self.ask_all_within(self.node_timeout, voters, query).await
     }
 
-    async fn ask_all_within<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn ask_all_within<T, F: Future<Output = Result<T>>>(
         &self,
         node_timeout: Duration,
         voters: &Voters,
         query: impl Fn(Arc<dyn Store>) -> F,
     ) -> Result<Vec<(usize, T)>> {
+        let query = &query;
+        self.gather(voters, |node| async move { self.node(node).query(&self.env, node_timeout, query).await }).await
+    }
+
+    /// The same for any way to ask a node that has a time limit.
+    async fn gather<T, F: Future<Output = Result<T>>>(
+        &self,
+        voters: &Voters,
+        ask: impl Fn(usize) -> F,
+    ) -> Result<Vec<(usize, T)>> {
         let nodes = voters.nodes();
         let mut awaited: BTreeSet<usize> = nodes.iter().copied().filter(|node| self.node(*node).is_well()).collect();
         let ask = |node: usize| {
-            let query = &query;
-            async move { (node, self.node(node).query(&self.env, node_timeout, query).await) }
+            let answer = ask(node);
+            async move { (node, answer.await) }
         };
         let mut pending: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
         let (mut answers, mut errors) = (Vec::new(), Vec::new());
         let are_enough = |answers: &[(usize, T)]| voters.agree(|node| answers.iter().any(|(other, _)| *other == node));
         loop {
-            let limit = match are_enough(&answers) {
-                true if awaited.is_empty() => SLOW,
-                true => 2 * self.node_timeout,
-                false => 2 * node_timeout,
+            let next = match are_enough(&answers) {
+                true if awaited.is_empty() => self.env.timeout(SLOW, pending.next()).await.flatten(),
+                true => self.env.timeout(2 * self.node_timeout, pending.next()).await.flatten(),
+                false => pending.next().await,
             };
-            let Some(Some((node, answer))) = self.env.timeout(limit, pending.next()).await else { break };
+            let Some((node, answer)) = next else { break };
             awaited.remove(&node);
             match answer {
                 Ok(answer) => answers.push((node, answer)),
-                Err(error) => errors.push(error.to_string()),
+                Err(error) => errors.push((node, error)),
             }
         }
         answers.sort_by_key(|(node, _)| *node);
         match are_enough(&answers) {
             true => Ok(answers),
-            false => Err(unavailable(with_reasons("too few nodes of the quorum answered", &errors))),
+            false => Err(too_few("answered", voters, &errors)),
         }
     }
 
-    /// The record as the nodes have it together: holders that a majority has, and every waiter.
     pub(super) async fn read(&self, key: &Key) -> Result<Snapshot> {
-        let snapshots = self.read_all(key).await?;
+        let (view, read) = (self.view(), |store: Arc<dyn Store>| async move { store.read(key).await });
+        let voters = self.voters(&view, key, Permits::ALL);
+        let snapshots = self.gather(&voters, |node| self.inspect(node, self.node_timeout, read)).await?;
+        Ok(self.merge(&view, key, &snapshots))
+    }
+
+    /// Reads the keys that have the same nodes together.
+    pub(super) async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let (view, mut batches) = (self.view(), BTreeMap::<Vec<usize>, Vec<usize>>::new());
+        for (place, key) in keys.iter().enumerate() {
+            batches.entry(self.voters(&view, key, Permits::ALL).nodes()).or_default().push(place);
+        }
+        let batch =
+            |places: &Vec<usize>| self.read_batch(&view, places.iter().map(|place| keys[*place].clone()).collect());
+        let reads: Vec<_> = batches.values().map(batch).collect();
+        let snapshots = join_all(reads).await.into_iter().flatten();
+        batches.values().flatten().zip(snapshots).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    async fn read_batch(&self, view: &View, keys: Vec<Key>) -> Vec<Result<Snapshot>> {
+        let (voters, keys) = (self.voters(view, &keys[0], Permits::ALL), &keys);
+        let read = |store: Arc<dyn Store>| async move {
+            let snapshots = store.read_many(keys).await;
+            // Other errors concern one lock, and not the node.
+            let failure = snapshots.iter().find_map(|one| one.as_ref().err().filter(|error| error.is_transient()));
+            failure.cloned().map_or(Ok(snapshots.into_iter()), Err)
+        };
+        let mut answers = match self.gather(&voters, |node| self.inspect(node, SCAN_TIMEOUT, read)).await {
+            Ok(answers) => answers,
+            Err(error) => return vec![Err(error); keys.len()],
+        };
+        let merge = |key: &Key| {
+            let (mut snapshots, mut errors) = (Vec::new(), Vec::new());
+            for (node, answer) in answers.iter_mut().filter_map(|(node, answers)| Some((*node, answers.next()?))) {
+                match answer {
+                    Ok(snapshot) => snapshots.push((node, snapshot)),
+                    Err(error) => errors.push((node, error)),
+                }
+            }
+            match voters.agree(|node| snapshots.iter().any(|(other, _)| *other == node)) {
+                true => Ok(self.merge(view, key, &snapshots)),
+                false => Err(too_few("answered", &voters, &errors)),
+            }
+        };
+        keys.iter().map(merge).collect()
+    }
+
+    /// The record as the nodes have it together: holders that a majority has, and every waiter.
+    fn merge(&self, view: &View, key: &Key, snapshots: &[(usize, Snapshot)]) -> Snapshot {
         let mut times: Vec<u64> = snapshots.iter().map(|(_, snapshot)| snapshot.now).collect();
         times.sort_unstable();
         let now = times[times.len() / 2];
         let mut record = Record::default();
         let mut holders: BTreeMap<RequestId, Vec<(usize, &Entry, u64)>> = BTreeMap::new();
         let mut queue: BTreeMap<RequestId, Entry> = BTreeMap::new();
-        for (node, Snapshot { record: one, now }) in &snapshots {
+        for (node, Snapshot { record: one, now }) in snapshots {
             record.fence = record.fence.max(one.fence);
             record.expires = record.expires.max(one.expires);
             if !one.is_empty() {
@@ -122,7 +180,7 @@ impl Inner {
                 queue.entry(entry.id.without_attempt()).or_insert_with(|| entry.clone());
             }
         }
-        let voters = self.voters(&self.view(), key, if record.limit == 0 { Permits::ALL } else { record.limit });
+        let voters = self.voters(view, key, if record.limit == 0 { Permits::ALL } else { record.limit });
         for (id, entries) in holders {
             let agreed = |value: fn(&Entry, u64) -> u64| {
                 voters.agreed_value(|node| match entries.iter().find(|(other, ..)| *other == node) {
@@ -146,7 +204,7 @@ impl Inner {
         record.holders.sort_by_key(|entry| (entry.since, entry.fence));
         record.queue = queue.into_values().collect();
         record.queue.sort_by_key(|entry| entry.since);
-        Ok(Snapshot { record, now })
+        Snapshot { record, now }
     }
 
     /// The entries of a request at the nodes, and the records that they are in.
@@ -167,7 +225,8 @@ impl Inner {
     }
 
     pub(super) async fn scan(&self) -> Result<Vec<Key>> {
-        let names = self.scan_all(&self.voters_for_all_keys()).await?;
+        let scan = |store: Arc<dyn Store>| async move { store.scan().await };
+        let names = self.gather(&self.voters_for_all_keys(), |node| self.inspect(node, SCAN_TIMEOUT, scan)).await?;
         let names: BTreeSet<Key> = names.into_iter().flat_map(|(_, names)| names).collect();
         Ok(names.into_iter().filter(|name| !is_reserved(name)).collect())
     }

@@ -52,6 +52,8 @@ pub(super) struct Request {
     attempts: Vec<Attempt>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
+    /// This process made it, and has not sent it to any node yet.
+    pub(super) is_unsent: bool,
     /// When it has expired everywhere, and this entry can go.
     keep_until: Moment,
 }
@@ -68,7 +70,17 @@ impl Request {
             notified: Arc::default(),
             attempts: Vec::new(),
             is_over: false,
+            is_unsent: false,
             keep_until: Moment(0),
+        }
+    }
+
+    /// Notes that this process asks for the lock. Until the grant, another task may go on with the request under its own terms.
+    pub(super) fn begin(&mut self, op: &Acquire) {
+        self.is_over = false;
+        self.is_unsent |= self.acquire.is_none() && self.attempts.is_empty();
+        if self.fence == 0 {
+            self.acquire = Some(op.clone());
         }
     }
 

@@ -9,18 +9,22 @@
 //! The name of a node is its host and port, or its URL without user, password and options. A node that becomes a member later
 //! is opened in the same way by its name: with the user, password and options of the others.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use percent_encoding::percent_decode_str;
 
 use super::node::{Node, named, with_reasons};
 use super::{Inner, Quorum, QuorumBuilder, unavailable};
 use crate::base::duration;
 use crate::base::env::spawn;
 use crate::base::error::{ErrorKind, Result, invalid};
+use crate::store::Store;
+use crate::store::redis::commands::RedisCommands;
+use crate::store::scheme::Kind;
+use crate::store::url::{Address, Options, Url};
 
 /// The URL of the node with a name.
 type UrlOf = Arc<dyn Fn(&str) -> String + Send + Sync>;
@@ -74,73 +78,175 @@ impl Inner {
 }
 
 /// The nodes and options in a URL, and what opens a node.
-fn parse(url: &str) -> Result<(QuorumBuilder, UrlOf)> {
-    if ["names=plain", "names%3Dplain"].iter().any(|option| url.contains(option)) {
-        return Err(invalid(
-            "a quorum or ring cannot have names=plain: it remembers the last fence of a free lock in the lock's key, which others \
-             would take for a lock that is held",
-        ));
-    }
-    let wrong = || {
-        invalid(
-            "the URL of the quorum cannot be read. Its form is \
-             redlock://user:password@host:port,host:port,host:port/database?option=value, or \
-             redlock:?node=URL&node=URL&option=value with percent-encoded URLs, where the options are node_timeout, longest_ttl, \
-             retention and members_ttl",
-        )
+fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
+    let mut url = Url::parse(text)?;
+    let urls = url.options.take_all("node");
+    // A later option overrides an earlier one, so that it can be appended.
+    url.options.keep_last();
+    let mut builder = with_options(QuorumBuilder::new(url.scheme.kind == Kind::Ring), &mut url.options)?;
+    let numbers = |text: &str| text.split(',').map(|weight| weight.parse().ok()).collect::<Option<Vec<u32>>>();
+    let weights = url.options.read("weights", "a number for each node, such as 1,1,2", numbers)?;
+    let all_use_replicas = reads_replica(&mut url.options)?;
+    let (names, url_of) = match (url.scheme.kind, url.hosts) {
+        (Kind::Redlock | Kind::Ring, Some(hosts)) if urls.is_empty() => of_hosts(&url, hosts)?,
+        (Kind::Redlock | Kind::Ring, None) if url.path.is_empty() => {
+            url.options.finish().and_then(|()| of_urls(urls))?
+        }
+        _ => {
+            return Err(invalid(
+                "the URL of the quorum cannot be read. Its form is \
+                 redlock://user:password@host:port,host:port,host:port/database?option=value, or \
+                 redlock:?node=URL&node=URL&option=value with percent-encoded URLs",
+            ));
+        }
     };
-    let (scheme, rest) = url.split_once(':').ok_or_else(wrong)?;
-    let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let mut builder = QuorumBuilder::new(scheme.starts_with("ring"));
-    let (mut urls, mut of_nodes) = (Vec::new(), Vec::new());
-    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let time = || {
-            let time = duration::parse(value);
-            time.ok_or_else(|| invalid(format!("{name} is {value:?}: give a time, as in 500ms, 2s or 1m")))
-        };
-        match name {
-            "node" => urls.push(percent_decode_str(value).decode_utf8().map_err(|_| wrong())?.into_owned()),
-            "node_timeout" => builder = builder.node_timeout(time()?),
-            "longest_ttl" => builder = builder.longest_ttl(time()?),
-            "retention" => builder = builder.retention(time()?),
-            "members_ttl" => builder = builder.members_ttl(time()?),
-            // It belongs to the URLs of the nodes.
-            _ => of_nodes.push(pair),
-        }
+    if weights.as_ref().is_some_and(|weights| weights.len() != names.len()) {
+        return Err(invalid(format!(
+            "invalid option weights: expected a number for each of the {} nodes",
+            names.len()
+        )));
     }
-    let (names, url_of): (Vec<String>, UrlOf) = match place.strip_prefix("//") {
-        Some(place) if urls.is_empty() => {
-            let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
-            let (login, hosts) = hosts.split_at(hosts.rfind('@').map_or(0, |at| at + 1));
-            let tls = if scheme.ends_with('s') { "rediss" } else { "redis" };
-            let (before, after) = (format!("{tls}://{login}"), format!("/{database}?{}", of_nodes.join("&")));
-            let names = hosts.split(',').filter(|host| !host.is_empty()).map(with_port);
-            (names.collect(), Arc::new(move |name| format!("{before}{name}{after}")))
-        }
-        None if place.is_empty() && of_nodes.is_empty() => {
-            // The name of a node would have a part of the password in it.
-            let is_unclear = |url: &String| {
-                url.split_once('?').is_some_and(|(place, rest)| !place.contains('@') && rest.contains('@'))
-            };
-            if urls.iter().any(is_unclear) {
-                let message =
-                    "a `node` has an @ after a ?. In a password, write ? as %3F, and in an option, write @ as %40";
-                return Err(invalid(message));
-            }
-            let url_of = |urls: &[String], name: &str| urls.iter().find(|url| without_secrets(url) == name).cloned();
-            let names = urls.iter().map(|url| without_secrets(url)).collect();
-            (names, Arc::new(move |name| url_of(&urls, name).unwrap_or_else(|| name.to_owned())))
-        }
-        _ => return Err(wrong()),
-    };
-    let open = url_of.clone();
+    builder.weights = names.iter().cloned().zip(weights.unwrap_or_default()).collect();
+    let nodes = names.iter().map(|name| NodeUrl::parse(&url_of(name))).collect::<Result<Vec<_>>>()?;
     builder.nodes = names.into_iter().map(|name| (name, None)).collect();
+
+    let written = url_of.clone();
+    let node = move |name: &str| NodeUrl::parse(&written(name));
+    if all_use_replicas || nodes.iter().any(|node| node.uses_replica) {
+        let node = node.clone();
+        builder.find_replica = Some(Arc::new(move |name| {
+            let node = node(&name).ok().filter(|node| all_use_replicas || node.uses_replica);
+            Box::pin(async move { node?.open_replica().await })
+        }));
+    }
+    let (placed, opened) = (node.clone(), node.clone());
+    // Hosts share their options, so clients with other ones have no node in common.
+    if url.hosts.is_none() {
+        builder.place_of = Some(Arc::new(move |name| placed(name).map(|node| node.place).unwrap_or_default()));
+    }
     let builder = builder.opener(move |name| {
-        let url = open(&name);
-        async move { crate::store::open(&url).await }
+        let node = opened(&name);
+        async move { crate::store::open(&node?.master).await }
     });
-    Ok((builder, url_of))
+    Ok((builder, Arc::new(move |name| node(name).map_or_else(|_| url_of(name), |node| node.master))))
+}
+
+fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result<QuorumBuilder> {
+    type Set = fn(QuorumBuilder, Duration) -> QuorumBuilder;
+    let times: [(&str, Set); 6] = [
+        // The names in the first release, which also allowed a retention of zero.
+        ("view_lease", QuorumBuilder::members_ttl),
+        ("token_memory", |builder, time| builder.retention(time.max(Duration::from_millis(1)))),
+        ("node_timeout", QuorumBuilder::node_timeout),
+        ("longest_ttl", QuorumBuilder::longest_ttl),
+        ("members_ttl", QuorumBuilder::members_ttl),
+        ("retention", QuorumBuilder::retention),
+    ];
+    for (name, set) in times {
+        if let Some(time) = options.read(name, "a time such as 500ms, 2s or 1m", duration::parse)? {
+            builder = set(builder, time);
+        }
+    }
+    Ok(match options.read("votes", "a number of nodes", |votes| votes.parse().ok())? {
+        Some(votes) => builder.votes(votes),
+        None => builder,
+    })
+}
+
+fn reads_replica(options: &mut Options<'_>) -> Result<bool> {
+    Ok(options.choice("read", &[("master", false), ("replica", true)])?.unwrap_or(false))
+}
+
+/// Redis servers that share the rest of the URL.
+fn of_hosts(url: &Url<'_>, hosts: &str) -> Result<(Vec<String>, UrlOf)> {
+    let hosts: Vec<&str> = hosts.split(',').filter(|host| !host.is_empty()).collect();
+    // It may be a piece of a password, and must not become a name.
+    if let Some(wrong) = hosts.iter().position(|host| Address::parse(host, 6379).is_none()) {
+        let (n, scheme) = (wrong + 1, url.scheme.name);
+        return Err(invalid(format!("host {n} of the {scheme} URL is invalid: expected host:port,host:port")));
+    }
+    let scheme = if url.scheme.is_tls { "rediss" } else { "redis" };
+    let (before, after) = (format!("{scheme}://{}", login(url)), after_hosts(url, ""));
+    Ok((hosts.into_iter().map(with_port).collect(), Arc::new(move |name| format!("{before}{name}{after}"))))
+}
+
+fn of_urls(urls: Vec<String>) -> Result<(Vec<String>, UrlOf)> {
+    let names = urls.iter().map(|url| name_of(url)).collect::<Result<Vec<_>>>()?;
+    let urls: BTreeMap<String, String> = names.iter().cloned().zip(urls).collect();
+    Ok((names, Arc::new(move |name| urls.get(name).map_or(name, String::as_str).to_owned())))
+}
+
+/// The URL of one node.
+struct NodeUrl {
+    /// It never has `read=replica`: members and fences must not come from a replica.
+    master: String,
+    uses_replica: bool,
+    /// See [`PlaceOf`](super::options::PlaceOf).
+    place: String,
+}
+
+impl NodeUrl {
+    fn parse(text: &str) -> Result<Self> {
+        let mut url = Url::parse(text)?;
+        let uses_replica = reads_replica(&mut url.options)?;
+        let master = if text.contains("read=") { with_hosts(&url, url.hosts, "") } else { text.to_owned() };
+        if url.options.take_all("names").iter().any(|names| names.eq_ignore_ascii_case("plain")) {
+            return Err(invalid(
+                "a quorum or ring cannot have names=plain: it remembers the last fence of a free lock in the lock's key, which \
+                 others would take for a lock that is held",
+            ));
+        }
+        let mut place = Vec::new();
+        for (name, default) in
+            [("prefix", "tenure"), ("db", "0"), ("dbname", ""), ("schema", "public"), ("currentSchema", "public")]
+        {
+            let value = url.options.take_all(name).pop().filter(|value| value != default);
+            place.extend(value.map(|value| format!("{name}={value}")));
+        }
+        Ok(Self { master, uses_replica, place: place.join("&") })
+    }
+
+    /// Opens a store that reads from a replica of the node.
+    async fn open_replica(self) -> Option<Arc<dyn Store>> {
+        let url = Url::parse(&self.master).ok()?;
+        let replica = match url.scheme.kind {
+            Kind::Sentinel | Kind::Cluster | Kind::Redlock | Kind::Ring => with_hosts(&url, url.hosts, "read=replica"),
+            Kind::Redis => {
+                let master = RedisCommands::connect(&self.master, "a node").await.ok()?;
+                let info = master.ask("looking for replicas", redis::cmd("INFO").arg("replication")).await.ok()?;
+                let address = redis::from_redis_value::<String>(info).ok()?.lines().find_map(replica_in)?;
+                with_hosts(&url, Some(&address.to_string()), "")
+            }
+            _ => return None,
+        };
+        crate::store::open(&replica).await.ok()
+    }
+}
+
+/// Reads a line such as `slave0:ip=10.0.0.7,port=6379,state=online,offset=14,lag=0`.
+fn replica_in(line: &str) -> Option<Address> {
+    let (_, fields) = line.strip_prefix("slave")?.split_once(':')?;
+    let field = |name: &str| fields.split(',').find_map(|field| field.strip_prefix(name));
+    (field("state=")? == "online")
+        .then_some(Address { host: field("ip=")?.to_owned(), port: field("port=")?.parse().ok()? })
+}
+
+/// The URL with its secrets, with those hosts, and with one more option.
+fn with_hosts(url: &Url<'_>, hosts: Option<&str>, option: &str) -> String {
+    let hosts = hosts.map(|hosts| format!("//{}{hosts}", login(url))).unwrap_or_default();
+    format!("{}:{hosts}{}", url.scheme.name, after_hosts(url, option))
+}
+
+fn login(url: &Url<'_>) -> String {
+    url.login.map(|login| format!("{login}@")).unwrap_or_default()
+}
+
+fn after_hosts(url: &Url<'_>, option: &str) -> String {
+    let (query, end) = (format!("{}&{option}", url.options.rest()), if url.is_insecure { "#insecure" } else { "" });
+    match query.trim_matches('&') {
+        "" => format!("{}{end}", url.path),
+        query => format!("{}?{query}{end}", url.path),
+    }
 }
 
 /// The names and URLs of a quorum's or a ring's nodes, and the longest ttl that it grants. The URLs have passwords in them.
@@ -156,13 +262,22 @@ fn with_port(host: &str) -> String {
     if has_port { host.to_owned() } else { format!("{host}:6379") }
 }
 
-/// A URL without its user, password and options.
-fn without_secrets(url: &str) -> String {
-    let url = url.split('?').next().unwrap_or_default();
-    match url.split_once("://") {
-        Some((scheme, rest)) => format!("{scheme}://{}", rest.rsplit_once('@').map_or(rest, |(_, rest)| rest)),
-        None => url.to_owned(),
+/// A URL without its user, password and options. The nodes store this name, so its spelling must never change.
+fn name_of(text: &str) -> Result<String> {
+    let (url, scheme) = (Url::parse(text)?, text.split(':').next().unwrap_or_default());
+    let is_sqlite = url.scheme.kind == Kind::Sqlite;
+    // The name would have a part of the password in it.
+    let is_cut = url.login.is_none() && url.options.rest().contains('@');
+    if is_cut || (url.hosts.is_none() && !is_sqlite && !url.path.is_empty()) {
+        return Err(invalid(
+            "a `node` lacks its // or has an @ after a ?. In a password, write ? as %3F, and in an option, write @ as %40",
+        ));
     }
+    let place = url.hosts.map_or_else(|| url.path.to_owned(), |hosts| format!("//{hosts}{}", url.path));
+    Ok(match place.strip_prefix("//").and_then(|place| place.rsplit_once('@')) {
+        Some((_, rest)) => format!("{scheme}://{rest}"),
+        None => format!("{scheme}:{place}"),
+    })
 }
 
 #[cfg(test)]
@@ -189,7 +304,7 @@ mod tests {
 
     #[test]
     fn a_password_with_a_question_mark_has_to_be_encoded() {
-        let error = quorum_nodes("ring:?node=postgres%3A%2F%2Fal%3As3cr%3Fet%40a%2Fdb").unwrap_err().to_string();
+        let error = quorum_nodes("ring:?node=redis%3A%2F%2Fal%3As3cr%3Fe%3Dt%40a%2F0").unwrap_err().to_string();
         assert!(error.contains("%3F") && !error.contains("s3cr"), "{error}");
     }
 

@@ -75,6 +75,14 @@ pub fn preference(key: &str, node: &str) -> u64 {
     hasher.finish()
 }
 
+/// The [`preference`] for a node whose share of the keys is `weight`. Equal weights keep the order of the nodes.
+pub(super) fn weighted(preference: u64, weight: u32) -> u64 {
+    // Between 0 and 1, with as many bits as a double has.
+    let draw = ((preference >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
+    // Positive doubles have the order of their bits.
+    (-f64::from(weight) / draw.ln()).to_bits()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use super::ask::Admission;
 use super::node::Trust;
 use super::voters::{Group, Voters};
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::record::{Acquire, Outcome, Reply, Role, micros};
+use crate::record::{Acquire, Outcome, Refusal, Reply, Role, micros};
 
 /// One request, and the nodes that decide about it.
 pub(super) struct Ballot<'a> {
@@ -17,6 +18,7 @@ pub(super) struct Ballot<'a> {
     pub(super) nodes: Vec<usize>,
     /// The node in whose queue all clients wait.
     pub(super) home: Option<usize>,
+    pub(super) admission: Admission,
 }
 
 /// The answer of one node to an acquisition or a renewal.
@@ -67,7 +69,10 @@ impl Vote {
 
     /// Whether others were queued at the node before the request.
     fn has_waiters(&self) -> bool {
-        matches!(self, Self::No(Reply { outcome: Outcome::Busy { ahead: 1.., .. }, .. }))
+        matches!(
+            self,
+            Self::No(Reply { outcome: Outcome::Busy { ahead: 1.., .. } | Outcome::Refused(Refusal::Full), .. })
+        )
     }
 
     /// What the request was, where the node answered that it holds nothing.
@@ -135,7 +140,10 @@ impl Round<'_> {
             && !may_agree(self.fence)
             && !self.votes.iter().any(|vote| vote.fence().is_some_and(may_agree));
         let is_refused = others_wait || !self.ballot.voters.agree(|node| may_hold(node, None));
-        (is_outbid || is_refused).then(|| self.without_agreement())
+        // The home has the queue, and so is the slowest node in a crowd. A waiter that left without its answer would poll.
+        let may_queue = matches!(home, Some(Vote::Pending)) && self.votes.iter().any(Vote::is_busy);
+        let awaits_home = may_queue && (!self.ballot.op.queue_ttl.is_zero() || self.has_owner());
+        (is_outbid || (is_refused && !awaits_home)).then(|| self.without_agreement())
     }
 
     /// The fence under which enough nodes of at least that trust hold the lock, and their common answer.
@@ -149,8 +157,9 @@ impl Round<'_> {
 
     /// The decision where the nodes do not agree on a fence.
     pub(super) fn without_agreement(&self) -> Decision {
-        // Waiters at the home go first.
-        if self.is_held_under_any_fence() && !self.votes.iter().any(Vote::is_busy) {
+        // Waiters at the home go first. Readers outbid each other, and a holder that only a minority has must not stop them.
+        let goes_first = |vote: &Vote| vote.has_waiters() || (vote.is_busy() && self.ballot.op.permits.is_exclusive());
+        if self.is_held_under_any_fence() && !self.votes.iter().any(goes_first) {
             return Decision::Outbid(self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default());
         }
         let reply = |node: usize| match self.votes[node] {

@@ -40,8 +40,8 @@ async fn every_client_notices_that_a_running_server_was_flushed() {
     assert!(has_vote(&second).await);
     servers[0].command(&["FLUSHALL"]);
     soon(async || Ok((!has_vote(&first).await).then_some(()))).await;
-    // The first client writes the marker and the members again.
-    soon(async || Ok(servers[0].command(&["DBSIZE"]).contains('2').then_some(()))).await;
+    // The first client writes the marker, the members and the options again.
+    soon(async || Ok(servers[0].command(&["DBSIZE"]).contains('3').then_some(()))).await;
     assert!(!has_vote(&second).await);
 }
 

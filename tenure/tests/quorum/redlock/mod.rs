@@ -1,6 +1,7 @@
 //! A quorum of real servers that stop, die, forget and refuse.
 
 mod beginning;
+mod urls;
 
 use std::time::{Duration, Instant};
 

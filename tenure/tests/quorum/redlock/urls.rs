@@ -1,0 +1,89 @@
+//! The options in the URL of a quorum or a ring.
+
+use tenure::ErrorKind;
+use tenure::store::Store;
+
+use super::*;
+
+fn plain(n: usize) -> Vec<Redis> {
+    (0..n).map(|_| Redis::start_with(&["--repl-diskless-sync-delay", "0"])).collect()
+}
+
+#[tokio::test]
+async fn wrong_options_are_refused_with_their_cause_and_without_a_password() {
+    let hosts = "al:s3cret@127.0.0.1:1,127.0.0.1:2,127.0.0.1:3";
+    for (url, says) in [
+        (format!("redlock://{hosts}?votes=1"), "no majority"),
+        (format!("redlock://{hosts}?votes=4"), "Give 2 to 3"),
+        (format!("redlock://{hosts}?votes=all"), "a number"),
+        (format!("redlock://{hosts}?weights=1,1,2"), "no weights"),
+        (format!("redlock://{hosts}?read=any"), "master or replica"),
+        (format!("redlock://{hosts}?names=pl%61in"), "names=plain"),
+        (format!("ring://{hosts}?votes=3"), "no votes"),
+        (format!("ring://{hosts}?weights=1,2"), "each of the 3 nodes"),
+        (format!("ring://{hosts}?weights=1,2,0"), "1 to 1000"),
+        ("redlock://al:s3cret?a=b@127.0.0.1:1".to_owned(), "host 1"),
+        ("redlock://al:s3cret/b@127.0.0.1:1".to_owned(), "percent-encoded"),
+        ("redlock:?node=redis%3Aal%3As3cret%40127.0.0.1%3A1".to_owned(), "lacks its //"),
+        ("redlock:?node=memory%3A&vote=1".to_owned(), "Did you mean votes?"),
+    ] {
+        let error = Quorum::connect(&url).await.unwrap_err();
+        let text = full_text(&error);
+        assert!(error.kind() == ErrorKind::Invalid && text.contains(says) && !text.contains("s3cret"), "{url}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn the_options_of_the_first_release_mean_the_same_as_the_present_ones() {
+    let servers = plain(3);
+    let earlier = Quorum::connect(&format!("{}&votes=3&view_lease=7s&token_memory=0s", url(&servers))).await.unwrap();
+    earlier.init().await.unwrap();
+    assert_eq!(earlier.votes(), 3);
+    let error = Quorum::connect(&url(&servers)).await.unwrap().members().await.unwrap_err().to_string();
+    assert!(error.contains("members_ttl=7s") && error.contains("retention=1ms"), "{error}");
+}
+
+#[tokio::test]
+async fn a_client_with_another_prefix_at_one_node_is_refused() {
+    let servers = plain(3);
+    let url =
+        format!("redlock:?node_timeout=2s&node={}", servers.iter().map(Redis::url).collect::<Vec<_>>().join("&node="));
+    client(&url).await;
+    client(&format!("{url}%3Fprefix%3Dtenure")).await;
+    let other = tenure::open(&format!("{url}%3Fprefix%3Dshop")).await.unwrap();
+    let error = mutex(&other, "a").try_lock().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("prefix=shop"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn info_and_list_ask_the_replicas_of_the_nodes_that_have_one() {
+    let servers = plain(3);
+    let mut replica = Redis::start_with(&["--replicaof", "127.0.0.1", &servers[0].port().to_string()]);
+    servers[0].wait_for_replicas(1);
+    let quorum = Quorum::connect(&format!("{}&read=replica&node_timeout=3s", url(&servers))).await.unwrap();
+    quorum.init().await.unwrap();
+    assert!(quorum.capabilities().stale_reads);
+    let locks = Client::builder(std::sync::Arc::new(quorum)).op_timeout(secs(20)).build().unwrap();
+    let _held = within(locks.lock("a").into_future()).await.unwrap();
+    servers.iter().for_each(|server| drop(server.command(&["CONFIG", "RESETSTAT"])));
+    soon(async || Ok(locks.list().await?.pop().filter(|info| info.holders.len() == 1))).await;
+    let has_scanned = |server: &Redis| server.command(&["INFO", "commandstats"]).contains("cmdstat_scan");
+    assert_eq!([&replica, &servers[0], &servers[1]].map(has_scanned), [true, false, true]);
+    replica.kill();
+    assert_eq!(locks.list().await.unwrap().len(), 1);
+    assert!(has_scanned(&servers[0]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_on_nodes_that_take_no_writes_ends_with_the_cause() {
+    let servers = plain(4);
+    let locks = client(&url(&servers[..3])).await;
+    // They keep their data, because their master never answers.
+    servers[3].pause();
+    servers[..3]
+        .iter()
+        .for_each(|server| drop(server.command(&["REPLICAOF", "127.0.0.1", &servers[3].port().to_string()])));
+    let error = mutex(&locks, "a").lock().timeout(secs(1)).await.unwrap_err();
+    servers[3].resume();
+    assert!(error.to_string().contains("replica"), "{error}");
+}
