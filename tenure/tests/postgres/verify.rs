@@ -227,12 +227,13 @@ async fn an_old_snapshot_cannot_verify_a_permit_that_passed_on_beside_another_tr
 async fn a_permit_stays_verified_after_the_migration_of_an_earlier_version() {
     let server = server();
     let (client, mut database) = (client(&server).await, database(&server).await);
-    let guard = client.read("a").await.unwrap();
+    let permit = async || client.semaphore("a", 2).local_queue(false).try_lock().await.unwrap();
+    let (guard, _other) = (permit().await.unwrap(), permit().await.unwrap());
     server.psql(super::EARLIER);
     let mut transaction = database.transaction().await.unwrap();
     guard.verify(&mut transaction).await.unwrap();
     guard.release().await.unwrap();
-    assert!(client.write("a").try_lock().await.unwrap().is_none());
+    assert!(permit().await.is_none());
 }
 
 /// One of the waiters has no channel for notifications.
