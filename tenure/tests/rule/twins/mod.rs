@@ -121,9 +121,9 @@ impl Twins {
             }
             assert!(is_same(&theirs, &reply, was_crowd), "{theirs:?} instead of {reply:?} {context}");
             let mut stored = self.stored(&lock);
-            if self.is_crowd(&lock) {
+            if was_crowd || self.is_crowd(&lock) {
                 // A crowd is kept as if no entry had left early.
-                record.expires = stored.expires;
+                record.expires = record.expires.max(stored.expires);
                 *self.seen.entry("crowd".to_owned()).or_default() += 1;
             }
             unnamed = None;
