@@ -79,6 +79,8 @@ async fn a_user_without_the_rights_for_crowds_takes_turns_with_others() {
     let server = testkit::Redis::start();
     server.command(&[&["ACL", "SETUSER", "locks", "on", ">pw"], &super::connecting::documented_rights()[..]].concat());
     let stores = [patient(&server).await, connect(&server.url().replace("//", "//locks:pw@")).await];
+    // Before Redis 7.0, the store has to try its rights once.
+    server.command(&["ACL", "LOG", "RESET"]);
     for id in 0..40 {
         done(&stores[id as usize % 2], "a", waiter(id)).await;
     }
