@@ -152,7 +152,10 @@ async fn stores_without_data_say_what_to_do_instead() {
     for store in stores {
         let client = Client::builder(store).build().unwrap();
         let error = lock(&client, "a").await.begin_transaction().unwrap_err();
-        assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("Check the fence"), "{error}");
+        assert!(
+            error.kind() == ErrorKind::Unsupported && error.to_string().to_lowercase().contains("check the fence"),
+            "{error}"
+        );
         let txid = "a@1.0123456789abcdef0123456789abcdef".parse().unwrap();
         assert_eq!(kind(client.resolve(&txid).await), ErrorKind::Unsupported);
     }
