@@ -76,6 +76,13 @@ impl<'a> Url<'a> {
         self.login?.split(':').next().filter(|user| !user.is_empty())
     }
 
+    /// redis-cli takes the word in `redis://word@host` for a password.
+    fn user_may_be_password(&self) -> bool {
+        !matches!(self.scheme.kind, Kind::Postgres | Kind::Etcd)
+            && self.login.is_some_and(|login| !login.is_empty() && !login.contains(':'))
+            && !self.options.left.iter().any(|pair| pair.name.starts_with("password"))
+    }
+
     /// The decoded password before the `@`.
     pub(crate) fn password(&self) -> Result<Option<String>> {
         self.login.and_then(|login| login.split_once(':')).map(|(_, password)| decode(password, "password")).transpose()
@@ -118,7 +125,7 @@ fn unclear(Scheme { name, .. }: Scheme) -> Error {
 impl fmt::Display for Url<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:", self.scheme.name)?;
-        match (self.hosts, self.written_user()) {
+        match (self.hosts, self.written_user().filter(|_| !self.user_may_be_password())) {
             (Some(hosts), Some(user)) => write!(f, "//{user}@{hosts}{}", self.path)?,
             (Some(hosts), None) => write!(f, "//{hosts}{}", self.path)?,
             (None, _) if self.scheme.kind == Kind::Sqlite => f.write_str(self.path)?,
@@ -141,6 +148,7 @@ pub fn without_secrets(url: &str) -> String {
 pub fn has_secrets(url: &str) -> bool {
     let Ok(url) = Url::parse(url) else { return true };
     url.login.is_some_and(|login| login.contains(':'))
+        || url.user_may_be_password()
         || url.options.left.iter().any(|pair| pair.is_secret() || pair.has_nested_secrets())
 }
 
@@ -208,7 +216,7 @@ struct Pair<'a> {
 impl Pair<'_> {
     fn is_secret(&self) -> bool {
         let name = self.name.to_ascii_lowercase();
-        ["pass", "pwd", "secret", "token", "_key"].iter().any(|word| name.contains(word)) && !name.ends_with("file")
+        ["pass", "pwd", "secret", "_token", "_key"].iter().any(|word| name.contains(word)) && !name.ends_with("file")
     }
 
     fn has_nested_secrets(&self) -> bool {

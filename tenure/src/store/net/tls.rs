@@ -131,7 +131,10 @@ impl Tls {
         roots.add_parsable_certificates(certificates.iter().cloned());
         // A small container has no roots of its own.
         #[cfg(feature = "redis")]
-        if self.ca.is_none() && self.protocol == Protocol::Redis {
+        if self.ca.is_none()
+            && self.protocol == Protocol::Redis
+            && ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().all(|name| std::env::var_os(name).is_none())
+        {
             roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         }
         if roots.is_empty() {
