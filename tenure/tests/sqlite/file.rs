@@ -143,7 +143,7 @@ async fn damage_to_one_record_affects_no_other() {
     acquire(&store, "damaged").await.unwrap();
     Connection::open(&path).unwrap().execute("UPDATE record SET value = x'00' WHERE name = 'damaged'", []).unwrap();
     let error = acquire(&store, "damaged").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Foreign);
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("\"damaged\""), "{error}");
     let renew = Op::Renew(Renew { id: RequestId::new(7), ttl: Duration::from_secs(10), fence: 0 });
     let many = ["sound", "damaged", "new"].map(|name| (Key::new(name).unwrap(), renew.clone()));
@@ -240,6 +240,10 @@ fn a_file_that_cannot_be_written_is_reported() {
         fs::set_permissions(&path, fs::Permissions::from_mode(file_mode)).unwrap();
         let error = as_somebody(|| Sqlite::open(&path)).expect_err(what);
         tells(&error, &path, ErrorKind::Denied, "cannot be written");
+        let blamed = if file_mode == 0o444 { &path } else { folder.path() };
+        let how = if rustix::process::geteuid().is_root() { "belongs to user 0" } else { "has the mode" };
+        tells(&error, &path, ErrorKind::Denied, &format!("written: {} {how}", blamed.display()));
+        assert!(!path.with_file_name(FILES[2]).exists(), "it would keep the owner out");
     }
     let missing = folder.path().join("missing.db");
     let error = as_somebody(|| Sqlite::open(&missing)).unwrap_err();
@@ -268,4 +272,18 @@ fn an_invalid_path_is_refused() {
     let below = path.join("locks.db");
     tells(&Sqlite::open(&below).unwrap_err(), &below, ErrorKind::Invalid, "cannot be made");
     assert_eq!(Sqlite::open(":memory:").unwrap_err().kind(), ErrorKind::Invalid);
+}
+
+#[tokio::test]
+async fn all_files_of_a_store_in_use_stay_young() {
+    let (folder, path) = place();
+    let store = Sqlite::open(&path).unwrap();
+    let touch =
+        std::process::Command::new("touch").args(["-t", "200001010000"]).args(FILES).current_dir(&folder).status();
+    assert!(touch.unwrap().success());
+    acquire(&store, "a").await.unwrap();
+    for file in FILES {
+        let modified = fs::metadata(path.with_file_name(file)).unwrap().modified().unwrap();
+        assert!(modified.elapsed().unwrap_or_default() < Duration::from_secs(3600), "{file}");
+    }
 }

@@ -6,6 +6,8 @@
 #[cfg(target_os = "linux")]
 mod clock;
 mod file;
+#[cfg(target_os = "linux")]
+mod migration;
 mod processes;
 mod upkeep;
 

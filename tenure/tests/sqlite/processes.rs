@@ -78,6 +78,11 @@ async fn a_child() {
                 fs::write(beside(&format!("rounds-{}", std::process::id())), n.to_string()).unwrap();
             }
         }
+        "hold until killed" => {
+            let _guard = locks().lock("a").await.unwrap();
+            fs::write(beside("held"), "").unwrap();
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        }
         "hold until awaited" => {
             let guard = locks().lock("pushed").await.unwrap();
             fs::write(beside("held"), "").unwrap();
@@ -98,6 +103,41 @@ fn eight_processes_exclude_each_other() {
         assert!(wait_for(child).success());
     }
     assert_eq!(number(&path.with_file_name("number")), 8 * ROUNDS);
+}
+
+#[tokio::test]
+async fn nobody_enters_beside_a_holder_whose_files_were_partly_removed() {
+    for removed in [&["-wal", "-shm"][..], &["-wal"], &["-shm"], &[""]] {
+        let (_folder, path) = place();
+        let mut holder = start("hold until killed", &path);
+        eventually("it holds the lock", || path.with_file_name("held").exists());
+        removed.iter().for_each(|end| fs::remove_file(format!("{}{end}", path.display())).unwrap());
+        let url = format!("sqlite:{}?busy_timeout=50ms", path.display());
+        // The first attempt must leave nothing that lets the second in.
+        let attempts = [Sqlite::connect(&url).await, Sqlite::connect(&url).await];
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+        for error in attempts.map(Result::unwrap_err) {
+            assert!(error.is_transient() && error.to_string().contains("is missing while"), "{removed:?}: {error}");
+        }
+        Sqlite::connect(&url).await.expect("nobody uses it any more");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_a_crowd_of_clients_gets_its_turn_and_no_reader_is_told_busy() {
+    let (_folder, path) = place();
+    let clients: Vec<Client> = (0..60).map(|_| Client::new(Sqlite::open(&path).unwrap())).collect();
+    let work = |client: Client| async move {
+        let reader = client.read("shared").try_lock().await.unwrap().expect("there is no writer");
+        let guard = client.lock("crowded").await.unwrap();
+        let fence = guard.fence();
+        guard.release().await.unwrap();
+        reader.release().await.expect("the hold was not lost");
+        fence
+    };
+    let fences = futures_util::future::join_all(clients.into_iter().map(work)).await;
+    assert_eq!(std::collections::BTreeSet::from_iter(fences).len(), 60);
 }
 
 #[test]
@@ -226,7 +266,8 @@ async fn many_readers_are_notified_of_one_release() {
     let (here, there) = (Client::new(Sqlite::open(&path).unwrap()), Client::new(Sqlite::open(&path).unwrap()));
     let time = Duration::from_secs(600);
     let held = there.write("a").ttl(time).await.unwrap();
-    let readers: Vec<_> = (0..200).map(|_| tokio::spawn(here.read("a").queue_ttl(time).into_future())).collect();
+    let readers: Vec<_> =
+        (0..200).map(|_| tokio::spawn(here.read("a").local_queue(false).queue_ttl(time).into_future())).collect();
     while there.info("a").await.unwrap().waiters.len() < readers.len() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -29,8 +29,10 @@ impl Clock {
             let message = format!("the clock of a SQLite file needs /proc, which cannot be read: {error}. Mount it");
             Error::with_source(ErrorKind::Unsupported, message, error)
         })?;
-        let find = "SELECT zero FROM clock WHERE name = ?1";
-        let set = "INSERT OR IGNORE INTO clock SELECT ?1, max(?2, ifnull(max(seen), 0)) - ?3, ?2 FROM clock";
+        let (stored, values) = file.format.clock_name();
+        let find = &format!("SELECT zero FROM clock WHERE {stored} = ?1");
+        let set =
+            &format!("INSERT OR IGNORE INTO clock SELECT {values}, max(?2, ifnull(max(seen), 0)) - ?3, ?2 FROM clock");
         let zero = loop {
             let zero = file.run(|connection| connection.query_row(find, [&name], |row| row.get(0)).optional())?;
             if let Some(zero) = zero {

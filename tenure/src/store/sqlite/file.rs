@@ -9,21 +9,15 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, OpenFlags, Transaction, TransactionBehavior};
 
-use super::options::Options;
-use super::place::{Files, check_only_path, create};
+use super::format::{APPLICATION_ID, Format, SCHEMA, migrate};
+use super::options::{Create, Options};
+use super::place::{Files, check_only_path, create, create_folders, missing_beside, removed_in_use, why_denied};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// "tenu", in the header of the file.
-const APPLICATION_ID: i64 = 0x7465_6e75;
-/// The version of the format.
-const VERSION: i64 = 2;
-
-/// For `clock` see `clock.rs`: `zero` is the time at which the machine was started, and `seen` the latest time that was written.
-const SCHEMA: &str = "
-    CREATE TABLE record (name TEXT PRIMARY KEY, value BLOB NOT NULL, expires INTEGER NOT NULL) STRICT, WITHOUT ROWID;
-    CREATE TABLE clock (name TEXT PRIMARY KEY, zero INTEGER NOT NULL, seen INTEGER NOT NULL) STRICT, WITHOUT ROWID;
-";
+/// The longest pause between two attempts to get the file: for a holder, and for a process that only asks for locks. So holders come
+/// first, and a crowd of waiters leaves the processor to the one that has the file.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
 
 /// By how many bytes the write-ahead log grows before it is cut.
 const LOG_GROWS_BY: u64 = 8 << 20;
@@ -33,8 +27,10 @@ const LEFT_LOG: u64 = 256 << 10;
 #[derive(Debug)]
 pub(super) struct File {
     connection: Connection,
+    pub(super) format: Format,
     path: PathBuf,
     busy_timeout: Duration,
+    is_durable: bool,
     env: Env,
     files: Files,
     /// The length at which the write-ahead log is cut.
@@ -44,34 +40,49 @@ pub(super) struct File {
 impl File {
     /// Opens the file, which is created if the options allow it.
     pub(super) fn open(options: &Options) -> Result<Self> {
-        let path = options.path.clone();
-        if options.create {
-            create(&path)?;
-        } else if matches!(path.try_exists(), Ok(false)) {
-            return Err(missing(&path));
+        let path = &options.path;
+        match options.create {
+            Create::Nothing if matches!(path.try_exists(), Ok(false)) => return Err(missing(path)),
+            Create::Nothing => {}
+            Create::File => create(path)?,
+            Create::Folders => create_folders(path).and_then(|()| create(path))?,
         }
-        check_only_path(&path)?;
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags(&path, flags).map_err(|error| explain(&path, error))?;
-        let (env, files, busy_timeout) = (Env::system(), Files::default(), options.busy_timeout);
-        let mut file = Self { connection, path, busy_timeout, env, files, log_limit: Cell::new(LEFT_LOG) };
-        file.set_up(options)?;
+        check_only_path(path)?;
+        check_log(options)?;
+        let file = Self::connect(options)?;
+        if file.format == Format::Second {
+            return Ok(file);
+        }
+        drop(file);
+        if let Err(error) = alone(path).and_then(|mut connection| migrate(&mut connection)) {
+            tracing::debug!(path = %path.display(), %error, "the file keeps its first format for now");
+        }
+        Self::connect(options)
+    }
+
+    fn connect(options: &Options) -> Result<Self> {
+        let mut file = Self {
+            connection: connection(&options.path).map_err(|error| explain(&options.path, error))?,
+            format: Format::Second,
+            path: options.path.clone(),
+            busy_timeout: options.busy_timeout,
+            is_durable: options.is_durable,
+            env: Env::system(),
+            files: Files::default(),
+            log_limit: Cell::new(LEFT_LOG),
+        };
+        file.format = file.set_up(options)?;
         file.files = Files::opened(&file.path);
         file.checkpoint();
         Ok(file)
     }
 
-    fn set_up(&self, options: &Options) -> Result<()> {
-        // SQLite's own waits are too long for a lock, and do not cover each step. See `run`.
-        self.run(|connection| connection.busy_timeout(Duration::ZERO))?;
-        let is_new = self.is_new()?;
-        if is_new && !options.create {
-            return Err(missing(&self.path));
-        }
-        if self.run(|connection| connection.is_readonly("main"))? {
-            return Err(Error::new(ErrorKind::Denied, format!("{} {READ_ONLY}", self.path.display())));
-        }
-        if is_new {
+    fn set_up(&self, options: &Options) -> Result<Format> {
+        let mut format = self.read_format()?;
+        if format.is_none() {
+            if options.create == Create::Nothing {
+                return Err(missing(&self.path));
+            }
             let mode: String = self.run(|c| c.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)))?;
             if mode != "wal" {
                 let message = format!(
@@ -80,56 +91,68 @@ impl File {
                 );
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
-            let tx = self.write()?;
-            if self.is_new()? {
-                let marks = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};");
+            let tx = self.write(|| true)?;
+            format = self.read_format()?;
+            if format.is_none() {
+                let marks = format!("PRAGMA application_id = {APPLICATION_ID};");
                 tx.execute_batch(&(SCHEMA.to_owned() + &marks)).map_err(|error| self.explain(error))?;
             }
             tx.commit().map_err(|error| self.explain(error))?;
         }
-        let level = if options.is_durable { "FULL" } else { "NORMAL" };
-        let settings = format!("PRAGMA synchronous = {level}; PRAGMA wal_autocheckpoint = 0");
-        self.run(|connection| connection.execute_batch(&settings))
+        self.run(|connection| connection.execute_batch("PRAGMA wal_autocheckpoint = 0"))?;
+        self.set_durable(self.is_durable)?;
+        Ok(format.unwrap_or(Format::Second))
     }
 
-    /// Whether the file is empty.
+    fn set_durable(&self, is_durable: bool) -> Result<()> {
+        let setting = if is_durable { "PRAGMA synchronous = FULL" } else { "PRAGMA synchronous = NORMAL" };
+        self.run(|connection| connection.execute_batch(setting))
+    }
+
+    /// Runs `work` in a transaction that is on the disk when this returns, whatever the option `synchronous` says.
+    pub(super) fn write_durably<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
+        self.set_durable(true)?;
+        let written = self.write(|| true).and_then(|tx| {
+            let value = work(&tx).map_err(|error| self.explain(error))?;
+            self.commit(tx).map(|()| value)
+        });
+        // If this fails, later transactions are only slower.
+        let _ = self.set_durable(self.is_durable);
+        self.checkpoint();
+        written
+    }
+
+    /// `None` if the file is empty.
     ///
     /// # Errors
     ///
-    /// If it contains something else than a store of this version.
-    fn is_new(&self) -> Result<bool> {
+    /// If it contains something else than a store of a known format.
+    fn read_format(&self) -> Result<Option<Format>> {
         let sql = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
                    FROM pragma_application_id, pragma_user_version";
         let (application, version, tables): (i64, i64, i64) =
             self.run(|c| c.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))))?;
         let found = match (application, version) {
-            (APPLICATION_ID, VERSION) => return Ok(false),
-            (0, 0) if tables == 0 => return Ok(true),
-            (APPLICATION_ID, _) => "was made by another version of tenure",
-            _ => "is a SQLite database with something else in it",
+            (APPLICATION_ID, 1) => return Ok(Some(Format::First)),
+            (APPLICATION_ID, 2) => return Ok(Some(Format::Second)),
+            (0, 0) if tables == 0 => return Ok(None),
+            (APPLICATION_ID, _) => "was made by another version of tenure. It was left alone. Upgrade this program",
+            _ => "is a SQLite database with something else in it. It was left alone. Use another file",
         };
-        let message = format!("{} {found}. It was left alone. Use another file", self.path.display());
+        let message = format!("{} {found}", self.path.display());
         Err(Error::new(ErrorKind::Foreign, message))
     }
 
     /// Runs a statement. While others keep the file locked, it tries again.
     pub(super) fn run<'a, T>(&'a self, mut statement: impl FnMut(&'a Connection) -> rusqlite::Result<T>) -> Result<T> {
-        let deadline = self.env.now() + self.busy_timeout;
-        let mut pause = Duration::from_micros(50);
-        loop {
-            match statement(&self.connection) {
-                Err(error) if is_busy(&error) && self.env.now() < deadline => {
-                    self.env.pause(self.env.jitter(pause));
-                    pause = (pause * 2).min(Duration::from_millis(2));
-                }
-                done => return done.map_err(|error| self.explain(error)),
-            }
-        }
+        retry(&self.env, self.busy_timeout, || true, || statement(&self.connection))
+            .map_err(|error| self.explain(error))
     }
 
-    /// Begins a transaction that writes. It waits for those of other processes.
-    pub(super) fn write(&self) -> Result<Transaction<'_>> {
-        let tx = self.run(|connection| Transaction::new_unchecked(connection, TransactionBehavior::Immediate))?;
+    /// Begins a transaction that writes. It waits for those of other processes, and tries more often while it `is_urgent`.
+    pub(super) fn write(&self, is_urgent: impl FnMut() -> bool) -> Result<Transaction<'_>> {
+        let begin = || Transaction::new_unchecked(&self.connection, TransactionBehavior::Immediate);
+        let tx = retry(&self.env, self.busy_timeout, is_urgent, begin).map_err(|error| self.explain(error))?;
         // The wait may have taken long.
         self.check_in_place()?;
         Ok(tx)
@@ -137,7 +160,7 @@ impl File {
 
     /// Checks that the paths still lead to the files that are open here.
     pub(super) fn check_in_place(&self) -> Result<()> {
-        self.files.check()
+        self.files.check(self.env.wall())
     }
 
     /// Moves a long log to the file, and cuts it.
@@ -173,14 +196,61 @@ impl File {
     }
 }
 
+/// A connection that has not read anything yet.
+fn connection(path: &Path) -> rusqlite::Result<Connection> {
+    let connection =
+        Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    // SQLite's own waits are too long for a lock, and do not cover each step. See `retry`.
+    connection.busy_timeout(Duration::ZERO)?;
+    // Even reading would create a log that belongs to this user, and that keeps the file's owner out.
+    if connection.is_readonly("main")? {
+        return Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_READONLY), None));
+    }
+    Ok(connection)
+}
+
+/// A connection that keeps all others out of a store's file. It is busy, and creates no log, if anybody else has the file open.
+fn alone(path: &Path) -> rusqlite::Result<Connection> {
+    let connection = connection(path)?;
+    connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA user_version")?;
+    Ok(connection)
+}
+
+/// Refuses a file whose log was removed while others use it. SQLite would begin a second log, in which their locks are free.
+fn check_log(Options { path, busy_timeout, .. }: &Options) -> Result<()> {
+    // The log is also missing for a moment while another process opens or closes the file.
+    let is_new = || path.metadata().is_ok_and(|file| file.len() == 0);
+    let check = || if is_new() || missing_beside(path).is_none() { Ok(()) } else { alone(path).map(drop) };
+    match (retry(&Env::system(), *busy_timeout, || false, check), missing_beside(path)) {
+        (Err(error), Some(missing)) if is_busy(&error) => Err(removed_in_use(&missing)),
+        (checked, _) => checked.map_err(|error| explain(path, error)),
+    }
+}
+
+/// Repeats an attempt while others keep the file locked, for at most `limit`.
+fn retry<T>(
+    env: &Env,
+    limit: Duration,
+    mut is_urgent: impl FnMut() -> bool,
+    mut attempt: impl FnMut() -> rusqlite::Result<T>,
+) -> rusqlite::Result<T> {
+    let (deadline, mut pause) = (env.now() + limit, Duration::from_micros(50));
+    loop {
+        match attempt() {
+            Err(error) if is_busy(&error) && env.now() < deadline => {
+                env.pause(env.jitter(pause));
+                pause = (pause * 2).min(if is_urgent() { PAUSES.0 } else { PAUSES.1 });
+            }
+            done => return done,
+        }
+    }
+}
+
 /// SQLite returns `PROTOCOL` when very many processes open the file at once.
 fn is_busy(error: &rusqlite::Error) -> bool {
     use ErrorCode::{DatabaseBusy, DatabaseLocked, FileLockingProtocolFailed};
     matches!(error.sqlite_error_code(), Some(DatabaseBusy | DatabaseLocked | FileLockingProtocolFailed))
 }
-
-const READ_ONLY: &str = "cannot be written: its file system is mounted read-only, or this user lacks the right to write to the \
-                         file, to its folder, or to its -wal and -shm files";
 
 fn missing(path: &Path) -> Error {
     Error::new(ErrorKind::Missing, format!("there is no store yet at {}", path.display()))
@@ -194,7 +264,10 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             ErrorKind::Unavailable,
             "was kept locked by another process. End its transaction (fuser shows the process), or set a longer busy_timeout",
         ),
-        Some(ReadOnly | PermissionDenied | CannotOpen) => (ErrorKind::Denied, READ_ONLY),
+        Some(ReadOnly | PermissionDenied | CannotOpen) => {
+            let message = format!("{} cannot be written: {}", path.display(), why_denied(path));
+            return Error::with_source(ErrorKind::Denied, message, error);
+        }
         // A disk without room for the shared memory is a failure of the system.
         Some(DiskFull | SystemIoFailure) => (ErrorKind::Unavailable, "cannot be written: its disk is full or fails"),
         Some(NotADatabase) => {

@@ -17,10 +17,11 @@ use tokio::sync::oneshot;
 
 use self::clock::Clock;
 use self::file::File;
+use self::format::Format;
 use self::inbox::{Receiver, send};
-use self::options::Options;
+use self::options::{Create, Options};
 use self::worker::{Request, Worker};
-use super::{Capabilities, HoldListener, Hub, Snapshot, Store, Watch};
+use super::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
 use crate::base::env::spawn_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -28,7 +29,9 @@ use crate::record::{Inbox, Notification, Op, Reply, RequestId};
 
 mod clock;
 mod file;
+mod format;
 mod inbox;
+mod notes;
 mod options;
 mod place;
 mod worker;
@@ -44,7 +47,7 @@ mod worker;
 /// | --- | --- |
 /// | `?busy_timeout=1500ms` | how long an operation waits for transactions of other processes |
 /// | `?synchronous=normal` | or `full`: the store answers when the transaction is on the disk |
-/// | `?create=true` | creates a missing file; `false`: does not |
+/// | `?create=true` | creates a missing file; `false`: does not; `all`: creates its folders too |
 ///
 /// Only this user can use a new file (mode 0600). Its group can use it as well (0660) if the umask lets the group write, or if the
 /// folder has the set-group-ID bit and its group may write to it. Anybody who can read the file can release the locks in it.
@@ -69,6 +72,7 @@ pub struct Sqlite(Arc<Inner>);
 struct Inner {
     path: PathBuf,
     is_durable: bool,
+    format: Format,
     hub: Hub,
     /// `None` on systems without such notifications.
     receiver: Option<Receiver>,
@@ -88,7 +92,7 @@ impl Sqlite {
     ///
     /// * [`ErrorKind::Denied`] if this user may not write to the file or its folder;
     /// * [`ErrorKind::Missing`] if there is no such folder;
-    /// * [`ErrorKind::Foreign`] if the file is something else, or of another version;
+    /// * [`ErrorKind::Foreign`] if the file is something else, or of a later version;
     /// * [`ErrorKind::Corrupt`] if it is damaged;
     /// * [`ErrorKind::Unsupported`] if it has several hard links or is a mount point;
     /// * [`ErrorKind::Unavailable`] if others kept it locked, or the disk is full;
@@ -126,14 +130,14 @@ impl Sqlite {
 
     fn with(options: &Options) -> Result<Self> {
         let file = File::open(options)?;
-        let (clock, hub) = (Clock::of(&file)?, Hub::new());
+        let (clock, hub, format) = (Clock::of(&file)?, Hub::new(), file.format);
         let receiver = Receiver::new(hub.clone()).ok();
         let inbox = receiver.as_ref().map_or_else(|| Inbox::from(""), |receiver| receiver.name.clone());
         let ((requests, arrived), (jobs, queue)) = (mpsc::channel(), mpsc::channel::<Job>());
         let worker = Worker { file, clock, hub: hub.clone(), inbox, requests: arrived };
         let (path, is_durable) = (options.path.clone(), options.is_durable);
         spawn("tenure-sqlite", &path, move || queue.into_iter().for_each(|job| job(&worker)))?;
-        Ok(Self(Arc::new(Inner { path, is_durable, hub, receiver, requests, jobs })))
+        Ok(Self(Arc::new(Inner { path, is_durable, format, hub, receiver, requests, jobs })))
     }
 
     /// Runs `work` on the store's thread.
@@ -166,7 +170,7 @@ pub use self::{file::explain as sqlite_explain, place::create as sqlite_create};
 ///
 /// [`ErrorKind::Invalid`] for an invalid URL.
 pub fn sqlite_options(url: &str) -> Result<(PathBuf, std::time::Duration, bool)> {
-    Options::parse(url).map(|options| (options.path, options.busy_timeout, options.create))
+    Options::parse(url).map(|options| (options.path, options.busy_timeout, options.create != Create::Nothing))
 }
 
 impl fmt::Debug for Sqlite {
@@ -190,7 +194,8 @@ impl Store for Sqlite {
 
     fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
         self.0.hub.listen(holders);
-        self.0.receiver.is_some()
+        // Processes that need the first format do not notify holders.
+        self.0.receiver.is_some() && self.0.format == Format::Second
     }
 
     async fn notify(&self, _key: &Key, notification: Notification) {
@@ -199,7 +204,20 @@ impl Store for Sqlite {
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
         let key = key.clone();
-        self.run(move |worker| worker.read(&key)).await
+        self.run(move |worker| worker.read(&[key])?.swap_remove(0)).await
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let all = keys.to_vec();
+        self.run(move |worker| worker.read(&all)).await.unwrap_or_else(|error| vec![Err(error); keys.len()])
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.run(|worker| worker.file.check_in_place()).await
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {

@@ -11,6 +11,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::base::duration::parse;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::store::url::{Url, short};
 
 /// The file and the options of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +22,16 @@ pub(super) struct Options {
     pub(super) busy_timeout: Duration,
     /// Whether the store answers only when a transaction is on the disk.
     pub(super) is_durable: bool,
-    /// Whether a missing file is created.
-    pub(super) create: bool,
+    pub(super) create: Create,
+}
+
+/// What is created if it is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Create {
+    Nothing,
+    File,
+    /// The file, and the folders on the way to it.
+    Folders,
 }
 
 impl Options {
@@ -34,7 +43,7 @@ impl Options {
             let message = format!("invalid path of a SQLite file {path:?}: {error}");
             Error::with_source(ErrorKind::Invalid, message, error)
         })?;
-        Ok(Self { path, busy_timeout: Duration::from_millis(1_500), is_durable: false, create: true })
+        Ok(Self { path, busy_timeout: Duration::from_millis(1_500), is_durable: false, create: Create::File })
     }
 
     /// Parses a URL.
@@ -43,11 +52,12 @@ impl Options {
     ///
     /// [`ErrorKind::Invalid`] for an invalid one.
     pub(super) fn parse(url: &str) -> Result<Self> {
-        let rest =
-            url.strip_prefix("sqlite:").ok_or_else(|| invalid(format!("invalid URL {url:?}: expected sqlite:path")))?;
-        let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        if !url.starts_with("sqlite:") {
+            return Err(invalid("invalid URL of a SQLite file: expected sqlite:path"));
+        }
+        let Url { path, options: mut given, .. } = Url::parse(url)?;
         // Messages omit the options, because the command may have added some.
-        let url = format!("sqlite:{path}");
+        let url = format!("sqlite:{}", short(path));
         let path = match path.strip_prefix("//") {
             Some(path) if path.starts_with('/') => path,
             Some(_) => {
@@ -60,28 +70,24 @@ impl Options {
         if path.is_empty() {
             return Err(invalid(format!("{url:?} names no file. Use sqlite:path")));
         }
-        let mut options = Self::new(Path::new(&*path))?;
-        for option in query.split('&').filter(|option| !option.is_empty()) {
-            options.set(option)?;
-        }
-        Ok(options)
-    }
-
-    fn set(&mut self, option: &str) -> Result<()> {
-        let (name, value) = option.split_once('=').unwrap_or((option, ""));
-        let time = parse(value).filter(|time| *time <= Duration::from_secs(60));
-        match (name, value, time) {
-            ("busy_timeout", _, Some(time)) => self.busy_timeout = time,
-            ("synchronous", "normal" | "full", _) => self.is_durable = value == "full",
-            ("create", "true" | "false", _) => self.create = value == "true",
-            _ => {
-                return Err(invalid(format!(
-                    "invalid option {option:?}. Use busy_timeout=500ms (up to 60s), synchronous=normal or full, or create=true or \
-                     false"
-                )));
-            }
-        }
-        Ok(())
+        let usual = Self::new(Path::new(&*path))?;
+        let time = |text: &str| parse(text).filter(|time| *time <= Duration::from_secs(60));
+        let create = |text: &str| match text {
+            "true" | "file" => Some(Create::File),
+            "false" | "nothing" => Some(Create::Nothing),
+            "all" => Some(Create::Folders),
+            _ => None,
+        };
+        given.keep_last();
+        let options = Self {
+            busy_timeout: given
+                .read("busy_timeout", "a time such as 500ms, up to 60s", time)?
+                .unwrap_or(usual.busy_timeout),
+            is_durable: given.choice("synchronous", &[("normal", false), ("full", true)])?.unwrap_or(usual.is_durable),
+            create: given.read("create", "true or false, or all for the folders too", create)?.unwrap_or(usual.create),
+            path: usual.path,
+        };
+        given.finish().map(|()| options)
     }
 }
 
@@ -98,7 +104,7 @@ mod tests {
         assert_eq!(path("sqlite:/a%20b/%25%3F"), Path::new("/a b/%?"));
         let options = Options::parse("sqlite:/x?busy_timeout=250ms&synchronous=full&create=false").unwrap();
         assert_eq!((options.busy_timeout, options.is_durable), (Duration::from_millis(250), true));
-        assert!(!options.create);
+        assert_eq!(options.create, Create::Nothing);
     }
 
     #[test]

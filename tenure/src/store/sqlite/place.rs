@@ -1,12 +1,19 @@
 //! The path of a file: creates the file, refuses one that has a second path, and notices when it is removed.
 
-use std::fs::{OpenOptions, Permissions};
+use std::fs::{DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::ErrorKind::{AlreadyExists, NotFound, PermissionDenied, ReadOnlyFilesystem};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use rustix::fs::{
+    Access, AtFlags, CWD, FlockOperation, Timespec, Timestamps, UTIME_NOW, access, fcntl_lock, utimensat,
+};
+use rustix::io::Errno;
+
+use crate::base::env::Micros;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::url::short;
 
 /// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so.
 ///
@@ -19,6 +26,15 @@ pub fn create(path: &Path) -> Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _only = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
 
+    // In this order, because another process may create the file and then its shared memory just now.
+    let [_, shared] = beside(path);
+    if shared.is_file()
+        && matches!(path.try_exists(), Ok(false))
+        && let Ok(shared) = OpenOptions::new().write(true).open(shared)
+        && let Err(Errno::AGAIN | Errno::ACCESS) = fcntl_lock(&shared, FlockOperation::NonBlockingLockExclusive)
+    {
+        return Err(removed_in_use(path));
+    }
     let folder = path.parent().unwrap_or(path);
     let file = match OpenOptions::new().write(true).create_new(true).mode(0o660).open(path) {
         Ok(file) => file,
@@ -27,10 +43,13 @@ pub fn create(path: &Path) -> Result<()> {
             let (kind, why) = match error.kind() {
                 NotFound => (ErrorKind::Missing, format!("there is no folder {}", folder.display())),
                 PermissionDenied | ReadOnlyFilesystem => (ErrorKind::Denied, error.to_string()),
+                AlreadyExists => (ErrorKind::Invalid, "it is a folder, a device, or a link to nothing".to_owned()),
                 _ => (ErrorKind::Invalid, error.to_string()),
             };
-            let message =
-                format!("{} cannot be made: {why}. Use a file in a folder that you may write to", path.display());
+            let message = format!(
+                "{} cannot be made: {why}. Use a file in a folder that you may write to",
+                short(&path.to_string_lossy())
+            );
             return Err(Error::with_source(kind, message, error));
         }
     };
@@ -41,6 +60,63 @@ pub fn create(path: &Path) -> Result<()> {
     // Some file systems have no modes.
     let _ = file.set_permissions(Permissions::from_mode(if is_shared { 0o660 } else { 0o600 }));
     Ok(())
+}
+
+/// Creates the missing folders on the way to a file, for this user alone.
+pub(super) fn create_folders(path: &Path) -> Result<()> {
+    let folder = path.parent().unwrap_or(path);
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|error| {
+        let is_denied = matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem);
+        let message = format!("{} cannot be made: {error}. Use another folder", short(&folder.to_string_lossy()));
+        Error::with_source(if is_denied { ErrorKind::Denied } else { ErrorKind::Invalid }, message, error)
+    })
+}
+
+/// The log and the shared memory of a file. SQLite follows symbolic links, and puts them beside the file that it finds.
+fn beside(path: &Path) -> [PathBuf; 2] {
+    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    ["-wal", "-shm"].map(|suffix| {
+        let mut path = resolved.clone().into_os_string();
+        path.push(suffix);
+        PathBuf::from(path)
+    })
+}
+
+/// The log or the shared memory, if it does not exist.
+pub(super) fn missing_beside(path: &Path) -> Option<PathBuf> {
+    beside(path).into_iter().find(|path| !path.exists())
+}
+
+pub(super) fn removed_in_use(path: &Path) -> Error {
+    let message = format!(
+        "{} is missing while another process uses the store, so its locks cannot be seen. Wait until that process ends, or stop it \
+         (fuser shows it). Keep cleaners of old files out of this folder",
+        path.display()
+    );
+    Error::new(ErrorKind::Unavailable, message)
+}
+
+/// Which file or folder keeps this user out, and what to do about it.
+pub(super) fn why_denied(path: &Path) -> String {
+    let [log, shared] = beside(path);
+    let files = [path, &log, &shared].map(|file| (file, Access::READ_OK | Access::WRITE_OK, "rw"));
+    let folder = log.parent().map(|folder| (folder, Access::WRITE_OK | Access::EXEC_OK, "rwx"));
+    let above = path.ancestors().skip(1).map(|folder| (folder, Access::EXEC_OK, "x"));
+    let why = files.into_iter().chain(folder).chain(above).find_map(|(path, needed, rights)| {
+        let (found, error, shown) = (path.metadata().ok()?, access(path, needed).err()?, path.display());
+        let (owner, group, mode) = (found.uid(), found.gid(), found.mode() & 0o7777);
+        Some(match error {
+            Errno::ROFS => "its file system is mounted read-only. Mount it writable".to_owned(),
+            _ if owner == rustix::process::getuid().as_raw() => format!("{shown} has the mode {mode:o}. Run chmod u+{rights} on it"),
+            _ => format!(
+                "{shown} belongs to user {owner} and group {group}, with the mode {mode:o}. Run as that user, or let them share it \
+                 with a group of yours (chgrp, and chmod g+{rights})"
+            ),
+        })
+    });
+    why.unwrap_or_else(|| {
+        "the system refused to open it. Check that it is a file, and the limit of open files".to_owned()
+    })
 }
 
 /// Refuses a file that others may open by another path. SQLite keeps its log and its shared memory beside the path that it
@@ -59,7 +135,7 @@ pub(super) fn check_only_path(path: &Path) -> Result<()> {
 /// Linux reports it since version 5.8.
 #[cfg(target_os = "linux")]
 fn is_mount_point(path: &Path) -> bool {
-    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+    use rustix::fs::{StatxAttributes, StatxFlags, statx};
     statx(CWD, path, AtFlags::empty(), StatxFlags::empty())
         .is_ok_and(|file| file.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
@@ -73,21 +149,24 @@ fn is_mount_point(_: &Path) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Files([(PathBuf, Identity); 3]);
 
+/// The age, in seconds, at which a file in use gets a new time.
+const YOUNG: i64 = 10;
+
 /// Device and inode; `None` if there is no file.
 type Identity = Option<(u64, u64)>;
 
 impl Files {
     /// Call it when SQLite has opened all of them.
     pub(super) fn opened(path: &Path) -> Self {
-        // SQLite follows symbolic links, and puts the other files beside the file that it finds.
-        let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let beside = |suffix| {
-            let mut path = resolved.clone().into_os_string();
-            path.push(suffix);
-            PathBuf::from(path)
-        };
-        Self([path.to_owned(), beside("-wal"), beside("-shm")].map(|path| {
-            let identity = identity(&path);
+        let [log, shared] = beside(path);
+        // SQLite gives them the file's mode, but this user's own group. That would keep the rest of the file's group out.
+        if let Some(file) = path.metadata().ok().filter(|file| file.mode() & 0o060 != 0) {
+            for path in [&log, &shared] {
+                let _ = std::os::unix::fs::lchown(path, None, Some(file.gid()));
+            }
+        }
+        Self([path.to_owned(), log, shared].map(|path| {
+            let identity = path.metadata().ok().map(identity);
             (path, identity)
         }))
     }
@@ -99,8 +178,20 @@ impl Files {
 
     /// Checks that the paths still lead to the files that are open here. If they do not, other processes have created new files,
     /// and grant locks that are held here.
-    pub(super) fn check(&self) -> Result<()> {
-        let Some((path, _)) = self.0.iter().find(|(path, opened)| identity(path) != *opened) else { return Ok(()) };
+    ///
+    /// It also keeps them young. SQLite writes only to the log for hours, and a cleaner of old files would remove the other two.
+    pub(super) fn check(&self, wall: Micros) -> Result<()> {
+        let is_gone = |(path, opened): &&(PathBuf, Identity)| {
+            let found = path.metadata().ok();
+            if found.as_ref().is_some_and(|file| file.mtime() + YOUNG < (wall / 1_000_000) as i64) {
+                // By its path, because closing a handle would end SQLite's locks.
+                let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+                let _ =
+                    utimensat(CWD, path, &Timestamps { last_access: now, last_modification: now }, AtFlags::empty());
+            }
+            found.map(identity) != *opened
+        };
+        let Some((path, _)) = self.0.iter().find(is_gone) else { return Ok(()) };
         let message = format!(
             "{} was removed or replaced while it was in use, so its locks are lost. Stop all processes that use it, and start them \
              again",
@@ -111,6 +202,6 @@ impl Files {
     }
 }
 
-fn identity(path: &Path) -> Identity {
-    path.metadata().ok().map(|file| (file.dev(), file.ino()))
+fn identity(file: Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
 }

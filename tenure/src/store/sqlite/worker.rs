@@ -1,13 +1,13 @@
 //! The operations on the records of a file.
 
-use std::iter;
 use std::sync::mpsc;
 
-use rusqlite::{Connection, OptionalExtension, Transaction, params};
+use rusqlite::{Connection, OptionalExtension, Transaction};
 use tokio::sync::oneshot;
 
 use super::clock::Clock;
 use super::file::File;
+use super::format::Format;
 use super::inbox::send;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -38,10 +38,17 @@ impl Worker {
     pub(super) fn apply(&self) {
         // The call for an earlier request may have taken all of them.
         let Ok(first) = self.requests.try_recv() else { return };
-        let tx = self.file.write();
-        // More may have arrived while it waited for other processes.
-        let requests = iter::once(first).chain(self.requests.try_iter().take(MOST));
-        let requests: Vec<Request> = requests.filter(|request| !request.reply_to.is_closed()).collect();
+        let mut requests = vec![first];
+        // More may arrive while it waits for other processes.
+        let mut gather = || {
+            requests.extend(self.requests.try_iter().take(MOST - requests.len()));
+            requests.iter().any(|request| !matches!(request.op, Op::Acquire(_)))
+        };
+        let tx = self.file.write(&mut gather);
+        gather();
+        requests.retain(|request| !request.reply_to.is_closed());
+        // The operations on one lock keep their order.
+        requests.sort_by(|one, other| one.key.cmp(&other.key));
         let replies = tx.and_then(|tx| self.carry_out(tx, &requests));
         let replies = replies.unwrap_or_else(|error| requests.iter().map(|_| Err(error.clone())).collect());
         for (request, reply) in requests.into_iter().zip(replies) {
@@ -54,8 +61,12 @@ impl Worker {
     /// An error of SQLite rolls back the whole transaction. An error of a single operation is its answer.
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
         let mut notifications = Vec::new();
-        let replies = requests.iter().map(|request| self.apply_one(&tx, request, &mut notifications));
-        let replies = replies.collect::<rusqlite::Result<_>>().map_err(|error| self.file.explain(error))?;
+        let mut replies = Vec::with_capacity(requests.len());
+        for requests in requests.chunk_by(|one, other| one.key == other.key) {
+            replies.extend(
+                self.apply_to_lock(&tx, requests, &mut notifications).map_err(|error| self.file.explain(error))?,
+            );
+        }
         self.purge(&tx).map_err(|error| self.file.explain(error))?;
         self.file.commit(tx)?;
         // These go before the answers, because the process may end as soon as it has them.
@@ -65,26 +76,30 @@ impl Worker {
         Ok(replies)
     }
 
-    fn apply_one(
+    /// Carries out operations on one lock. Its record may be long, so it is read and written once for all of them.
+    fn apply_to_lock(
         &self,
         tx: &Transaction<'_>,
-        Request { key, op, .. }: &Request,
+        requests: &[Request],
         notifications: &mut Vec<Notification>,
-    ) -> rusqlite::Result<Result<Reply>> {
-        let before = match load(tx, key)? {
+    ) -> rusqlite::Result<Vec<Result<Reply>>> {
+        let key = &requests[0].key;
+        let before = match load(tx, self.file.format, key)? {
             Ok(record) => record,
-            Err(error) => return Ok(Err(error)),
+            Err(error) => return Ok(vec![Err(error); requests.len()]),
         };
-        let (mut record, now) = (before.clone(), self.clock.now());
-        let (reply, of_this) = record.apply(op, now, &self.inbox);
-        if record.expires <= now {
+        let (mut record, mut replies) = (before.clone(), Vec::new());
+        for request in requests {
+            let (reply, of_this) = record.apply(&request.op, self.clock.now(), &self.inbox);
+            replies.push(Ok(reply));
+            notifications.extend(of_this);
+        }
+        if record.expires <= self.clock.now() {
             tx.prepare_cached("DELETE FROM record WHERE name = ?1")?.execute([key.as_str()])?;
         } else if record != before {
-            let save = "INSERT OR REPLACE INTO record VALUES (?1, ?2, ?3)";
-            tx.prepare_cached(save)?.execute(params![key.as_str(), record.to_bytes(), record.expires as i64])?;
+            self.file.format.save(tx, key.as_str(), &record)?;
         }
-        notifications.extend(of_this);
-        Ok(Ok(reply))
+        Ok(replies)
     }
 
     /// Deletes records that have expired without a release. One of the processes does so, once a second.
@@ -100,11 +115,14 @@ impl Worker {
         Ok(())
     }
 
-    pub(super) fn read(&self, key: &Key) -> Result<Snapshot> {
+    pub(super) fn read(&self, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
         self.file.check_in_place()?;
-        let record = self.file.run(|connection| load(connection, key))??;
+        let records: Vec<_> = self.file.run(|connection| {
+            let tx = connection.unchecked_transaction()?;
+            keys.iter().map(|key| load(&tx, self.file.format, key)).collect()
+        })?;
         let now = self.clock.now();
-        Ok(Snapshot { record: record.snapshot_at(now), now })
+        Ok(records.into_iter().map(|record| Ok(Snapshot { record: record?.snapshot_at(now), now })).collect())
     }
 
     pub(super) fn scan(&self) -> Result<Vec<Key>> {
@@ -118,15 +136,15 @@ impl Worker {
     }
 }
 
-fn load(connection: &Connection, key: &Key) -> rusqlite::Result<Result<Record>> {
+fn load(connection: &Connection, format: Format, key: &Key) -> rusqlite::Result<Result<Record>> {
     let mut find = connection.prepare_cached("SELECT value FROM record WHERE name = ?1")?;
     let value: Option<Vec<u8>> = find.query_row([key.as_str()], |row| row.get(0)).optional()?;
-    let record = value.map_or(Some(Record::default()), |value| Record::from_bytes(&value));
+    let record = value.map_or(Some(Record::default()), |value| format.decode(&value));
     Ok(record.ok_or_else(|| {
         let message = format!(
-            "lock {key:?}: the file has something else under this name, or a record of another version. It was left alone. Use \
-             another name, or remove it"
+            "lock {key:?}: its record in the file is damaged. It was left alone. Use another name, or delete its row of the table \
+             `record` when nobody holds the lock"
         );
-        Error::new(ErrorKind::Foreign, message)
+        Error::new(ErrorKind::Corrupt, message)
     }))
 }
