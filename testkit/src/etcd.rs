@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::redis::in_memory;
-use crate::{eventually, free_port, watch};
+use crate::{Certificates, eventually, free_port, watch};
 
 /// A member of an etcd cluster of one's own, on free loopback ports, with its files in a folder that goes with it.
 #[derive(Debug)]
@@ -28,6 +28,26 @@ impl Etcd {
 
     /// Starts a cluster, and waits until all its members answer.
     pub fn start_cluster(members: usize) -> Vec<Self> {
+        Self::start_with(members, |_| Vec::new())
+    }
+
+    /// Starts one member with a second port, which it returns. That port speaks TLS, and wants a client certificate.
+    pub fn start_tls(certificates: &Certificates) -> (Self, u16) {
+        let port = free_port();
+        let options = |plain: &str| {
+            vec![
+                format!("--listen-client-urls={plain},https://127.0.0.1:{port}"),
+                format!("--cert-file={}", certificates.path("server.pem")),
+                format!("--key-file={}", certificates.path("server.key")),
+                format!("--trusted-ca-file={}", certificates.path("ca.pem")),
+                "--client-cert-auth".to_owned(),
+            ]
+        };
+        (Self::start_with(1, options).pop().expect("one was started"), port)
+    }
+
+    /// `more` gives further options, for the URL of a member.
+    fn start_with(members: usize, more: impl Fn(&str) -> Vec<String>) -> Vec<Self> {
         let peers: Vec<String> = (0..members).map(|_| format!("http://127.0.0.1:{}", free_port())).collect();
         let named: Vec<String> = peers.iter().enumerate().map(|(n, peer)| format!("member-{n}={peer}")).collect();
         let start = |(n, peer): (usize, &String)| {
@@ -43,8 +63,10 @@ impl Etcd {
                 ("initial-advertise-peer-urls", peer),
                 ("initial-cluster", &named.join(",")),
                 ("log-level", "error"),
+                ("bcrypt-cost", "4"),
             ];
-            let options: Vec<String> = options.iter().map(|(name, value)| format!("--{name}={value}")).collect();
+            let options: Vec<String> =
+                options.iter().map(|(name, value)| format!("--{name}={value}")).chain(more(&client)).collect();
             let server = launch(&options);
             let watchman = watch(server.id(), dir.path());
             Self { dir, port, options, server, watchman }
@@ -77,6 +99,13 @@ impl Etcd {
         String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
     }
 
+    /// How many bytes it has sent to its clients.
+    pub fn bytes_sent(&self) -> f64 {
+        let metrics = self.get("/metrics").expect("etcd answers");
+        let bytes = metrics.lines().find_map(|line| line.strip_prefix("etcd_network_client_grpc_sent_bytes_total "));
+        bytes.and_then(|bytes| bytes.parse().ok()).expect("etcd has this metric")
+    }
+
     /// Stops the process from running (SIGSTOP); it keeps its connections.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
@@ -105,13 +134,13 @@ impl Etcd {
     }
 
     fn wait(&self) {
-        eventually("etcd answers", || {
-            let Ok(mut stream) = TcpStream::connect(("127.0.0.1", self.port)) else { return false };
-            let mut reply = String::new();
-            let asked =
-                stream.write_all(b"GET /health HTTP/1.0\r\n\r\n").and_then(|()| stream.read_to_string(&mut reply));
-            asked.is_ok() && reply.contains("\"health\":\"true\"")
-        });
+        eventually("etcd answers", || self.get("/health").is_ok_and(|reply| reply.contains("\"health\":\"true\"")));
+    }
+
+    fn get(&self, path: &str) -> std::io::Result<String> {
+        let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", self.port))?, String::new());
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+        stream.read_to_string(&mut reply).map(|_| reply)
     }
 
     fn signal(&self, signal: Signal) {

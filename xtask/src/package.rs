@@ -11,8 +11,9 @@ const SUMMARY: &str = "runs a command under a distributed lock, and shows who ho
 pub(crate) fn main() -> Outcome {
     let target = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
     servers::ensure_musl()?;
+    servers::ensure_protoc()?;
     run(command("rustup").args(["target", "add", &target]))?;
-    run(&mut cargo(&format!("build --release --package tenure-cli --target {target}")))?;
+    run(&mut cargo(&format!("build --release --package tenure-cli --features etcd --target {target}")))?;
     package(&target_folder().join(target).join("release/tenure"))
 }
 

@@ -67,7 +67,7 @@ pub use breaker::{Breaker, BreakerBuilder, BreakerState};
 #[doc(hidden)]
 pub use commit::{Commit, CommitHold, CommitStep, CommitStore, Verdict};
 #[cfg(feature = "etcd")]
-pub use etcd::Etcd;
+pub use etcd::{Etcd, EtcdBuilder};
 pub use lazy::Lazy;
 pub use memory::Memory;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]

@@ -5,6 +5,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod connecting;
+mod crowd;
 
 use std::sync::Arc;
 
@@ -159,9 +161,14 @@ async fn a_login_is_checked_and_sees_only_its_prefix() {
         server.etcdctl(&command.split(' ').collect::<Vec<_>>());
     }
     let url = |login: &str, prefix: &str| format!("etcd://{login}127.0.0.1:{}?prefix={prefix}", server.port());
-    for (login, prefix) in [("", "app"), ("app:wrong@", "app"), ("app:p%40ss@", "other")] {
+    for (login, prefix, advice) in [
+        ("", "app", "wants a login"),
+        ("app:wrong@", "app", "Correct the user"),
+        ("app:p%40ss@", "other", "readwrite other/"),
+    ] {
         let error = within(Etcd::connect(&url(login, prefix))).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
+        assert!(error.to_string().contains(advice), "{error}");
     }
     let client = client(&url("app:p%40ss@", "app")).await;
     within(client.lock("a")).await.unwrap().release().await.unwrap();

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget, TxnOp, TxnOpResponse, TxnResponse};
+use etcd_client::{GetOptions, KeyValue, TxnOp, TxnOpResponse, TxnResponse};
 use siphasher::sip::SipHasher13;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Micros, Record, RequestId};
+use crate::record::{Entry, Micros, Record, RequestId};
 
 /// The keys of a lock.
 pub(super) struct Keys {
@@ -18,6 +18,8 @@ pub(super) struct Keys {
 
 /// The number of clocks, which stay for ever. Locks with the same clock delay each other a little.
 const CLOCKS: u64 = 1024;
+/// How many requests of a lock an operation reads at first.
+const SAMPLE: i64 = 32;
 
 impl Keys {
     pub(super) fn new(prefix: &str, lock: &Key) -> Self {
@@ -30,24 +32,47 @@ impl Keys {
         format!("{}{id}", self.folder)
     }
 
-    /// Reads the clock and the requests, of which the oldest come first.
-    pub(super) fn read(&self) -> [TxnOp; 2] {
-        let requests = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
-        [TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(requests))]
+    /// Reads the clock and all requests.
+    pub(super) fn read(&self) -> Vec<TxnOp> {
+        vec![TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(GetOptions::new().with_prefix()))]
+    }
+
+    /// Reads the clock, the requests with the lowest ids, and the request `id`. Ids are random, so this is a random sample.
+    pub(super) fn sample(&self, id: RequestId) -> Vec<TxnOp> {
+        let sample = GetOptions::new().with_prefix().with_limit(SAMPLE);
+        vec![
+            TxnOp::get(&*self.clock, None),
+            TxnOp::get(&*self.folder, Some(sample)),
+            TxnOp::get(self.request(id), None),
+        ]
     }
 }
 
-/// The name of the lock whose request has that key, in the folder of all locks.
-pub(super) fn name(folder: &str, key: &KeyValue) -> Option<Key> {
-    let (name, _) = key.key_str().ok()?.strip_prefix(folder)?.split_once('/')?;
-    Key::new(name.replace("%2F", "/").replace("%25", "%")).ok()
+/// The name of a lock by the key of a request, without the folder of all locks.
+pub(super) fn name(key: &str) -> Option<Key> {
+    Key::new(key.split_once('/')?.0.replace("%2F", "/").replace("%25", "%")).ok()
+}
+
+/// The reply to one reading request.
+#[derive(Default)]
+pub(super) struct Found {
+    pub(super) keys: Vec<KeyValue>,
+    /// How many keys there are, also beyond the request's limit.
+    count: usize,
+    revision: i64,
 }
 
 /// What was found for each of the reading requests in a transaction.
-pub(super) fn found(reply: &TxnResponse) -> impl Iterator<Item = Vec<KeyValue>> {
-    reply.op_responses().into_iter().map(|range| match range {
-        TxnOpResponse::Get(mut range) => range.take_kvs(),
-        _ => Vec::new(),
+pub(super) fn found(reply: &TxnResponse) -> impl Iterator<Item = Found> {
+    let revision = reply.header().map_or(0, |header| header.revision());
+    reply.op_responses().into_iter().map(move |range| match range {
+        TxnOpResponse::Get(mut range) => {
+            let keys = range.take_kvs();
+            // Some versions stop counting at the limit.
+            let count = (range.count() as usize).max(keys.len() + usize::from(range.more()));
+            Found { keys, count, revision }
+        }
+        _ => Found::default(),
     })
 }
 
@@ -55,6 +80,10 @@ pub(super) fn found(reply: &TxnResponse) -> impl Iterator<Item = Vec<KeyValue>> 
 pub(super) struct Lock {
     pub(super) record: Record,
     pub(super) requests: HashMap<RequestId, Request>,
+    /// Otherwise the requests are a sample.
+    pub(super) is_whole: bool,
+    /// How many requests etcd has.
+    pub(super) count: usize,
     /// The time. It is later than each change of the lock.
     pub(super) now: Micros,
     /// The revision of the clock.
@@ -65,37 +94,57 @@ pub(super) struct Lock {
 
 pub(super) struct Request {
     pub(super) revision: i64,
+    pub(super) created: i64,
     pub(super) lease: i64,
     /// How long the lease lasted when it was new.
     pub(super) ttl: Micros,
+    limit: u32,
 }
 
 /// When somebody asks again about a request that should have expired.
 const OVERDUE: Micros = 500_000;
 
 impl Lock {
-    /// The lock by the reply to [`Keys::read`].
-    pub(super) fn new(reply: &TxnResponse, wall: Micros) -> Result<Self> {
-        let mut found = found(reply);
-        let clock = found.next().and_then(|mut clock| clock.pop());
-        let time = clock.as_ref().map_or(Some(0), |clock| clock.value_str().ok()?.parse().ok());
-        let last: Micros = time.ok_or_else(damaged)?;
+    /// The lock by the replies to [`Keys::read`] or [`Keys::sample`].
+    pub(super) fn new(mut found: impl Iterator<Item = Found>, wall: Micros) -> Result<Self> {
+        let clock = found.next().and_then(|mut clock| clock.keys.pop());
+        let time = |clock: &KeyValue| {
+            let time = clock.value_str().ok().and_then(|time| time.parse().ok());
+            time.filter(|time| *time < 1 << 53).ok_or_else(|| unreadable(ErrorKind::Corrupt, clock))
+        };
+        let last: Micros = clock.as_ref().map_or(Ok(0), time)?;
+        let Found { mut keys, count, revision } = found.next().unwrap_or_default();
+        let is_whole = keys.len() == count;
+        keys.extend(found.flat_map(|own| own.keys));
+        keys.sort_by(|one, other| (one.create_revision(), one.key()).cmp(&(other.create_revision(), other.key())));
+        keys.dedup_by(|one, other| one.key() == other.key());
         // Clients ignore notifications that are older than the last reply, in milliseconds.
         let now = wall.max(last + 1_000);
         let (mut record, mut requests) = (Record::default(), HashMap::new());
-        for key in found.flatten() {
+        for key in keys {
             let id = key.key_str().ok().and_then(|key| RequestId::parse(key.rsplit('/').next()?));
-            let (id, part) = id.zip(Record::from_bytes(key.value())).ok_or_else(damaged)?;
-            requests.insert(id, Request { revision: key.mod_revision(), lease: key.lease(), ttl: part.expires });
-            if !part.is_empty() {
-                record.limit = part.limit;
-            }
+            let id = id.ok_or_else(|| unreadable(ErrorKind::Foreign, &key))?;
+            let part = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, &key))?;
+            requests.insert(
+                id,
+                Request {
+                    revision: key.mod_revision(),
+                    created: key.create_revision(),
+                    lease: key.lease(),
+                    ttl: part.expires,
+                    limit: part.limit,
+                },
+            );
             record.fence = record.fence.max(part.fence);
             record.holders.extend(part.holders);
             record.queue.extend(part.queue);
             record.tombstones.extend(part.tombstones);
         }
         record.holders.sort_by_key(|holder| holder.fence);
+        // The lock may have got another limit just before a waiter joined. Such a waiter does not count, and is refused when it asks.
+        let limit = |entry: &Entry| requests.get(&entry.id).map_or(0, |request: &Request| request.limit);
+        record.limit = record.holders.first().or(record.queue.first()).map_or(0, limit);
+        record.queue.retain(|waiter| limit(waiter) == record.limit);
         // Owners that hold the lock wait ahead of all others.
         let owners: Vec<_> = record.holders.iter().filter_map(|holder| holder.owner.clone()).collect();
         record.queue.sort_by_key(|waiter| waiter.owner.as_ref().is_none_or(|owner| !owners.contains(owner)));
@@ -106,20 +155,33 @@ impl Lock {
             *until = (*until).clamp(now + OVERDUE, now + ttl.max(OVERDUE));
         }
         record.expires = Micros::MAX;
-        let revision = reply.header().map_or(0, |header| header.revision());
-        Ok(Self { record, requests, now, clock: clock.map_or(0, |clock| clock.mod_revision()), revision })
+        Ok(Self {
+            record,
+            requests,
+            is_whole,
+            count,
+            now,
+            clock: clock.map_or(0, |clock| clock.mod_revision()),
+            revision,
+        })
+    }
+
+    /// The entry of a holder or a waiter.
+    pub(super) fn entry(&self, id: RequestId) -> Option<&Entry> {
+        self.record.holders.iter().chain(&self.record.queue).find(|entry| entry.id == id)
     }
 }
 
 /// What is stored for one request, with the ttl of its lease as its expiry. `None` if the request is nothing to the lock.
 pub(super) fn part(record: &Record, id: RequestId, ttl: Micros) -> Option<Vec<u8>> {
-    let mut part = Record { expires: ttl, ..record.clone() };
-    part.holders.retain(|entry| entry.id == id);
-    part.queue.retain(|entry| entry.id == id);
-    part.tombstones.retain(|tombstone| tombstone.id == id);
+    let own = |entries: &[Entry]| entries.iter().filter(|entry| entry.id == id).cloned().collect();
+    let tombstones = record.tombstones.iter().filter(|tombstone| tombstone.id == id).cloned().collect();
+    let part = Record { expires: ttl, holders: own(&record.holders), queue: own(&record.queue), tombstones, ..*record };
     (!part.is_empty() || !part.tombstones.is_empty()).then(|| part.to_bytes())
 }
 
-fn damaged() -> Error {
-    Error::new(ErrorKind::Corrupt, "etcd has something under this lock's name that no version of tenure has written")
+pub(super) fn unreadable(kind: ErrorKind, key: &KeyValue) -> Error {
+    let what = if kind == ErrorKind::Foreign { "is not one of tenure" } else { "is damaged" };
+    let key = String::from_utf8_lossy(key.key());
+    Error::new(kind, format!("the key {key:?} in etcd {what}. It was left alone. Delete it, or use another prefix"))
 }

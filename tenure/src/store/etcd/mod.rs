@@ -4,31 +4,39 @@
 //!   tenure/lock/<name>/<request id>      a holder, a waiter or a tombstone, on a lease of its own
 //!   tenure/clock/<number>                when one of the locks with that number was changed last
 //!   tenure/inbox/<client>/<text>         a notification
-//!
-//!   apply: read the lock's keys and its clock ──▶ Record::apply ──▶ write what has changed, if the clock is still the same
+//!   tenure/note/<name>                   a note
 //! ```
 //!
 //! etcd alone decides what has expired: a request holds the lock, or waits for it, for as long as its key exists.
+//! `operation.rs` has the steps of an operation, and `plan.rs` what it writes.
 
 use std::fmt;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use async_trait::async_trait;
-use etcd_client::{
-    Client, Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp, TxnResponse, WatchClient, WatchOptions,
-};
+use etcd_client::{Client, Txn, TxnOp};
+use futures_util::FutureExt;
 use tokio::task::JoinHandle;
 
-use self::lock::{Keys, Lock, Request, found, name, part};
-use super::{Capabilities, HoldListener, Hub, Record, Snapshot, Store, Watch};
-use crate::base::backoff::Backoff;
+use self::connection::Connection;
+use self::lock::{Keys, Lock, found};
+use self::operation::Operation;
+use super::net::listener::keep_listening;
+use super::{Capabilities, HoldListener, Hub, NoteStore, Password, Snapshot, Store, Watch};
 use crate::base::env::{Env, spawn};
-use crate::base::error::{Error, ErrorKind, Result};
+#[cfg(doc)]
+use crate::base::error::ErrorKind;
+use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::record::{Inbox, Micros, Notification, NotificationKind, Op, Outcome, Release, Reply, RequestId, micros};
+use crate::record::{Inbox, Micros, Notification, Op, Reply, RequestId};
 
+mod connection;
+mod dial;
+mod errors;
 mod lock;
+mod notes;
+mod operation;
+mod plan;
 pub(crate) mod url;
 
 /// A store in etcd, 3.4 or later.
@@ -40,8 +48,15 @@ pub(crate) mod url;
 /// # }
 /// ```
 ///
-/// `?prefix=app` begins the names of all keys with `app` instead of `tenure`. For TLS, make an `etcd_client::Client` yourself, and pass it to
-/// [`over`](Self::over).
+/// | option | |
+/// | --- | --- |
+/// | `?prefix=tenure` | all keys begin with it |
+/// | `?password_file=FILE` | the password, which is read for each connection |
+/// | `?connect_timeout=5s` | how long a member may take to connect, log in and answer |
+/// | `?ca=FILE` | with `etcds://`, for TLS: the authorities to trust, in place of the system's |
+/// | `?cert=FILE&key=FILE` | the client's certificate |
+/// | `?server_name=NAME` | the name in the servers' certificates, if it is not the host |
+/// | `#insecure` | accepts any certificate |
 ///
 /// # Expiry
 ///
@@ -55,16 +70,15 @@ pub(crate) mod url;
 pub struct Etcd(Arc<Inner>);
 
 struct Inner {
-    client: Client,
-    prefix: String,
+    connection: Arc<Connection>,
     inbox: Inbox,
     hub: Hub,
     /// Delivers what comes into the inbox.
-    delivery: Option<JoinHandle<()>>,
+    delivery: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// How many notifications a transaction sends. It must have less than 128 changes.
-const NOTIFICATIONS: usize = 50;
+/// How many locks a transaction reads. Each takes two of its 128 requests.
+const READS: usize = 64;
 
 impl Etcd {
     /// Connects to the servers at a URL: `etcd://[user:password@]host[:port],host,…[?prefix=tenure]`.
@@ -78,218 +92,123 @@ impl Etcd {
     ///
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
-        let (hosts, options, prefix) = url::parse(url)?;
-        let client = Client::connect(hosts, Some(options)).await;
-        let store = Self::over(client.map_err(|error| explain(error, ErrorKind::Unavailable))?, prefix);
-        // The client connects when it is used.
-        store.get([TxnOp::get(format!("{}/", store.0.prefix), None)]).await?;
-        Ok(store)
+        Self::builder(url).open().await
     }
 
-    /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without one. Call it
-    /// in an async runtime. Otherwise no notifications arrive.
+    /// The store at a URL, with settings that a URL cannot have.
+    pub fn builder(url: &str) -> EtcdBuilder {
+        EtcdBuilder(url::parse(url))
+    }
+
+    /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without one. That
+    /// client chooses the members, and ends with the runtime in which it was made.
     pub fn over(client: Client, prefix: impl Into<String>) -> Self {
-        let (prefix, hub, inbox) = (prefix.into(), Hub::new(), format!("{:032x}", Env::system().bits()));
-        let delivery = spawn(deliver(client.watch_client(), format!("{prefix}/inbox/{inbox}/"), hub.clone()));
-        Self(Arc::new(Inner { client, prefix, inbox: inbox.into(), hub, delivery }))
+        Self::new(Connection::over(client, "etcd".to_owned(), prefix.into()))
     }
 
-    /// Sends a transaction. `unclear` is the kind of an error after which nobody knows whether etcd has carried it out.
-    async fn send(&self, transaction: Txn, unclear: ErrorKind) -> Result<TxnResponse> {
-        let mut client = self.0.client.kv_client().max_decoding_message_size(usize::MAX);
-        self.check(client.txn(transaction).await, unclear).await
+    fn new(connection: Connection) -> Self {
+        let inbox = format!("{:032x}", Env::system().bits()).into();
+        let store =
+            Self(Arc::new(Inner { connection: connection.into(), inbox, hub: Hub::new(), delivery: Mutex::default() }));
+        store.connection();
+        store
     }
 
-    async fn check<T>(&self, answer: std::result::Result<T, etcd_client::Error>, unclear: ErrorKind) -> Result<T> {
-        let error = match answer {
-            Ok(answer) => return Ok(answer),
-            Err(error) => error,
-        };
-        let is_old = error.to_string().contains("revision of auth store is old");
-        if is_old {
-            // Somebody has changed etcd's users. The next request needs a new token.
-            let _ = self.0.client.refresh_token().await;
+    /// The connection. This also starts the delivery of notifications, at first and after its runtime has ended.
+    fn connection(&self) -> &Arc<Connection> {
+        let Inner { connection, inbox, hub, delivery } = &*self.0;
+        let mut delivery = delivery.lock().unwrap_or_else(PoisonError::into_inner);
+        if delivery.as_ref().is_none_or(JoinHandle::is_finished) {
+            let (inbox, connection) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
+            let listen = move |listener| connection.clone().listen(inbox.clone(), listener);
+            *delivery = spawn(keep_listening(Env::system(), hub.clone(), listen));
         }
-        let error = explain(error, unclear);
-        Err(if is_old { Error::new(ErrorKind::Unavailable, error.to_string()) } else { error })
+        connection
+    }
+}
+
+/// The settings of an [`Etcd`] store that is not open yet.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct EtcdBuilder(Result<url::Config>);
+
+impl EtcdBuilder {
+    /// The password of the URL's user. It replaces one that the URL gives.
+    pub fn password(self, password: Password) -> Self {
+        Self(self.0.map(|config| url::Config { password: Some(password), ..config }))
     }
 
-    async fn get(&self, requests: impl Into<Vec<TxnOp>>) -> Result<TxnResponse> {
-        self.send(Txn::new().and_then(requests), ErrorKind::Unavailable).await
-    }
-
-    async fn load(&self, keys: &Keys) -> Result<Lock> {
-        Lock::new(&self.get(keys.read()).await?, Env::system().wall())
-    }
-
-    /// A new lease, which a majority grants. Old ones are not kept alive: in some versions, a leader that was replaced may still
-    /// confirm that, or end them (etcd issue 15247).
-    async fn lease(&self, ttl: Micros) -> Result<i64> {
-        let lease = self.0.client.lease_client().grant(ttl.div_ceil(1_000_000) as i64, None).await;
-        Ok(self.check(lease, ErrorKind::Unavailable).await?.id())
-    }
-
-    /// Ends a lease that nothing needs any more. etcd itself removes a thousand in a second at most.
-    fn revoke(&self, lease: i64) {
-        let mut client = self.0.client.lease_client();
-        spawn(async move { _ = client.revoke(lease).await });
-    }
-
-    /// Puts a notification into its inbox, until the lease ends.
-    fn deposit(&self, notification: &Notification, lease: i64) -> TxnOp {
-        let text = notification.to_string();
-        let key = format!("{}/inbox/{}/{text}", self.0.prefix, notification.inbox);
-        TxnOp::put(key, text, Some(PutOptions::new().with_lease(lease)))
+    /// Connects.
+    ///
+    /// # Errors
+    ///
+    /// As [`Etcd::connect`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn open(self) -> Result<Etcd> {
+        Connection::open(self.0?).boxed().await.map(Etcd::new)
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.delivery.iter().for_each(JoinHandle::abort);
+        self.delivery.get_mut().unwrap_or_else(PoisonError::into_inner).iter().for_each(JoinHandle::abort);
     }
-}
-
-async fn deliver(mut client: WatchClient, inbox: String, hub: Hub) {
-    let (env, mut backoff) = (Env::system(), Backoff::default());
-    loop {
-        if let Ok(mut changes) = client.watch(&*inbox, Some(WatchOptions::new().with_prefix())).await {
-            while let Ok(Some(change)) = changes.message().await {
-                if change.canceled() {
-                    break;
-                }
-                if change.created() {
-                    // Notifications from before were missed.
-                    hub.wake_all();
-                }
-                let texts = change.events().iter().filter_map(|event| event.kv()?.value_str().ok());
-                texts.filter_map(|text| Notification::parse(text, "".into())).for_each(|one| hub.deliver(&one));
-            }
-        }
-        env.sleep(backoff.failed(&env)).await;
-    }
-}
-
-/// How long the request's key has to stay from now on. Zero: as long as before.
-fn ttl(op: &Op, outcome: Outcome, own: Option<&Request>) -> Micros {
-    let ttl = match (op, outcome) {
-        (Op::Acquire(op), Outcome::Held { .. }) => op.ttl,
-        (Op::Acquire(op), Outcome::Busy { .. }) => op.queue_ttl,
-        (Op::Renew(op), Outcome::Held { .. }) => op.ttl,
-        (Op::Release(op), _) => op.tombstone,
-        _ => Duration::ZERO,
-    };
-    // A shorter ttl than before shortens nothing.
-    if ttl.is_zero() { 0 } else { micros(ttl).max(own.map_or(0, |own| own.ttl)) }
-}
-
-fn explain(error: etcd_client::Error, unclear: ErrorKind) -> Error {
-    let etcd_client::Error::GRpcStatus(status) = &error else {
-        return Error::with_source(ErrorKind::Invalid, format!("etcd: {error}"), error);
-    };
-    let kind = match i32::from(status.code()) {
-        // Invalid argument, which also stands for a wrong login; permission denied; unauthenticated.
-        3 | 7 | 16 => ErrorKind::Denied,
-        // Not found: a lease has expired.
-        5 => ErrorKind::Unavailable,
-        _ => unclear,
-    };
-    Error::with_source(kind, format!("etcd: {}", status.message()), error)
 }
 
 impl fmt::Debug for Etcd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Etcd").field("prefix", &self.0.prefix).field("hub", &self.0.hub).finish_non_exhaustive()
+        f.debug_struct("Etcd")
+            .field("prefix", &self.0.connection.prefix)
+            .field("hub", &self.0.hub)
+            .finish_non_exhaustive()
     }
 }
 
 #[async_trait]
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        let keys = Keys::new(&self.0.prefix, key);
-        let (env, mut backoff) = (Env::system(), Backoff::default());
-        loop {
-            let Lock { mut record, requests, now, clock, revision } = self.load(&keys).await?;
-            let own = requests.get(&op.id());
-            // A waiter has zero as its fence.
-            let role = |record: &Record| {
-                let own = record.holders.iter().chain(&record.queue).find(|entry| entry.id == op.id());
-                own.map(|entry| (entry.fence, entry.owner.clone()))
-            };
-            let before = role(&record);
-            let (reply, mut notifications) = record.apply(op, now, &self.0.inbox);
-            // A holder knows already that a waiter wants the lock.
-            notifications.retain(|one| own.is_none() || one.kind != NotificationKind::Wanted);
-            notifications.truncate(NOTIFICATIONS);
-
-            let unchanged = |id: RequestId| {
-                let revision = requests.get(&id).map_or(0, |request| request.revision);
-                Compare::mod_revision(keys.request(id), CompareOp::Equal, revision)
-            };
-            let (mut conditions, mut changes) = (vec![unchanged(op.id())], Vec::new());
-            let ttl = ttl(op, reply.outcome, own);
-            let (mut new_lease, mut old_lease) = (None, own.map(|own| own.lease));
-            match part(&record, op.id(), ttl) {
-                Some(part) if ttl > 0 => {
-                    let lease = self.lease(ttl).await?;
-                    new_lease = Some(lease);
-                    changes.push(TxnOp::put(keys.request(op.id()), part, Some(PutOptions::new().with_lease(lease))));
-                }
-                None if own.is_some() => changes.push(TxnOp::delete(keys.request(op.id()), None)),
-                _ => old_lease = None,
-            }
-            for notification in &notifications {
-                let Some(request) = requests.get(&notification.id) else { continue };
-                if let NotificationKind::Granted(_) = notification.kind {
-                    let (key, part) = (keys.request(notification.id), part(&record, notification.id, request.ttl));
-                    let same_lease = PutOptions::new().with_ignore_lease();
-                    changes.extend(part.map(|part| TxnOp::put(key, part, Some(same_lease))));
-                }
-                changes.push(self.deposit(notification, request.lease));
-                conditions.push(unchanged(notification.id));
-            }
-            if changes.is_empty() {
-                return Ok(reply);
-            }
-            let grants = notifications.iter().any(|one| one.kind != NotificationKind::Wanted);
-            // Who stays what it was concerns nobody else.
-            if grants || role(&record) != before {
-                conditions.push(Compare::mod_revision(&*keys.clock, CompareOp::Equal, clock));
-            }
-            // New waiters do not delay each other. Those who change more have to see all of them.
-            if grants || ![before, Some((0, None))].contains(&role(&record)) {
-                let older = Compare::create_revision(&*keys.folder, CompareOp::Less, revision + 1);
-                conditions.push(older.with_prefix());
-                changes.push(TxnOp::put(&*keys.clock, record.fence.max(now).to_string(), None));
-            }
-            let answer = self.send(Txn::new().when(conditions).and_then(changes), ErrorKind::NoReply).await?;
-            let unused = if answer.succeeded() { old_lease } else { new_lease };
-            unused.into_iter().for_each(|lease| self.revoke(lease));
-            if answer.succeeded() {
-                if notifications.len() == NOTIFICATIONS {
-                    // It releases nobody, and grants the lock to the waiters that are left.
-                    let rest = Release { id: RequestId::new(0), tombstone: Duration::ZERO, fence: 0 };
-                    let _ = self.apply(key, &Op::Release(rest)).await;
-                }
-                return Ok(reply);
-            }
-            // Another client was faster.
-            env.sleep(backoff.failed(&env)).await;
-        }
+        Operation::new(self.connection(), &self.0.inbox, key).apply(op).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        let Lock { record, now, .. } = self.load(&Keys::new(&self.0.prefix, key)).await?;
-        Ok(Snapshot { record, now })
+        self.read_many(std::slice::from_ref(key)).await.swap_remove(0)
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let (connection, mut snapshots) = (self.connection(), Vec::with_capacity(keys.len()));
+        for some in keys.chunks(READS) {
+            let requests = some.iter().flat_map(|key| Keys::new(&connection.prefix, key).read()).collect();
+            let reply = match connection.read(requests).await {
+                Ok(reply) => reply,
+                Err(error) => {
+                    snapshots.resize(keys.len(), Err(error));
+                    break;
+                }
+            };
+            let mut found = found(&reply);
+            for _ in some {
+                let pair = [found.next(), found.next()];
+                let lock = Lock::new(pair.into_iter().flatten(), Env::system().wall());
+                snapshots.push(lock.map(|Lock { record, now, .. }| Snapshot { record, now }));
+            }
+        }
+        snapshots
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        let folder = format!("{}/lock/", self.0.prefix);
-        let requests = TxnOp::get(&*folder, Some(GetOptions::new().with_prefix().with_keys_only()));
-        let reply = self.get([requests]).await?;
-        let mut locks: Vec<Key> = found(&reply).flatten().filter_map(|key| name(&folder, &key)).collect();
-        locks.sort();
-        locks.dedup();
-        Ok(locks)
+        self.connection().list("lock", lock::name).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        let connection = self.connection();
+        connection.read(vec![TxnOp::get(format!("{}/", connection.prefix), None)]).await.map(drop)
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {
@@ -303,8 +222,10 @@ impl Store for Etcd {
 
     async fn notify(&self, _key: &Key, notification: Notification) {
         // Notifications are best effort. Each of them stays for ten seconds.
-        if let Ok(lease) = self.lease(10_000_000).await {
-            let _ = self.send(Txn::new().and_then([self.deposit(&notification, lease)]), ErrorKind::NoReply).await;
+        let connection = self.connection();
+        if let Ok(lease) = connection.lease(10_000_000).await {
+            let _ =
+                connection.write(Txn::new().and_then([plan::deposit(&connection.prefix, &notification, lease)])).await;
         }
     }
 

@@ -1,78 +1,48 @@
-//! `etcd:` URLs.
+//! `etcd:` and `etcds:` URLs.
 
 use std::time::Duration;
 
-use etcd_client::ConnectOptions;
-use percent_encoding::percent_decode_str;
-
 use crate::base::error::{Result, invalid};
+use crate::store::Password;
+use crate::store::net::tls::{Protocol, Tls, Verify};
+use crate::store::scheme::Kind;
+use crate::store::url::{Address, Url};
 
-/// The servers with their ports, how to connect, and the prefix of all keys.
-type Parts = (Vec<String>, ConnectOptions, String);
-
-/// The error does not repeat the URL, which may have a password in the wrong place.
-pub(crate) fn parse(url: &str) -> Result<Parts> {
-    parts(url)
-        .ok_or_else(|| invalid("invalid etcd URL: expected etcd://user:password@host:port,host:port?prefix=tenure"))
+/// A parsed and checked URL.
+#[derive(Clone, Debug)]
+pub(crate) struct Config {
+    pub(super) members: Vec<Address>,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<Password>,
+    pub(super) tls: Option<Tls>,
+    pub(super) prefix: String,
+    pub(super) connect_timeout: Duration,
 }
 
-fn parts(url: &str) -> Option<Parts> {
-    let (place, option) = url.split_once('?').unwrap_or((url, "prefix=tenure"));
-    let (login, hosts) = place.strip_prefix("etcd://").map(|place| place.rsplit_once('@').unwrap_or((":", place)))?;
-    let host = |host: &str| {
-        let (name, port) = host.rsplit_once(':').filter(|_| !host.ends_with(']')).unwrap_or((host, "2379"));
-        (!name.is_empty() && !name.contains('/')).then_some(format!("{name}:{}", port.parse::<u16>().ok()?))
-    };
-    let hosts = hosts.split(',').map(host).collect::<Option<_>>()?;
-    // A server that hangs or is cut off is left for another one.
-    let mut options = ConnectOptions::new()
-        .with_require_leader(true)
-        .with_connect_timeout(Duration::from_secs(2))
-        .with_keep_alive(Duration::from_secs(6), Duration::from_secs(2))
-        .with_auto_token_refresh(true);
-    let decode = |text: &str| percent_decode_str(text).decode_utf8().ok().map(String::from);
-    if login != ":" {
-        let (user, password) = login.split_once(':')?;
-        options = options.with_user(decode(user)?, decode(password)?);
+pub(crate) fn parse(text: &str) -> Result<Config> {
+    let mut url = Url::parse(text)?;
+    if url.scheme.kind != Kind::Etcd || !matches!(url.path, "" | "/") {
+        return Err(invalid(
+            "invalid etcd URL: expected etcd://user:password@host:port,host:port?prefix=tenure, or etcds:// for TLS",
+        ));
     }
-    let prefix = option.strip_prefix("prefix=").filter(|prefix| !prefix.is_empty())?;
-    Some((hosts, options, decode(prefix)?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse;
-
-    #[test]
-    fn a_url_names_servers_a_login_and_a_prefix() {
-        for (url, hosts, user, prefix) in [
-            ("etcd://a", "a:2379", "user: None", "tenure"),
-            ("etcd://a:1,[::1],[::1]:2?prefix=b%2Fc", "a:1 [::1]:2379 [::1]:2", "user: None", "b/c"),
-            ("etcd://al:p%40%3Fs@a,b", "a:2379 b:2379", "user: Some((\"al\", \"p@?s\"))", "tenure"),
-        ] {
-            let parsed = parse(url).unwrap();
-            assert_eq!((&*parsed.0.join(" "), &*parsed.2), (hosts, prefix));
-            assert!(format!("{:?}", parsed.1).contains(user), "{:?}", parsed.1);
-        }
+    let (members, user) = (url.addresses(2379)?, url.user()?);
+    let written = url.password()?.filter(|password| user.is_some() || !password.is_empty());
+    let options = &mut url.options;
+    let prefix = options.read("prefix", "a word such as tenure", |text| (!text.is_empty()).then(|| text.to_owned()))?;
+    let connect_timeout = options.duration("connect_timeout", (Duration::from_millis(1), Duration::from_secs(3600)))?;
+    let (password, tls) = (Password::of_url(written, options)?, Tls::of_url(Protocol::Etcd, options)?);
+    options.finish()?;
+    if !url.scheme.is_tls && tls != (Tls { protocol: Protocol::Etcd, ..Tls::default() }) {
+        return Err(invalid("the options ca, cert, key and server_name need TLS: use etcds://"));
     }
-
-    #[test]
-    fn an_invalid_url_is_refused_without_its_password() {
-        for url in [
-            "etcd://",
-            "etcd://a/",
-            "etcd:a",
-            "etcd://a:x",
-            "etcd://a,",
-            "etcd://:1",
-            "etcd://hunter2@a",
-            "etcd://a?x=hunter2",
-            "etcd://a?prefix=",
-            "etcd://al:hunter2/@a/b",
-            "etcds://a",
-        ] {
-            let error = parse(url).unwrap_err().to_string();
-            assert!(error.starts_with("invalid etcd URL") && !error.contains("hunter2"), "{url}: {error}");
-        }
-    }
+    let verify = if url.is_insecure { Verify::Nothing } else { Verify::Full };
+    Ok(Config {
+        members,
+        user,
+        password,
+        tls: url.scheme.is_tls.then_some(Tls { verify, ..tls }),
+        prefix: prefix.unwrap_or_else(|| "tenure".to_owned()),
+        connect_timeout: connect_timeout.unwrap_or(Duration::from_secs(5)),
+    })
 }

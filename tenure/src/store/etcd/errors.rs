@@ -1,0 +1,53 @@
+//! What the errors of etcd mean, and what to do about them.
+
+use tonic::Code;
+
+use crate::base::error::{Error, ErrorKind};
+
+/// The token of the login has expired, or somebody has changed etcd's users. The request was not carried out.
+pub(super) fn needs_login(error: &etcd_client::Error) -> bool {
+    says(error, "invalid auth token")
+        || says(error, "revision of auth store is old")
+        || says(error, "revision in header is old")
+}
+
+/// Whether a new connection, perhaps to another member, may do better.
+pub(super) fn needs_connection(error: &etcd_client::Error) -> bool {
+    let etcd_client::Error::GRpcStatus(status) = error else { return true };
+    needs_login(error) || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
+}
+
+/// etcd has one code for many causes.
+pub(super) fn says(error: &etcd_client::Error, text: &str) -> bool {
+    matches!(error, etcd_client::Error::GRpcStatus(status) if status.message().contains(text))
+}
+
+/// `unclear` is the kind of an error after which nobody knows whether etcd has carried out the request.
+pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unclear: ErrorKind) -> Error {
+    let etcd_client::Error::GRpcStatus(status) = &error else {
+        return Error::with_source(unclear, format!("{server}: {error}"), error);
+    };
+    let grant = format!(
+        "Grant this user's role the keys: etcdctl role grant-permission ROLE --prefix=true readwrite {prefix}/"
+    );
+    let (kind, advice) = match status.code() {
+        _ if needs_login(&error) => (ErrorKind::Unavailable, "Try again, which logs in again"),
+        _ if says(&error, "user name is empty") => {
+            (ErrorKind::Denied, "It wants a login: add user:password@ to the URL")
+        }
+        _ if says(&error, "authentication failed") => (ErrorKind::Denied, "Correct the user or the password"),
+        _ if says(&error, "space exceeded") => (unclear, "Compact and defragment it, and run etcdctl alarm disarm"),
+        _ if says(&error, "too many operations") => (ErrorKind::Unsupported, "Set its --max-txn-ops to 128 or more"),
+        _ if says(&error, "request is too large") => {
+            (ErrorKind::Invalid, "Use less metadata, or raise its --max-request-bytes")
+        }
+        Code::PermissionDenied | Code::Unauthenticated => (ErrorKind::Denied, &*grant),
+        Code::InvalidArgument | Code::OutOfRange => (ErrorKind::Invalid, "Check the lock's options"),
+        Code::Unimplemented => (ErrorKind::Unsupported, "Use the client port of etcd 3.4 or later"),
+        // A lease has expired.
+        Code::NotFound => (ErrorKind::Unavailable, "Try again"),
+        _ if says(&error, "etcdserver:") => (unclear, "Check that a majority of its members is up and not overloaded"),
+        _ => (unclear, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
+    };
+    Error::with_source(kind, format!("{server}: {}. {advice}", status.message()), error)
+}

@@ -1,0 +1,180 @@
+//! What an operation changes in a lock, and the transaction that writes this if what it relied on is still true.
+
+use std::time::Duration;
+
+use etcd_client::{Compare, CompareOp, PutOptions, Txn, TxnOp};
+
+use super::lock::{Keys, Lock, part};
+use crate::record::{
+    Entry, Inbox, Micros, Notification, NotificationKind, Op, Outcome, Record, Reply, RequestId, micros,
+};
+
+/// How many waiters a transaction grants the lock to. It must have less than 128 changes.
+pub(super) const MAX_GRANTS: usize = 50;
+/// The id of no request.
+pub(super) const NOBODY: RequestId = RequestId::new(u128::MAX);
+
+/// What a write relies on, besides the keys that it changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Basis {
+    /// The lock's clock is unchanged. Each change of the holders writes it, also in other locks with the same clock.
+    Clock,
+    /// None of the lock's keys was written. This does not show a holder that came and went. So it is only enough for grants to
+    /// waiters that nobody can overtake.
+    Folder,
+    /// This waiter is still in the lock. The operation grants nothing.
+    Behind(RequestId),
+    /// Nothing, so that no other client can make it fail. The operation grants nothing.
+    Nothing,
+}
+
+pub(super) struct Plan<'a> {
+    lock: &'a Lock,
+    id: RequestId,
+    basis: Basis,
+    /// The record afterwards.
+    record: Record,
+    pub(super) reply: Reply,
+    /// How long the request's key has to stay from now on. Zero: it needs no new lease.
+    pub(super) ttl: Micros,
+    pub(super) grants: Vec<Notification>,
+    pub(super) wanted: Option<Notification>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(lock: &'a Lock, op: &Op, basis: Basis, inbox: &Inbox) -> Self {
+        let (id, mut record) = (op.id(), lock.record.clone());
+        if matches!(basis, Basis::Behind(_) | Basis::Nothing) {
+            block(&mut record, op, lock.now);
+        }
+        let (reply, mut grants) = record.apply(op, lock.now, inbox);
+        let wanted = grants.pop_if(|last| last.kind == NotificationKind::Wanted).filter(|one| one.id != NOBODY);
+        grants.truncate(MAX_GRANTS);
+        let ttl = match (op, reply.outcome) {
+            (Op::Acquire(op), Outcome::Held { .. }) => op.ttl,
+            (Op::Acquire(op), Outcome::Busy { .. }) => op.queue_ttl,
+            (Op::Renew(op), Outcome::Held { .. }) => op.ttl,
+            (Op::Release(op), _) => op.tombstone,
+            _ => Duration::ZERO,
+        };
+        // A shorter ttl than before shortens nothing.
+        let ttl = if ttl.is_zero() { 0 } else { micros(ttl).max(lock.requests.get(&id).map_or(0, |own| own.ttl)) };
+        Self { lock, id, basis, record, reply, ttl, grants, wanted }
+    }
+
+    /// The lease that the request no longer needs once the plan is written.
+    pub(super) fn old_lease(&self) -> Option<i64> {
+        let own = self.lock.requests.get(&self.id)?;
+        (self.ttl > 0 || part(&self.record, self.id, 0).is_none()).then_some(own.lease)
+    }
+
+    /// `None` if there is nothing to write. `lease` is a new one for [`ttl`](Self::ttl).
+    pub(super) fn transaction(&self, prefix: &str, keys: &Keys, lease: Option<i64>) -> Option<Txn> {
+        let Self { lock, id, record, .. } = self;
+        let unchanged = |id: RequestId| {
+            let revision = lock.requests.get(&id).map_or(0, |request| request.revision);
+            Compare::mod_revision(keys.request(id), CompareOp::Equal, revision)
+        };
+        // A request's lease ends each time that it asks or renews.
+        let try_deposit = |one: &Notification, lease| {
+            TxnOp::txn(Txn::new().when([unchanged(one.id)]).and_then([deposit(prefix, one, lease)]))
+        };
+        let (mut conditions, mut changes) = (vec![unchanged(*id)], Vec::new());
+        match (part(record, *id, self.ttl), lease) {
+            (Some(part), Some(lease)) => {
+                changes.push(TxnOp::put(keys.request(*id), part, Some(PutOptions::new().with_lease(lease))))
+            }
+            (None, _) if lock.requests.contains_key(id) => changes.push(TxnOp::delete(keys.request(*id), None)),
+            _ => {}
+        }
+        for (n, grant) in self.grants.iter().enumerate() {
+            let Some(request) = lock.requests.get(&grant.id) else { continue };
+            let same_lease = Some(PutOptions::new().with_ignore_lease());
+            changes.extend(
+                part(record, grant.id, request.ttl).map(|part| TxnOp::put(keys.request(grant.id), part, same_lease)),
+            );
+            if n == 0 {
+                changes.push(deposit(prefix, grant, request.lease));
+                conditions.push(unchanged(grant.id));
+            } else {
+                // Of many waiters, one has always just asked. It misses its notification, and finds the grant when it asks again.
+                changes.push(try_deposit(grant, request.lease));
+                conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, request.created));
+            }
+        }
+        if let Some(wanted) = &self.wanted
+            && let Some(holder) = lock.requests.get(&wanted.id)
+        {
+            changes
+                .push(lease.map_or_else(|| try_deposit(wanted, holder.lease), |lease| deposit(prefix, wanted, lease)));
+        }
+        if changes.is_empty() {
+            return None;
+        }
+        self.guard(keys, &mut conditions, &mut changes);
+        Some(Txn::new().when(conditions).and_then(changes))
+    }
+
+    /// Adds the conditions of the basis, and writes the clock if others have to notice the change.
+    fn guard(&self, keys: &Keys, conditions: &mut Vec<Compare>, changes: &mut Vec<TxnOp>) {
+        let Self { lock, record, .. } = self;
+        let own = record.holders.iter().chain(&record.queue).find(|entry| entry.id == self.id);
+        // A waiter has zero as its fence.
+        let [before, after] = [lock.entry(self.id), own].map(|entry| entry.map(|entry| entry.fence));
+        if self.grants.is_empty() && before == after {
+            return;
+        }
+        let changes_holders = !self.grants.is_empty() || before.unwrap_or(0) != after.unwrap_or(0);
+        let folder = &*keys.folder;
+        match self.basis {
+            Basis::Clock => {
+                conditions.push(Compare::mod_revision(&*keys.clock, CompareOp::Equal, lock.clock));
+                // A new waiter must not be overtaken or overlooked. Behind other waiters it makes no difference.
+                if record.queue.is_empty() || (before.is_none() && own.is_some_and(|own| own.owner.is_some())) {
+                    conditions.push(Compare::create_revision(folder, CompareOp::Less, lock.revision + 1).with_prefix());
+                }
+            }
+            Basis::Folder => {
+                conditions.push(Compare::mod_revision(folder, CompareOp::Less, lock.revision + 1).with_prefix())
+            }
+            Basis::Behind(waiter) => {
+                conditions.push(Compare::create_revision(keys.request(waiter), CompareOp::Greater, 0))
+            }
+            Basis::Nothing => {}
+        }
+        // A waiter that leaves an empty queue may have been the only reason for another one to join it.
+        if changes_holders || record.queue.is_empty() {
+            // Times have the same number of digits. A later one stays, but gets a new revision.
+            let (clock, time) = (&*keys.clock, record.fence.max(lock.now).to_string());
+            let raise = Txn::new()
+                .when([Compare::value(clock, CompareOp::Greater, &*time)])
+                .and_then([TxnOp::put(clock, "", Some(PutOptions::new().with_ignore_value()))])
+                .or_else([TxnOp::put(clock, &*time, None)]);
+            changes.push(if self.basis == Basis::Clock { TxnOp::put(clock, time, None) } else { TxnOp::txn(raise) });
+        }
+    }
+}
+
+/// Adds a holder of all permits, which is never stored. So the rule grants nothing.
+fn block(record: &mut Record, op: &Op, now: Micros) {
+    if let (true, Op::Acquire(acquire)) = (record.is_empty(), op) {
+        record.limit = acquire.permits.limit();
+    }
+    let (permits, inbox, meta) = (record.limit, "".into(), Default::default());
+    record.holders.push(Entry {
+        id: NOBODY,
+        owner: None,
+        permits,
+        since: now,
+        until: now + 60_000_000,
+        fence: 0,
+        inbox,
+        meta,
+    });
+}
+
+/// Puts a notification into its inbox, until the lease ends.
+pub(super) fn deposit(prefix: &str, notification: &Notification, lease: i64) -> TxnOp {
+    let text = notification.to_string();
+    TxnOp::put(format!("{prefix}/inbox/{}/{text}", notification.inbox), text, Some(PutOptions::new().with_lease(lease)))
+}

@@ -1,0 +1,149 @@
+//! URLs, TLS, passwords that change, and members that are down.
+
+use tenure::store::{Etcd, Lazy, Password, Store, Wakeup};
+use tenure::{Client, ErrorKind};
+use testkit::Certificates;
+
+use crate::client;
+use crate::common::requests::*;
+
+async fn refused(url: &str, kind: ErrorKind, says: &str) {
+    let error = within(Etcd::connect(url)).await.expect_err(url);
+    assert!(error.kind() == kind && error.to_string().contains(says), "{url}: {error:?}");
+    assert!(!full_text(&error).contains("hunter2"), "{error:?}");
+}
+
+#[tokio::test]
+async fn an_invalid_url_is_refused_with_the_reason_and_without_its_password() {
+    for (rest, says) in [
+        ("", "host 1"),
+        (":1", "host 1"),
+        ("localhost:x", "host 1"),
+        ("localhost:1,", "host 2"),
+        ("al:hunter2/@localhost:1/b", "invalid etcd URL"),
+        ("hunter2@localhost:1", "both a user and a password"),
+        ("al:hunter2@localhost:1?password_file=x", "remove one"),
+        ("al@localhost:1?password_file=/no/such", "/no/such"),
+        ("localhost:1?prefix=app&timeout=5s", "no option \"timeout\""),
+        ("localhost:1?prefx=hunter2", "Did you mean prefix?"),
+        ("localhost:1?prefix=", "prefix"),
+        ("localhost:1?prefix=a&prefix=b", "twice"),
+        ("localhost:1?ca=ca.pem", "etcds://"),
+    ] {
+        refused(&format!("etcd://{rest}"), ErrorKind::Invalid, says).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_works_by_url_and_each_failure_has_its_own_advice() {
+    let (ours, other) = (Certificates::new(), Certificates::new());
+    let (server, port) = testkit::Etcd::start_tls(&ours);
+    let identity = |of: &Certificates| format!("cert={}&key={}", of.path("client.pem"), of.path("client.key"));
+    let (url, ca, me) = (format!("etcds://127.0.0.1:{port}"), format!("ca={}", ours.path("ca.pem")), identity(&ours));
+    for options in [format!("{ca}&{me}"), format!("{ca}&{me}&server_name=localhost"), format!("{me}#insecure")] {
+        within(client(&format!("{url}?{options}")).await.lock("a")).await.unwrap().release().await.unwrap();
+    }
+    for (options, kind, says) in [
+        (ca.clone(), ErrorKind::Denied, "wants a client certificate"),
+        (format!("{ca}&{}", identity(&other)), ErrorKind::Denied, "refused the client certificate"),
+        (format!("ca={}&{me}", other.path("ca.pem")), ErrorKind::Unsupported, "Name its authority"),
+        (format!("{ca}&{me}&server_name=other.test"), ErrorKind::Unsupported, "Connect by a name in it"),
+        (format!("{ca}&{}", me.replace("client.key", "server.key")), ErrorKind::Invalid, "not the key of"),
+    ] {
+        refused(&format!("{url}?{options}"), kind, says).await;
+    }
+    refused(&format!("etcd://127.0.0.1:{port}"), ErrorKind::Unavailable, "etcds://").await;
+    let error = Etcd::connect(&format!("etcds://127.0.0.1:{}?{ca}", server.port())).await.unwrap_err();
+    assert!(error.to_string().contains("TLS"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hold_survives_a_new_password_and_a_cut_connection() {
+    let server = testkit::Etcd::start();
+    let (proxy, file) = (testkit::Proxy::raw_to(server.port()), tempfile::NamedTempFile::new().unwrap());
+    let (url, path) = (format!("etcd://root@127.0.0.1:{}", proxy.port()), file.path().to_owned());
+    std::fs::write(&file, "first").unwrap();
+    // The server asks for no password yet.
+    let by_file = client(&format!("{url}?password_file={}", path.display())).await;
+    for command in [&["user", "add", "root:first"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
+        server.etcdctl(command);
+    }
+    let provider = Password::provider(move || tokio::fs::read_to_string(path.clone()));
+    let by_provider = Client::new(Etcd::builder(&url).password(provider).open().await.unwrap());
+    let guards = [within(by_file.lock("a")).await.unwrap(), within(by_provider.lock("b")).await.unwrap()];
+    for (old, new, is_cut) in [("first", "second", false), ("second", "third", true)] {
+        let login = etcd_client::ConnectOptions::new().with_user("root", old);
+        let admin = etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], Some(login)).await;
+        admin.unwrap().user_change_password("root", new).await.unwrap();
+        std::fs::write(&file, new).unwrap();
+        if is_cut {
+            proxy.cut();
+        }
+        for guard in &guards {
+            guard.refresh().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_down_or_silent_defeats_nothing() {
+    let server = testkit::Etcd::start();
+    let [one, other] = [(); 2].map(|()| testkit::Link::to(server.port()));
+    let url = format!("etcd://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{}", testkit::free_port(), one.port(), other.port());
+    one.cut(true, true);
+    let mut stores = futures_util::future::try_join_all((0..30).map(|_| Etcd::connect(&url))).await.unwrap();
+    stores.truncate(1);
+    hold(&stores[0], "a", 1).await;
+
+    one.heal();
+    other.cut(true, true);
+    assert!(tokio::time::timeout(ms(1_100), stores[0].ping()).await.is_err());
+    assert!(is_held(done(&stores[0], "a", renew(1)).await));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_of_two_clusters_are_refused() {
+    let servers = [testkit::Etcd::start(), testkit::Etcd::start()];
+    let url = format!("{},127.0.0.1:{}", servers[0].url(), servers[1].port());
+    // On a busy machine one of them may answer too late to be compared.
+    let is_refused =
+        async || Etcd::connect(&url).await.is_err_and(|error| error.to_string().contains("different clusters"));
+    until("it is refused", is_refused).await;
+}
+
+#[test]
+fn a_store_outlives_the_runtime_that_opened_it() {
+    let server = testkit::Etcd::start();
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let store = runtime().block_on(Etcd::connect(&server.url())).unwrap();
+    runtime().block_on(async {
+        let mut watch = store.watch(&key("a"), request(2).id);
+        hold(&store, "a", 1).await;
+        assert_eq!(within(watch.next()).await, Wakeup::Changed, "it listens again");
+        done(&store, "a", acquire(2)).await;
+        done(&store, "a", release(1)).await;
+        granted(&mut watch).await;
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lazy_store_starts_while_the_server_is_down() {
+    let server = testkit::Etcd::start();
+    let proxy = testkit::Proxy::raw_to(server.port());
+    proxy.refuse(true);
+    let url = format!("etcd://127.0.0.1:{}", proxy.port());
+    assert_eq!(Lazy::new(&format!("{url}?prefx=a")).unwrap_err().kind(), ErrorKind::Invalid);
+    let by_url = Lazy::new(&url).unwrap();
+    let by_function = Lazy::with("etcd", move || Etcd::builder(&url).open());
+    let mut watch = by_url.watch(&key("a"), request(2).id);
+    for store in [&by_url, &by_function] {
+        assert_eq!(store.apply(&key("a"), &acquire(1)).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+    let waiter = tokio::spawn(async move { Client::new(by_function).lock("a").await.unwrap() });
+    proxy.refuse(false);
+    let guard = within(waiter).await.unwrap();
+    assert!(!is_held(done(&by_url, "a", acquire(2)).await));
+    guard.release().await.unwrap();
+    within(watch.next()).await;
+    assert!(is_held(done(&by_url, "a", acquire(2)).await));
+}

@@ -1,0 +1,147 @@
+//! Many clients on one lock, clients that are far away, and many locks.
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+
+use etcd_client::{Txn, TxnOp};
+use futures_util::future::join_all;
+use tenure::ErrorKind;
+use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Refusal};
+use tenure::store::{Etcd, Store};
+
+use crate::common::requests::*;
+
+/// Real ids are random, so their order is not that of the queue.
+fn id(n: u128) -> u128 {
+    n.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+}
+
+fn wait(n: u128) -> Op {
+    Op::Acquire(Acquire { queue_ttl: secs(600), ttl: secs(600), ..request(id(n)) })
+}
+
+fn try_read(n: u128) -> Op {
+    Op::Acquire(Acquire { permits: Permits::SHARED, ..request(id(n)) })
+}
+
+async fn connect(port: u16) -> Etcd {
+    Etcd::connect(&format!("etcd://127.0.0.1:{port}")).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_and_renewing_cost_no_more_in_a_longer_queue() {
+    let server = testkit::Etcd::start();
+    let (store, mut costs) = (connect(server.port()).await, Vec::new());
+    for n in 0..=350 {
+        done(&store, "a", wait(n)).await;
+        if n == 35 || n == 350 {
+            let before = server.bytes_sent();
+            let Outcome::Busy { ahead, .. } = done(&store, "a", wait(n)).await else { panic!("it is held") };
+            assert!((n / 2..=n).contains(&ahead.into()), "{ahead} of {n}");
+            for op in [renew(id(0)), wait(1_000), release(id(1_000))] {
+                done(&store, "a", op).await;
+            }
+            costs.push(server.bytes_sent() - before);
+        }
+    }
+    assert!(costs[1] < 1.5 * costs[0], "{costs:?}");
+    for n in 0..3 {
+        done(&store, "a", release(id(n))).await;
+        assert_eq!(holders(&store, "a").await, [wait(n + 1).id()]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_far_client_does_not_starve_beside_near_ones() {
+    let server = testkit::Etcd::start();
+    let link = testkit::Link::to(server.port());
+    let (near, far) = (connect(server.port()).await, connect(link.port()).await);
+    link.delay(ms(20));
+    let churn = async |first: u128| {
+        for n in first.. {
+            done(&near, "a", try_read(n)).await;
+            done(&near, "a", release(id(n))).await;
+        }
+    };
+    let from_afar = async {
+        assert!(is_held(done(&far, "a", try_read(1)).await), "there is no writer");
+        assert!(is_held(done(&far, "a", renew(id(1))).await));
+        done(&far, "a", release(id(1))).await;
+        while !is_held(done(&far, "a", wait(2)).await) {}
+    };
+    tokio::select! {
+        _ = join_all([churn(1 << 32), churn(2 << 32)]) => {}
+        () = from_afar => {}
+    }
+    assert_eq!(holders(&near, "a").await, [wait(2).id()]);
+    assert!(link.carried().late < 400, "{:?}", link.carried());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_arrive_together_get_the_answers_of_the_rule() {
+    let server = testkit::Etcd::start();
+    let store = connect(server.port()).await;
+    let owner = Some(Owner::new("job"));
+    for (name, kind, expected) in [
+        ("readers", Acquire { permits: Permits::SHARED, ..request(0) }, 12),
+        ("permits", Acquire { permits: Permits::new(1, 5).unwrap(), ..request(0) }, 5),
+        ("mutex", request(0), 1),
+        ("owner", Acquire { owner, owner_limit: 3, ..request(0) }, 3),
+    ] {
+        let ask = |n| done(&store, name, Op::Acquire(Acquire { id: wait(n).id(), ..kind.clone() }));
+        let held = join_all((1..=12).map(ask)).await.into_iter().filter(|outcome| is_held(*outcome)).count();
+        let record = store.read(&key(name)).await.unwrap().record;
+        assert_eq!((held, record.holders.len(), record.queue.len()), (expected, expected, 0), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_a_crowd_of_clients_gets_its_turn_alone_and_with_a_higher_fence() {
+    let server = testkit::Etcd::start();
+    let (store, inside, fence) = (connect(server.port()).await, AtomicU32::new(0), AtomicU64::new(0));
+    let work = async |_| {
+        let client = tenure::Client::new(store.clone());
+        let guard = within(client.lock("a").op_timeout(secs(10)).timeout(secs(60))).await.unwrap();
+        assert_eq!(inside.fetch_add(1, SeqCst), 0);
+        assert!(fence.swap(guard.fence().get(), SeqCst) < guard.fence().get());
+        tokio::time::sleep(ms(2)).await;
+        inside.fetch_sub(1, SeqCst);
+        guard.release().await.unwrap();
+    };
+    join_all((0..50).map(work)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_with_another_limit_changes_nothing() {
+    let server = testkit::Etcd::start();
+    let store = connect(server.port()).await;
+    let ask = |n, permits, limit| {
+        Op::Acquire(Acquire { permits: Permits::new(permits, limit).unwrap(), queue_ttl: secs(60), ..request(n) })
+    };
+    for (name, op) in [("a", ask(1, 1, 1)), ("b", ask(2, 9, 9)), ("b", ask(3, 1, 9))] {
+        done(&store, name, op).await;
+    }
+    // As if it had joined just after the lock got its new limit.
+    let mut raw = etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], None).await.unwrap();
+    let waiter = raw.get(format!("tenure/lock/b/{:032x}", 3), None).await.unwrap();
+    raw.put(format!("tenure/lock/a/{:032x}", 3), waiter.kvs()[0].value(), None).await.unwrap();
+    assert_eq!(done(&store, "a", ask(3, 1, 9)).await, Outcome::Refused(Refusal::LimitMismatch { limit: 1 }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_has_all_pages_and_an_unreadable_lock_affects_no_other() {
+    let server = testkit::Etcd::start();
+    let store = connect(server.port()).await;
+    let mut raw = etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], None).await.unwrap();
+    let mut names: Vec<_> = (0..4_100).map(|n| key(&format!("{n:04}"))).collect();
+    for some in names.chunks(100) {
+        let puts = some.iter().map(|name| TxnOp::put(format!("tenure/lock/{name}/{:032x}", 1), "damaged", None));
+        raw.txn(Txn::new().and_then(puts.collect::<Vec<_>>())).await.unwrap();
+    }
+    raw.put("tenure/lock/other/setting", "1", None).await.unwrap();
+    hold(&store, "sound", 1).await;
+    names.extend([key("other"), key("sound")]);
+    assert!(store.scan().await.unwrap() == names);
+    let read = store.read_many(&names[4_000..]).await.into_iter();
+    let read: Vec<_> = read.map(|read| read.map(|it| it.record.holders.len()).map_err(|error| error.kind())).collect();
+    assert_eq!(read[99..], [Err(ErrorKind::Corrupt), Err(ErrorKind::Foreign), Ok(1)]);
+}
