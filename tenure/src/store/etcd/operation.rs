@@ -106,6 +106,9 @@ impl<'a> Operation<'a> {
             // In the queue it could look like a deadlock.
             _ if is_reentry => Basis::Clock,
             (Some(_), Outcome::Held { .. }) => basis_of_grants(&lock, round),
+            (Some(_), Outcome::Busy { ahead: 1.., .. }) if self.has_joined && !acquire.queue_ttl.is_zero() => {
+                return Ok(Some(whole));
+            }
             (Some(_), _) | (None, Outcome::Refused(_)) => Basis::Nothing,
             (None, Outcome::Busy { .. }) if acquire.queue_ttl.is_zero() => Basis::Nothing,
             (None, _) => {
@@ -127,8 +130,9 @@ impl<'a> Operation<'a> {
         if !self.write(&plan).await? {
             return Ok(None);
         }
-        let has_left = plan.ttl == 0 || matches!(op, Op::Release(_));
-        if has_left || !self.plan(lock, op, Basis::Clock).grants.is_empty() {
+        // Only the one that made room does this. A crowd that helped would only conflict.
+        let has_left = lock.entry(op.id()).is_some() && (plan.ttl == 0 || matches!(op, Op::Release(_)));
+        if has_left || plan.grants.len() == MAX_GRANTS {
             self.grant_waiters().await;
         }
         Ok(Some(plan.reply))

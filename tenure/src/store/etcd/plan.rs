@@ -75,9 +75,11 @@ impl<'a> Plan<'a> {
             let revision = lock.requests.get(&id).map_or(0, |request| request.revision);
             Compare::mod_revision(keys.request(id), CompareOp::Equal, revision)
         };
-        // A request's lease ends each time that it asks or renews.
-        let try_deposit = |one: &Notification, lease| {
-            TxnOp::txn(Txn::new().when([unchanged(one.id)]).and_then([deposit(prefix, one, lease)]))
+        // Another request's lease ends each time that it asks or renews. That must not make this write fail.
+        let own_lease = lease.or(lock.requests.get(id).map(|own| own.lease));
+        let notify = |one: &Notification, their_lease| match own_lease {
+            Some(lease) => deposit(prefix, one, lease),
+            None => TxnOp::txn(Txn::new().when([unchanged(one.id)]).and_then([deposit(prefix, one, their_lease)])),
         };
         let (mut conditions, mut changes) = (vec![unchanged(*id)], Vec::new());
         match (part(record, *id, self.ttl), lease) {
@@ -87,26 +89,19 @@ impl<'a> Plan<'a> {
             (None, _) if lock.requests.contains_key(id) => changes.push(TxnOp::delete(keys.request(*id), None)),
             _ => {}
         }
-        for (n, grant) in self.grants.iter().enumerate() {
+        for grant in &self.grants {
             let Some(request) = lock.requests.get(&grant.id) else { continue };
             let same_lease = Some(PutOptions::new().with_ignore_lease());
             changes.extend(
                 part(record, grant.id, request.ttl).map(|part| TxnOp::put(keys.request(grant.id), part, same_lease)),
             );
-            if n == 0 {
-                changes.push(deposit(prefix, grant, request.lease));
-                conditions.push(unchanged(grant.id));
-            } else {
-                // Of many waiters, one has always just asked. It misses its notification, and finds the grant when it asks again.
-                changes.push(try_deposit(grant, request.lease));
-                conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, request.created));
-            }
+            changes.push(notify(grant, request.lease));
+            conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, request.created));
         }
         if let Some(wanted) = &self.wanted
             && let Some(holder) = lock.requests.get(&wanted.id)
         {
-            changes
-                .push(lease.map_or_else(|| try_deposit(wanted, holder.lease), |lease| deposit(prefix, wanted, lease)));
+            changes.push(notify(wanted, holder.lease));
         }
         if changes.is_empty() {
             return None;
