@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::{Access, access, statvfs};
@@ -33,6 +33,10 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     if folder.is_dir() {
         check_folder(folder, findings);
         check_file_system(folder, findings);
+    } else if access(folder, Access::EXISTS) == Err(Errno::ACCESS) {
+        let closed = folder.ancestors().find(|above| above.exists()).unwrap_or(folder);
+        let found = format!("this user cannot enter {}", closed.display());
+        return findings.error("folder", found, "The file cannot be reached.", &[&give_rights(closed, "x")]);
     } else if !is_default || folder.exists() {
         let why = "The file cannot be created.";
         return findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
@@ -54,9 +58,20 @@ fn check_folder(folder: &Path, findings: &mut Findings) {
         }
         Err(_) => {
             let why = "No lock can be taken: SQLite must create files beside the database.";
-            let fix = format!("chmod u+rwx {shown}    as its owner; or use another path");
+            let fix = give_rights(folder, "rwx");
             findings.error("folder", format!("this user cannot write to {shown}"), why, &[&fix]);
         }
+    }
+}
+
+/// The command that gives this user those rights.
+fn give_rights(path: &Path, rights: &str) -> String {
+    let shown = path.display();
+    match path.metadata().map(|found| found.uid()) {
+        Ok(owner) if owner != rustix::process::getuid().as_raw() => {
+            format!("chgrp GROUP {shown} && chmod g+{rights} {shown}    as user {owner}, with a group of both users")
+        }
+        _ => format!("chmod u+{rights} {shown}"),
     }
 }
 
@@ -66,7 +81,7 @@ fn check_file(path: &Path, findings: &mut Findings) {
     // The check of the folder has reported a read-only file system.
     if access(path, Access::READ_OK | Access::WRITE_OK).is_err_and(|error| error != Errno::ROFS) {
         let why = "No lock can be taken or listed: even reading writes to the index of the log.";
-        let fix = format!("chmod u+rw {shown}    as its owner");
+        let fix = give_rights(path, "rw");
         findings.error("mode", format!("{found}: this user cannot read and write it"), why, &[&fix]);
     } else if mode & 0o002 != 0 {
         let why = "Every user of the machine can break locks or damage the file.";

@@ -114,3 +114,66 @@ fn the_owner_is_the_same_wherever_it_is_shown() {
     assert_eq!(shown["holders"][0]["owner"], owner);
     assert_eq!(listed[0]["holders"][0]["owner"], owner);
 }
+
+#[test]
+fn errors_name_the_configuration_file_and_stay_short() {
+    let home = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(home.path().join(".config/tenure")).unwrap();
+    let (config, long) = (home.path().join(".config/tenure/config.toml"), "x".repeat(50_000));
+    for (contents, expected, says) in [
+        ("#".repeat((1 << 20) + 1), 64, "larger than 1 MiB"),
+        ("store = ''".to_owned(), 64, "no scheme"),
+        ("store = 'memory:'".to_owned(), 64, "excludes nobody"),
+        (format!("{long} = 1"), 64, "unknown field"),
+        (format!("store = 'sqlite:/a?{long}=1'"), 64, "no option"),
+        (format!("store = 'sqlite:/{long}'"), 64, "cannot be made"),
+        (format!("store = 'sqlite:/{long}{long}'"), 64, "at most 65536"),
+        (format!("store = 'redis://127.0.0.1:{}'", testkit::free_port()), 69, "127.0.0.1"),
+    ] {
+        std::fs::write(&config, contents).unwrap();
+        let output = from_cron(home.path(), &["run", "-n", "x", "--", "true"]);
+        let said = text(&output.stderr);
+        assert!(said.len() < 1_000, "{says}: {} bytes", said.len());
+        assert!(said.contains(says) && said.contains(config.to_str().unwrap()), "{says}: {said}");
+        assert_eq!(code(output.status), expected, "{said}");
+    }
+}
+
+#[test]
+fn a_file_in_the_url_is_found_from_another_folder() {
+    let (store, redis) = (Store::sqlite(), testkit::Redis::start_with(&["--requirepass", "hunter2"]));
+    std::fs::write(store.path("password"), "hunter2\n").unwrap();
+    let (url, script) = (format!("{}?password_file=password", redis.url()), format!("cd / && '{TENURE}' ls"));
+    let mut command = store.tenure(&["--store", &url, "run", "x", "--", "sh", "-c", &script]);
+    let output = command.current_dir(store.dir.path()).output().unwrap();
+    assert_eq!(code(output.status), 0, "{output:?}");
+}
+
+#[test]
+fn only_the_authority_of_ssl_cert_file_or_of_the_url_is_trusted() {
+    use testkit::{Certificates, TlsRedis};
+    let expired = || {
+        let certificates = Certificates::version_1();
+        certificates.openssl("req -new -key server.key -subj /CN=localhost -out request");
+        certificates.openssl("x509 -req -in request -CA ca.pem -CAkey ca.key -set_serial 8 -days -1 -out server.pem");
+        certificates
+    };
+    let is_trusted = |server: &TlsRedis, options: &str, roots: &Path| {
+        let mut command = crate::support::tenure(&format!("{}{options}", server.url()), &["ls"]);
+        let output = command.env("SSL_CERT_FILE", roots).env_remove("SSL_CERT_DIR").output().unwrap();
+        assert!(output.status.success() || text(&output.stderr).contains("is not trusted"), "{output:?}");
+        output.status.success()
+    };
+    let kinds: [fn() -> Certificates; 3] = [Certificates::new, Certificates::self_signed, Certificates::version_1];
+    for (make, protocol) in kinds.into_iter().flat_map(|make| [(make, "TLSv1.2"), (make, "TLSv1.3")]) {
+        // The other authority has the same name.
+        let (server, other) = (TlsRedis::start_with(make(), &["--tls-protocols", protocol]), make());
+        let [ours, theirs] = [server.ca(), other.ca()].map(|ca| format!("?ca={}", ca.display()));
+        assert!(is_trusted(&server, &ours, &other.ca()) && is_trusted(&server, "#insecure", &other.ca()));
+        assert!(!is_trusted(&server, &theirs, &server.ca()) && !is_trusted(&server, "", &other.ca()));
+        assert!(!is_trusted(&server, &format!("{ours}&server_name=other.test"), &server.ca()));
+    }
+    let (valid, expired) = (TlsRedis::start(), TlsRedis::start_with(expired(), &[]));
+    assert!(is_trusted(&valid, "", &valid.ca()));
+    assert!(!is_trusted(&expired, &format!("?ca={}", expired.ca().display()), &expired.ca()));
+}

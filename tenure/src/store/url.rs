@@ -56,9 +56,12 @@ impl<'a> Url<'a> {
         let (login, place) = split_login(scheme.kind, insecure.unwrap_or(rest));
         let (place, query) = place.split_once('?').unwrap_or((place, ""));
         let (hosts, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+        let mut ports = hosts.split(',').filter(|host| !host.ends_with(']')).filter_map(|host| host.rsplit_once(':'));
         // The `@` that should end the login is elsewhere.
         let is_cut = hosts.contains('@')
             || (path.contains('@') && !hosts.is_empty() && (is_redis || login.is_none()))
+            || (!hosts.is_empty() && path.split_once('@').is_some_and(|(_, rest)| rest.contains([':', '/'])))
+            || (query.contains('@') && ports.any(|(_, port)| !port.bytes().all(|byte| byte.is_ascii_digit())))
             || login.is_some_and(|login| login.contains('?') && login.contains("password="));
         if is_cut || (is_redis && insecure.unwrap_or(rest).contains('#')) {
             return Err(unclear(scheme));
@@ -128,7 +131,12 @@ impl fmt::Display for Url<'_> {
         match (self.hosts, self.written_user().filter(|_| !self.user_may_be_password())) {
             (Some(hosts), Some(user)) => write!(f, "//{user}@{hosts}{}", self.path)?,
             (Some(hosts), None) => write!(f, "//{hosts}{}", self.path)?,
-            (None, _) if self.scheme.kind == Kind::Sqlite => f.write_str(self.path)?,
+            (None, _)
+                if self.scheme.kind == Kind::Sqlite
+                    || (self.scheme.kind == Kind::RedisSocket && self.path.starts_with('/')) =>
+            {
+                f.write_str(self.path)?
+            }
             // It may be a login whose slashes were forgotten.
             (None, _) => {}
         }
@@ -225,7 +233,8 @@ impl Pair<'_> {
 
     fn without_secrets(&self) -> Option<String> {
         if self.has_nested_secrets() {
-            let url = without_secrets(&self.value);
+            // In a URL that its store refuses, a password may be anywhere.
+            let url = super::check(&self.value).map(|_| without_secrets(&self.value)).ok()?;
             return Some(format!("{}={}", self.name, utf8_percent_encode(&url, NON_ALPHANUMERIC)));
         }
         (!self.is_secret()).then(|| self.written.to_owned())

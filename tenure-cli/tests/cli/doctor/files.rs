@@ -90,5 +90,7 @@ fn missing_rights_to_write_are_found() {
     let said = Said { code: output.status.code().unwrap(), findings };
     said.has("error", "folder", "cannot write");
     said.has("error", "mode", "cannot read and write");
+    let fix = if rustix::process::geteuid().is_root() { "chmod g+rw " } else { "chmod u+rw " };
+    assert!(text(&output.stdout).contains(fix), "{output:?}");
     assert_eq!(said.code, 78);
 }

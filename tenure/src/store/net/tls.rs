@@ -186,7 +186,10 @@ impl Tls {
             rustls::Error::InvalidCertificate(why) => {
                 let advice = match why {
                     Why::NotValidForName | Why::NotValidForNameContext { .. } => match self.protocol {
-                        Protocol::Postgres => "Connect by a name in it, and give the address as hostaddr".to_owned(),
+                        Protocol::Postgres => {
+                            "sslmode=verify-full needs a name in it: connect by that, and give the address as hostaddr"
+                                .to_owned()
+                        }
                         _ => "Connect by a name in it, or give that as server_name".to_owned(),
                     },
                     Why::Expired | Why::ExpiredContext { .. } | Why::NotValidYet | Why::NotValidYetContext { .. } => {
