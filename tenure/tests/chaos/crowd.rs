@@ -20,13 +20,16 @@ pub(crate) struct Crowd {
 pub(crate) const PROCESSES: u32 = 3;
 pub(crate) const TASKS: u32 = 4;
 const NAMES: u32 = 3;
+/// How many candidates for the leadership each process has. They are numbered after its tasks.
+const CANDIDATES: [u32; PROCESSES as usize] = [2, 2, 1];
 
 impl Crowd {
     pub(crate) fn start(deployment: &Deployment, folder: &Path, resource: u16, seed: u64) -> Self {
-        let start = |process| {
+        let start = |process: u32| {
             let url = deployment.url.clone();
             let folder = folder.to_owned();
-            let order = Order { url, folder, resource, process, tasks: TASKS, names: NAMES, seed };
+            let candidates = CANDIDATES[process as usize];
+            let order = Order { url, folder, resource, process, tasks: TASKS, candidates, names: NAMES, seed };
             let order = serde_json::to_string(&order).expect("it can be written");
             let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
             command.args(["worker", &order]).stdin(Stdio::piped()).stdout(Stdio::null());
@@ -36,7 +39,9 @@ impl Crowd {
     }
 
     pub(crate) fn everybody() -> BTreeSet<Who> {
-        (0..PROCESSES).flat_map(|process| (0..TASKS).map(move |task| Who(process, task))).collect()
+        (0..PROCESSES)
+            .flat_map(|process| (0..TASKS + CANDIDATES[process as usize]).map(move |task| Who(process, task)))
+            .collect()
     }
 
     pub(crate) fn signal(&self, process: usize, signal: Signal) {

@@ -13,7 +13,7 @@
 //! so a run is repeated in kind, not in each step.
 //!
 //! * `topology.rs` is what is deployed, `nemesis.rs` what is done to it, `faults.rs`, `failover.rs` and `members.rs` how;
-//! * `worker.rs` is a process of clients, `crowd.rs` all of them, `resource.rs` what they protect;
+//! * `worker.rs` is a process of clients, `candidate.rs` one that wants to lead, `crowd.rs` all of them, `resource.rs` what they protect;
 //! * `history.rs` is what they tell, `checker.rs` what must be so of it, `planted.rs` where it is not;
 //! * `run.rs` does one run and reports.
 
@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Trial};
 
+mod candidate;
 mod chance;
 mod checker;
 mod crowd;

@@ -14,6 +14,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use crate::candidate;
 use crate::chance::Chance;
 use crate::history::{End, Entry, Held, Who, now};
 
@@ -25,6 +26,7 @@ pub(crate) struct Order {
     pub(crate) resource: u16,
     pub(crate) process: u32,
     pub(crate) tasks: u32,
+    pub(crate) candidates: u32,
     pub(crate) names: u32,
     pub(crate) seed: u64,
 }
@@ -57,10 +59,10 @@ async fn work(order: Order) {
             Err(_) => sleep(Duration::from_millis(50)).await,
         }
     };
-    let locks = Client::builder(store).build().expect("a client can be made");
+    let locks = Client::builder(store).op_timeout(Duration::from_millis(800)).build().expect("a client can be made");
     let path = order.folder.join(format!("{}.history", order.process));
     let history = Arc::new(Mutex::new(File::create(path).expect("a history can be begun")));
-    let tasks: Vec<_> = (0..order.tasks)
+    let mut tasks: Vec<_> = (0..order.tasks)
         .map(|task| {
             let mut task = Task {
                 who: Who(order.process, task),
@@ -82,6 +84,11 @@ async fn work(order: Order) {
             })
         })
         .collect();
+    for task in order.tasks..order.tasks + order.candidates {
+        let (election, who) = (locks.leader(candidate::NAME).ttl(TTL), Who(order.process, task));
+        let seed = order.seed ^ (u64::from(order.process) << 32) ^ u64::from(task);
+        tasks.push(tokio::spawn(candidate::campaign(election, who, seed, history.clone(), over.clone())));
+    }
     for task in tasks {
         task.await.expect("no task panics");
     }
@@ -92,7 +99,7 @@ async fn work(order: Order) {
 }
 
 fn lock(locks: &Client, n: u32) -> Lock {
-    let lock = locks.lock(format!("lock-{n}")).ttl(TTL).queue_ttl(TTL).op_timeout(Duration::from_millis(800));
+    let lock = locks.lock(format!("lock-{n}")).ttl(TTL).queue_ttl(TTL);
     lock.build().expect("a lock can be made")
 }
 
