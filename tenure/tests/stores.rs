@@ -308,10 +308,11 @@ fn folder() -> TempDir {
     tempfile::Builder::new().prefix("tenure-stores-").tempdir().expect("a temporary folder can be made")
 }
 
-fn try_it(promise: Promise, setting: &Setting) -> Completion {
+fn try_it(promise: Promise, store: &str, setting: &Setting) -> Completion {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match runtime.expect("a runtime can be built").block_on(promise.check(setting())) {
         true => Completion::Completed,
+        false if promise.name().contains("note") && store != "own_store" => panic!("all of our stores have notes"),
         false => Completion::ignored_with("the store does not make this promise"),
     }
 }
@@ -329,7 +330,7 @@ async fn open_over(way: &str, url: String) -> Arc<dyn Store> {
             };
             match opened {
                 // On a busy machine, the program's connection may run out of time.
-                Err(error) if error.is_ambiguous() => {}
+                Err(error) if error.is_transient() => {}
                 opened => break Arc::new(opened.unwrap()),
             }
         },
@@ -387,7 +388,7 @@ fn main() -> ExitCode {
         trials.extend(PROMISES.iter().map(|promise| {
             let setting = setting.clone();
             let name = format!("{store}::{}", promise.name());
-            Trial::ignorable_test(name, move || Ok(try_it(*promise, &setting)))
+            Trial::ignorable_test(name, move || Ok(try_it(*promise, store, &setting)))
         }));
     }
     let mut arguments = Arguments::from_args();
