@@ -58,19 +58,19 @@ async fn ten_times_the_waiting_clients_are_about_ten_times_the_work() {
 fn readers_and_free_permits_are_never_refused_however_far_away_they_are() {
     seeds(4, |seed| async move {
         let (nodes, history) = (nodes(3 + seed as usize / 3 * 2), History::default());
-        let end = Instant::now() + secs(1);
+        let end = Instant::now() + ms(500);
         let read = async |i: u64| {
-            let client = Peer::of(&nodes, seed * 10 + i);
+            let client = Peer::of(&nodes, seed * 20 + i);
             client.delay(ms(if i == 0 { 20 } else { 2 }));
             let lock = if seed % 2 == 0 { client.locks.read("a") } else { client.locks.semaphore("a", 20) };
             let lock = lock.ttl(secs(5)).build().unwrap();
             while Instant::now() < end {
-                release(history.try_lock(&lock, 6).await.unwrap().expect("nobody excludes it")).await;
+                release(history.try_lock(&lock, 12).await.unwrap().expect("nobody excludes it")).await;
             }
         };
-        join_all((0..6).map(read)).await;
+        join_all((0..12).map(read)).await;
         sleep(ms(100)).await;
-        history.try_lock(&Peer::of(&nodes, 99).lock("a"), 1).await.unwrap().expect("all have left");
+        history.try_lock(&Peer::of(&nodes, 999).lock("a"), 1).await.unwrap().expect("all have left");
     });
 }
 

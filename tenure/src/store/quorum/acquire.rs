@@ -5,7 +5,7 @@
 //! it stays in the queue of its home, and votes again when it is granted there.
 //!
 //! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two rounds it
-//! therefore *renews* what the nodes have granted it, under a fence that is later than all of theirs. A node always takes that.
+//! therefore *renews* what the nodes have granted it, under a later fence that it draws (`drawn.rs`). A node always takes that.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,6 +30,14 @@ const ROUNDS_WITH_HOME: u32 = 12;
 pub(super) const SLOW: Duration = Duration::from_millis(5);
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
+
+/// Where the fence of a round comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Bid {
+    First,
+    Later,
+    Drawn,
+}
 
 impl Inner {
     pub(super) async fn acquire(self: &Arc<Self>, key: &Key, op: &Acquire) -> Result<Reply> {
@@ -80,7 +88,7 @@ impl Inner {
             let (old, new) = ballot.nodes.iter().partition(|node| ballot.voters.0[0].members.contains(node));
             ballot.home = self.home(old).or_else(|| self.home(new));
         }
-        self.vote(&ballot, fence).await
+        self.vote(&ballot, fence, granted.max(op.fence)).await
     }
 
     /// A node that lost its data votes again after `longest_ttl`, so no hold may last longer.
@@ -95,11 +103,11 @@ impl Inner {
         )))
     }
 
-    /// Votes until the request is granted or refused.
-    async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64) -> Result<Reply> {
-        let (mut round, mut outbid, is_shared) = (0, 0, !ballot.op.permits.is_exclusive());
+    /// Votes until the request is granted or refused. `own` is the fence that it has already, or zero.
+    async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own: u64) -> Result<Reply> {
+        let (mut round, mut outbid) = (0, 0);
         // Each node can outbid a renewal once.
-        let rounds = if is_shared { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
+        let rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         loop {
             round += 1;
             self.rounds.fetch_add(1, Relaxed);
@@ -107,12 +115,14 @@ impl Inner {
             if fence > 0 && !is_remembered(fence, ballot.op.retention, now + micros(self.node_timeout)) {
                 fence = now;
             }
-            let renews = is_shared && outbid >= 2;
-            if renews {
-                // No node checks that this fence is unused, and others have seen the same latest one.
-                fence += (self.env.bits() % 1_000) as u64;
-            }
-            let (decision, mut errors) = self.round(ballot, fence, renews).await;
+            let drawn = if ballot.may_draw() && outbid >= 2 { self.draw(ballot, fence).await } else { None };
+            fence = drawn.unwrap_or(fence + u64::from(fence != own && ballot.is_set_aside(fence)));
+            let bid = match drawn {
+                Some(_) => Bid::Drawn,
+                None if round == 1 => Bid::First,
+                None => Bid::Later,
+            };
+            let (decision, mut errors) = self.round(ballot, fence, bid).await;
             let refused = match decision {
                 Decision::Granted(reply) => return Ok(reply),
                 Decision::Outbid(latest) if round < rounds => {
@@ -159,7 +169,8 @@ impl Inner {
     }
 
     /// Asks the nodes for the lock under that fence until there is a decision. Returns it with the errors of the nodes.
-    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64, renews: bool) -> (Decision, Vec<String>) {
+    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64, bid: Bid) -> (Decision, Vec<String>) {
+        let renews = bid == Bid::Drawn;
         let (first, mut others) = self.first_and_others(ballot);
         let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
         pending.admission = ballot.admission.clone();
@@ -203,6 +214,13 @@ impl Inner {
         };
         // A slow node must not hold up the next requests.
         pending.admission = None;
+        if let Decision::Granted(Reply { outcome: Outcome::Held { fence: agreed, .. }, .. }) = decision {
+            // The nodes may have chosen the same fence by themselves.
+            let is_owners = bid == Bid::First && ballot.op.owner.is_some() && agreed < fence;
+            if agreed != fence && ballot.is_set_aside(agreed) && !is_owners {
+                return (Decision::Outbid(agreed.max(fence)), errors);
+            }
+        }
         if let Decision::Granted(reply) = &decision {
             // The first nodes were enough to be fast. The hold survives further failures once all nodes have it.
             self.held(ballot.key, ballot.op.id, reply, ballot.nodes.clone(), pending);

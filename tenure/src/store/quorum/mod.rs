@@ -21,6 +21,7 @@
 //! | --- | --- |
 //! | `acquire.rs`, `hold.rs`, `read.rs` | the operations of the store |
 //! | `votes.rs`, `voters.rs` | what the answers of the nodes come to; pure functions |
+//! | `drawn.rs` | fences for readers and permits that others keep outbidding |
 //! | `ask.rs`, `node.rs`, `requests.rs` | asking nodes, in the background too, and what is known of each node and each request |
 //! | `members.rs`, `change.rs` | who the members are, and how they change |
 //! | `options.rs`, `stored.rs` | the options that all clients share, and how the nodes store members and options |
@@ -53,6 +54,7 @@ mod acquire;
 mod ask;
 mod builder;
 mod change;
+mod drawn;
 mod hold;
 mod members;
 mod node;

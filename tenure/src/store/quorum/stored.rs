@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::voters::preference;
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Permits, Release, RequestId, micros};
 
@@ -37,6 +38,11 @@ pub(super) fn change_key() -> Key {
 /// The name of the record with the options that all clients share.
 pub(super) fn options_key() -> Key {
     Key::new(format!("{RESERVED}options")).expect("it is short")
+}
+
+/// The name of the record that counts a lock's drawn fences. A hash keeps it short; two locks may share a counter.
+pub(super) fn counter_key(lock: &Key, members: usize) -> Key {
+    Key::new(format!("{RESERVED}drawn/{members}/{:x}", preference(lock.as_str(), ""))).expect("it is short")
 }
 
 /// The operation that adds an entry to such a record. If the record has an entry with that id, it only extends that one.

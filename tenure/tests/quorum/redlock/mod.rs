@@ -206,3 +206,22 @@ async fn nodes_of_several_kinds_make_a_quorum_and_one_may_fail_over() {
     within(held.release()).await.unwrap();
     assert!(soon(async || mutex(&two, "a").try_lock().await).await.fence() > fence);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_that_outbid_each_other_all_get_the_lock_and_a_fence_of_their_own() {
+    let servers: Vec<Redis> = (0..3).map(|_| Redis::start()).collect();
+    let url = format!("{}&node_timeout=3s", url(&servers));
+    let first = client(&url).await;
+    let read = async |_| {
+        let (lock, mut fences) = (client(&url).await.read("a").build().unwrap(), Vec::new());
+        for _ in 0..40 {
+            let guard = lock.try_lock().await.unwrap().expect("nobody writes");
+            fences.push(guard.fence());
+            guard.release().await.unwrap();
+        }
+        fences
+    };
+    let fences = futures_util::future::join_all((0..6).map(read)).await.concat();
+    let last = within(mutex(&first, "a").lock()).await.unwrap().fence();
+    assert_eq!(fences.into_iter().filter(|fence| *fence < last).collect::<std::collections::BTreeSet<_>>().len(), 240);
+}

@@ -2,6 +2,7 @@
 
 use tenure::ErrorKind;
 use tenure::store::Store;
+use testkit::{Certificates, TlsRedis};
 
 use super::*;
 
@@ -86,4 +87,23 @@ async fn a_wait_on_nodes_that_take_no_writes_ends_with_the_cause() {
     let error = mutex(&locks, "a").lock().timeout(secs(1)).await.unwrap_err();
     servers[3].resume();
     assert!(error.to_string().contains("replica"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_options_and_a_password_file_reach_the_nodes() {
+    let server = TlsRedis::start_with(Certificates::new(), &["--tls-auth-clients", "yes", "--requirepass", "s3cret"]);
+    let path = |name| server.certificates().path(name);
+    std::fs::write(path("password"), "s3cret\n").unwrap();
+    let options = format!(
+        "node_timeout=3s&password_file={}&cert={}&key={}",
+        path("password"),
+        path("client.pem"),
+        path("client.key")
+    );
+    for (scheme, trust) in [("redlocks", format!("&ca={}", server.ca().display())), ("rings", "#insecure".to_owned())] {
+        let url = format!("{}?prefix={scheme}&{options}", server.url().replace("rediss", scheme));
+        within(Quorum::connect(&url)).await.expect_err("nobody trusts the server");
+        let locks = client(&format!("{url}{trust}")).await;
+        assert!(mutex(&locks, "a").try_lock().await.unwrap().is_some());
+    }
 }
