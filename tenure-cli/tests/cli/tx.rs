@@ -277,11 +277,13 @@ async fn a_journal_on_postgres_is_reached_over_tls() {
     PostgresJournal::connect(&trusted("localhost")).await.unwrap().migrate().await.unwrap();
     let output = store.output(&["tx", "--journal", &trusted("localhost"), "ls"]);
     assert!(output.status.success() && text(&output.stderr).contains("nothing is undone"), "{output:?}");
-    for url in [trusted("wrong.example"), server.url("localhost", "sslmode=disable")] {
+    for (url, says) in
+        [(trusted("wrong.example"), "not valid for name"), (server.url("localhost", "sslmode=disable"), "ssl")]
+    {
         let output = store.output(&["tx", "--journal", &url, "ls"]);
         assert_eq!(output.status.code(), Some(69), "{output:?}");
         let (said, password) = (text(&output.stderr), url.split([':', '@']).nth(2).unwrap());
-        assert!(said.contains("ssl") && !said.contains(password), "{said}");
+        assert!(said.contains(says) && !said.contains(password), "{said}");
     }
 }
 

@@ -114,8 +114,10 @@ impl Inner {
         for (place, (key, pass)) in items.iter().map(about).enumerate() {
             batches.entry((self.store.node_of(key), pass)).or_default().push(place);
         }
+        let mut batches: Vec<Vec<usize>> = batches.into_values().collect();
+        batches.sort_unstable();
         let (send, mut sent) = (&send, Vec::new());
-        for places in batches.values() {
+        for places in &batches {
             let (key, pass) = about(&items[places[0]]);
             let (circuit, batch): (_, Vec<I>) =
                 (self.circuit_of(key), places.iter().map(|place| items[*place].clone()).collect());
@@ -132,7 +134,7 @@ impl Inner {
             });
         }
         let replies = join_all(sent).await.into_iter().flatten();
-        batches.values().flatten().zip(replies).collect::<BTreeMap<_, _>>().into_values().collect()
+        batches.iter().flatten().zip(replies).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     fn notes(&self) -> Result<&dyn NoteStore> {

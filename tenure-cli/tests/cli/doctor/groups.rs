@@ -30,8 +30,8 @@ fn of_the_group(said: &Said, check: &str) -> bool {
 
 #[test]
 fn a_good_group_has_no_findings() {
-    let nodes = durable(3);
     for scheme in ["redlock", "ring"] {
+        let nodes = durable(3);
         let url = format!("{scheme}://{}", hosts(&nodes));
         init(&url);
         assert!(tenure(&url, &["run", "a", "--", "true"]).status().unwrap().success());
