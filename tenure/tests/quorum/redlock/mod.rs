@@ -208,20 +208,33 @@ async fn nodes_of_several_kinds_make_a_quorum_and_one_may_fail_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_outbid_each_other_all_get_the_lock_and_a_fence_of_their_own() {
+async fn a_reader_that_is_outbid_again_and_again_gets_the_lock_and_a_fence_of_its_own() {
     let servers: Vec<Redis> = (0..3).map(|_| Redis::start()).collect();
-    let url = format!("{}&node_timeout=3s", url(&servers));
-    let first = client(&url).await;
-    let read = async |_| {
-        let (lock, mut fences) = (client(&url).await.read("a").build().unwrap(), Vec::new());
-        for _ in 0..40 {
+    let near = client(&format!("{}&node_timeout=3s", url(&servers))).await;
+    // Its clock is behind, and what it knows of the fences is old.
+    let mut far = Quorum::builder().env(crate::Env::simulated(1)).node_timeout(secs(3));
+    let proxies: Vec<Proxy> = servers.iter().map(|server| Proxy::to(server.port())).collect();
+    for (server, proxy) in servers.iter().zip(&proxies) {
+        far = far.node(format!("127.0.0.1:{}", server.port()), tenure::store::open(&proxy.url()).await.unwrap());
+        proxy.delay(ms(20));
+    }
+    let far = Client::builder(std::sync::Arc::new(far.build().unwrap())).op_timeout(secs(10)).build().unwrap();
+    let (has_drawn, start) = (std::cell::Cell::new(false), Instant::now());
+    let read = async |locks: &Client, is_far: bool| {
+        let (lock, mut fences) = (locks.read("a").build().unwrap(), Vec::new());
+        while !has_drawn.get() {
+            assert!(start.elapsed() < secs(30), "no fence was drawn");
             let guard = lock.try_lock().await.unwrap().expect("nobody writes");
+            // Only a drawn fence ends like this.
+            has_drawn.set(has_drawn.get() || (is_far && guard.fence().get() % 16 == 15));
             fences.push(guard.fence());
             guard.release().await.unwrap();
         }
         fences
     };
-    let fences = futures_util::future::join_all((0..6).map(read)).await.concat();
-    let last = within(mutex(&first, "a").lock()).await.unwrap().fence();
-    assert_eq!(fences.into_iter().filter(|fence| *fence < last).collect::<std::collections::BTreeSet<_>>().len(), 240);
+    let readers = [read(&far, true), read(&near, false), read(&near, false), read(&near, false)];
+    let mut fences = futures_util::future::join_all(readers).await.concat();
+    fences.sort();
+    fences.push(within(mutex(&near, "a").lock()).await.unwrap().fence());
+    assert!(fences.is_sorted_by(|one, next| one < next));
 }
