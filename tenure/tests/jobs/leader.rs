@@ -56,7 +56,7 @@ async fn at_a_shutdown_the_work_ends_first_and_the_next_one_leads_at_once() {
     let (first, start) = (election(&world.client()), tokio::time::Instant::now());
     let second = async {
         sleep(1).await;
-        candidate(election(&world.client()), &log, 1).await
+        candidate(election(&world.client()), &log, 1).await;
     };
     tokio::join!(first.run_until(sleep(60), work(&log, 0, 1)), second).0.unwrap();
     tokio::time::sleep(MOMENT).await;
