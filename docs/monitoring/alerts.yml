@@ -100,3 +100,27 @@ groups:
         annotations:
           summary: "The exporter at {{ $labels.instance }} cannot read some locks"
           reason: Its figures leave them out. `tenure ls` says why.
+
+      # No `for`: each new run sets the metric to 0, so a job that fails every minute would never fire.
+      - alert: TenureJobFailed
+        expr: max by (instance, name) (max_over_time(tenure_job_failed[5m])) == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "The job {{ $labels.name }} failed"
+          reason: A run ended with an error, or its machine died. `tenure jobs` shows the machine and the result.
+
+      - alert: TenureJobOverdue
+        expr: max by (instance, name) (tenure_job_overdue) == 1
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "The job {{ $labels.name }} is overdue"
+          reason: No machine has started it, or an earlier run hangs. If the job was retired, run `tenure jobs forget`.
+
+      - alert: TenureJobsUnread
+        expr: tenure_store_jobs_unread > 0 or tenure_store_lists_jobs == 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The exporter at {{ $labels.instance }} cannot read all jobs"
+          reason: No alert fires if these jobs fail. `tenure jobs` says why. If you have no jobs, give the exporter `--disable jobs`.

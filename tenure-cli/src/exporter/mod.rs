@@ -1,4 +1,4 @@
-//! `tenure exporter`: metrics about a store's locks for Prometheus, for deployments whose programs export none.
+//! `tenure exporter`: metrics about a store's locks and jobs for Prometheus, for deployments whose programs export none.
 //!
 //! ```text
 //!   Prometheus ──GET /metrics──▶ server.rs ──▶ cache.rs ──▶ reader.rs ──one read at a time──▶ store
@@ -39,7 +39,11 @@ pub(crate) struct Exporter {
     #[arg(long, value_name = "N", default_value = "100")]
     max_locks: usize,
 
-    /// Only export locks with a name like PATTERN; `*` matches any text
+    /// Export at most N jobs by name, the failed and overdue ones first
+    #[arg(long, value_name = "N", default_value = "1000")]
+    max_jobs: usize,
+
+    /// Only export locks and jobs with a name like PATTERN; `*` matches any text
     #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
     pattern: String,
 
@@ -67,6 +71,7 @@ pub(crate) struct Exporter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Group {
     Locks,
+    Jobs,
     Deprecated,
 }
 
@@ -88,6 +93,7 @@ pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) ->
     let plan = Plan {
         pattern: &options.pattern,
         max_locks: options.exports(Group::Locks).then_some(options.max_read.unwrap_or(usize::MAX)),
+        jobs: options.exports(Group::Jobs),
         pause: options.cache,
         timeout: options.timeout,
     };
@@ -98,7 +104,7 @@ pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) ->
         &format!("serving metrics at {url}; press Ctrl-C to stop"),
     );
     if !server.address.ip().is_loopback() {
-        out.say("anybody who can reach this address can read the names of the locks");
+        out.say("anybody who can reach this address can read the names of the locks and jobs");
     }
     let cache = Cache::default();
     server.serve(async |request| answer(&request, &cache, options).await, options.timeout, cache.fill(reader)).await;

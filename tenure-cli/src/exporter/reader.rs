@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
+use tenure::job::JobInfo;
 use tenure::{Client, ErrorKind, LockInfo};
 
 use crate::exit::{Failure, Result, STORE, USAGE};
@@ -23,6 +24,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) pattern: &'a str,
     /// The most locks to read; `None` for not even listing them.
     pub(crate) max_locks: Option<usize>,
+    /// Whether to read the jobs.
+    pub(crate) jobs: bool,
     /// The shortest pause between two reads.
     pub(crate) pause: Duration,
     /// The store is down if it does not answer for this long.
@@ -44,6 +47,8 @@ pub(crate) struct Contents<L> {
     pub(crate) locks: Result<Vec<L>>,
     /// The number of locks beyond [`Plan::max_locks`].
     pub(crate) skipped: usize,
+    /// The [troubled](is_troubled) ones first; or why the store cannot list them, as before `tenure migrate`.
+    pub(crate) jobs: Result<Vec<JobInfo>>,
 }
 
 pub(crate) struct Reader<'a> {
@@ -92,7 +97,7 @@ impl<'a> Reader<'a> {
     async fn read_while_up<L: From<LockInfo>>(&mut self) -> Result<Contents<L>> {
         let limit = self.plan.timeout;
         let Some(client) = within(limit, self.connect()).await? else {
-            return Ok(Contents { locks: Ok(Vec::new()), skipped: 0 });
+            return Ok(Contents { locks: Ok(Vec::new()), skipped: 0, jobs: Ok(Vec::new()) });
         };
         let pings = async {
             loop {
@@ -132,8 +137,24 @@ impl<'a> Reader<'a> {
             };
             skipped = found.saturating_sub(most);
         }
-        Ok(Contents { locks, skipped })
+        let jobs = match self.jobs(client).await {
+            Err(error) if error.is_transient() => return Err(error.into()),
+            jobs => jobs.map_err(Failure::from),
+        };
+        Ok(Contents { locks, skipped, jobs })
     }
+
+    async fn jobs(&self, client: &Client) -> tenure::Result<Vec<JobInfo>> {
+        let mut jobs = if self.plan.jobs { client.jobs().await? } else { Vec::new() };
+        jobs.retain(|job| matches(self.plan.pattern, &job.name));
+        jobs.sort_by_key(|job| !is_troubled(job));
+        Ok(jobs)
+    }
+}
+
+/// Whether somebody should look at the job.
+pub(crate) fn is_troubled(job: &JobInfo) -> bool {
+    job.has_failed() || job.overdue || job.unreadable.is_some()
 }
 
 /// A refusal is an answer, too: a user who may read need not have the right to ping.

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
+use tenure::job::{JobInfo, RunResult};
 use tenure::{Holder, LockInfo};
 
 use super::reader::Sample;
@@ -57,6 +58,30 @@ const OF_LOCKS: [(&str, &str, Value); 5] = [
     }),
 ];
 
+type JobValue = fn(&JobInfo) -> Option<f64>;
+
+/// The metrics of each job. Their label is `name`, because Prometheus sets `job` itself.
+const OF_JOBS: [(&str, &str, JobValue); 8] = [
+    ("job_failed", "Whether the last run failed or was interrupted: 1 or 0.", |job| Some(job.has_failed().into())),
+    ("job_overdue", "Whether a run is overdue: 1 or 0.", |job| Some(job.overdue.into())),
+    ("job_running", "Whether the job runs now: 1 or 0.", |job| {
+        Some(job.last_run.as_ref().is_some_and(|run| matches!(run.result, RunResult::Running)).into())
+    }),
+    ("job_last_attempt", "Which attempt at its slot the last run was.", |job| {
+        Some(job.last_run.as_ref()?.attempt.into())
+    }),
+    ("job_last_duration_seconds", "How long the last run took.", |job| {
+        Some(job.last_run.as_ref()?.duration?.as_secs_f64())
+    }),
+    ("job_last_run_timestamp_seconds", "When the last run began.", |job| Some(unix(job.last_run.as_ref()?.started))),
+    ("job_last_success_timestamp_seconds", "When the job last succeeded.", |job| job.last_success.map(unix)),
+    ("job_next_slot_timestamp_seconds", "The first slot that has not begun.", |job| job.next_slot.map(unix)),
+];
+
+fn unix(time: SystemTime) -> f64 {
+    clock::unix_ms(time) as f64 / 1e3
+}
+
 /// Metrics with a second, deprecated name, which users' dashboards may still have.
 const DEPRECATED: [(&str, &str); 5] = [
     ("store_waiters", "store_waiting"),
@@ -99,6 +124,12 @@ impl<'a> Text<'a> {
                 self.locks(locks, contents.skipped);
             }
         }
+        if self.options.exports(Group::Jobs) {
+            self.one("store_lists_jobs", "Whether the store can list its jobs: 1 or 0.", contents.jobs.is_ok().into());
+            if let Ok(jobs) = &contents.jobs {
+                self.jobs(jobs);
+            }
+        }
     }
 
     fn locks(&mut self, all: &[Figures], skipped: usize) {
@@ -114,6 +145,31 @@ impl<'a> Text<'a> {
             self.gauge(&format!("store_{name}"), help, &[(String::new(), value(&locks))]);
             let series = listed.iter().map(|lock| (format!("{{lock=\"{}\"}}", escaped(&lock.name)), value(&[lock])));
             self.gauge(&format!("lock_{name}"), help, &series.collect::<Vec<_>>());
+        }
+    }
+
+    fn jobs(&mut self, all: &[JobInfo]) {
+        let jobs: Vec<&JobInfo> = all.iter().filter(|job| job.unreadable.is_none()).collect();
+        let listed = &jobs[..jobs.len().min(self.options.max_jobs)];
+        for (name, help, count) in [
+            ("store_jobs", "Jobs.", jobs.len()),
+            ("store_jobs_failed", "Jobs whose last run failed.", jobs.iter().filter(|job| job.has_failed()).count()),
+            ("store_jobs_overdue", "Jobs that are overdue.", jobs.iter().filter(|job| job.overdue).count()),
+            ("store_jobs_unread", "Jobs that could not be read. No other metric counts them.", all.len() - jobs.len()),
+            ("store_jobs_unlisted", "Jobs beyond --max-jobs, without metrics of their own.", jobs.len() - listed.len()),
+        ] {
+            self.one(name, help, count as f64);
+        }
+        let info = |job: &&JobInfo| {
+            let (host, result) = job.last_run.as_ref().map_or(("", ""), |run| (&run.host, run.result.as_str()));
+            let [name, schedule, host] = [job.name.as_str(), &job.schedule, host].map(escaped);
+            (format!(r#"{{name="{name}",schedule="{schedule}",host="{host}",result="{result}"}}"#), Some(1.0))
+        };
+        let help = "The schedule, and the machine and result of the last run. Always 1.";
+        self.gauge("job_info", help, &listed.iter().map(info).collect::<Vec<_>>());
+        for (name, help, value) in OF_JOBS {
+            let series = listed.iter().map(|job| (format!("{{name=\"{}\"}}", escaped(&job.name)), value(job)));
+            self.gauge(name, help, &series.collect::<Vec<_>>());
         }
     }
 

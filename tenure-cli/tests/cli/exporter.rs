@@ -53,7 +53,12 @@ impl Exporter {
         let of = |sample: &prometheus_parse::Sample| {
             assert!(scrape.docs.contains_key(&sample.metric), "{} has no HELP", sample.metric);
             let Value::Gauge(value) = sample.value else { panic!("{sample:?} has no type") };
-            let lock = sample.labels.get("lock").map(|lock| format!(" {lock}")).unwrap_or_default();
+            let lock = sample
+                .labels
+                .get("lock")
+                .or(sample.labels.get("name"))
+                .map(|lock| format!(" {lock}"))
+                .unwrap_or_default();
             (format!("{}{lock}", sample.metric), value)
         };
         scrape.samples.iter().map(of).collect()
@@ -87,17 +92,19 @@ fn the_exporter_counts_holders_and_waiters() {
 
 #[test]
 fn exported_metrics_are_documented() {
-    let store = Store::sqlite();
+    let store = Store::redis();
     let _holder = store.hold(&["x"]);
     let _waiter = store.start(&["run", "x", "--", "true"]);
     eventually("it waits", || store.counts("x") == (1, 1));
+    assert_eq!(store.code(&["run", "--every", "1h", "job", "--", "true"]), 0);
     let told = Exporter::start(&store, &[]).scrape();
     let told: Vec<String> = told.keys().map(|name| name.split(' ').next().unwrap().to_owned()).collect();
     let path = format!("{}/../docs/monitoring.md", env!("CARGO_MANIFEST_DIR"));
     let page = std::fs::read_to_string(path).unwrap();
     let names = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-    let mut documented: Vec<_> =
-        names.filter(|name| name.starts_with("tenure_store_") || name.starts_with("tenure_lock_")).collect();
+    let mut documented: Vec<_> = names
+        .filter(|name| ["tenure_store_", "tenure_lock_", "tenure_job_"].iter().any(|of| name.starts_with(of)))
+        .collect();
     documented.sort_unstable();
     assert_eq!(told, documented);
 }
@@ -192,8 +199,11 @@ fn the_exporter_has_a_prefix_and_metrics_that_can_be_turned_off() {
     let figures = Exporter::start(&store, &["--prefix", "shop", "--disable", "deprecated"]).scrape();
     assert!(figures.keys().all(|name| name.starts_with("shop_") && !name.contains("waiting")), "{figures:?}");
     assert_eq!(figures["shop_lock_holders x"], 1.0);
-    let figures = Exporter::start(&store, &["--disable", "locks"]).scrape();
-    assert!(figures["tenure_store_up"] == 1.0 && figures.keys().all(|name| !name.contains("lock")), "{figures:?}");
+    let figures = Exporter::start(&store, &["--disable", "locks,jobs"]).scrape();
+    assert!(
+        figures["tenure_store_up"] == 1.0 && figures.keys().all(|name| !name.contains("lock") && !name.contains("job")),
+        "{figures:?}"
+    );
     assert_eq!(store.code(&["exporter", "--listen", "127.0.0.1:0", "--prefix", "my-shop"]), 64);
 }
 
@@ -244,4 +254,21 @@ fn a_slow_store_is_up_and_its_read_outlasts_the_scrape() {
     proxy.delay(std::time::Duration::ZERO);
     eventually("the read ends", || exporter.scrape().get("tenure_store_locks") == Some(&1.0));
     assert!(exporter.scrape()["tenure_store_scrape_duration_seconds"] > 2.0, "it is the same read");
+}
+
+#[test]
+fn the_exporter_shows_failed_and_overdue_jobs_first() {
+    let store = Store::redis();
+    for (name, period, program) in [("late", "1s", "true"), ("fine", "12h", "true"), ("wrong", "12h", "false")] {
+        store.output(&["run", "--every", period, name, "--", program]);
+    }
+    let exporter = Exporter::start(&store, &["--max-jobs", "2", "--disable", "locks"]);
+    eventually("it is overdue", || exporter.scrape().get("tenure_job_overdue late") == Some(&1.0));
+    let figures = exporter.scrape();
+    let totals = ["", "_failed", "_overdue", "_unlisted"].map(|name| figures[&format!("tenure_store_jobs{name}")]);
+    assert_eq!(totals, [3.0, 1.0, 1.0, 1.0]);
+    let each =
+        |metric: &str| ["fine", "late", "wrong"].map(|job| figures.get(&format!("tenure_job_{metric} {job}")).copied());
+    assert_eq!(each("failed"), [None, Some(0.0), Some(1.0)]);
+    assert_eq!(each("last_success_timestamp_seconds").map(|time| time.is_some()), [false, true, false]);
 }
