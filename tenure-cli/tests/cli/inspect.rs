@@ -345,3 +345,61 @@ fn everything_works_on_etcd() {
     etcd.kill();
     assert_eq!(store.code(&["doctor"]), 69);
 }
+
+#[tokio::test]
+async fn a_long_list_is_whole_and_costs_a_few_bytes_for_each_lock() {
+    let store = Store::redis();
+    let redis = store.redis.as_ref().unwrap();
+    let client = tenure::open(&redis.url()).await.unwrap();
+    let names: Vec<String> = (1_000..1_600).map(|number| format!("order-{number}")).collect();
+    let guards = futures_util::future::try_join_all(
+        names.iter().map(|name| client.lock(&**name).ttl(Duration::from_secs(600)).into_future()),
+    );
+    let _guards = guards.await.unwrap();
+    redis.command(&["CONFIG", "RESETSTAT"]);
+    let listed: Vec<Value> = serde_json::from_slice(&store.output(&["ls", "--json"]).stdout).unwrap();
+    assert_eq!(listed.iter().map(|lock| lock["name"].as_str().unwrap()).collect::<Vec<_>>(), names);
+    let stats = redis.command(&["INFO", "stats"]);
+    let sent: usize =
+        stats.lines().find_map(|line| line.strip_prefix("total_net_output_bytes:")?.parse().ok()).unwrap();
+    assert!(sent < 500 * names.len(), "{sent} bytes");
+    // A list can run in a task of its own.
+    assert_eq!(tokio::spawn(async move { client.list().await }).await.unwrap().unwrap().len(), names.len());
+}
+
+#[test]
+fn an_invalid_duration_gets_a_short_error() {
+    let store = Store::sqlite();
+    for (duration, advice) in [("1,800s", "1800s"), (&*"9x".repeat(20_000), "1h30m")] {
+        let output = store.output(&["run", "--max-hold", duration, "x", "--", "true"]);
+        let said = text(&output.stderr);
+        assert!(code(output.status) == 64 && said.contains(advice) && said.len() < 500, "{said}");
+    }
+}
+
+#[test]
+fn show_and_break_name_the_postgres_backend_that_blocks_a_lock() {
+    let postgres = testkit::Postgres::start_fast();
+    let store = Store::at(postgres.url());
+    assert_eq!(store.code(&["migrate"]), 0);
+    let holder = store.hold(&["x", "--ttl", "4s"]);
+    let verify =
+        format!("BEGIN; SELECT tenure_verify('x', '{}');", store.show("x")["holders"][0]["id"].as_str().unwrap());
+    let mut psql = Command::new(testkit::postgres_bin().join("psql"));
+    let _psql = Running::start(
+        psql.args(["-X", &postgres.url(), "-c", &verify, "-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()),
+    );
+    let backend = || {
+        postgres
+            .psql("SELECT pid FROM pg_stat_activity WHERE state = 'idle in transaction' AND application_name = 'psql'")
+    };
+    eventually("it has verified", || !backend().trim().is_empty());
+    drop(holder);
+    let advice = format!("SELECT pg_terminate_backend({})", backend().trim());
+    eventually("the hold has expired", || text(&store.output(&["show", "x"]).stdout).contains(&advice));
+    let output = store.output(&["break", "--yes", "x"]);
+    let said = text(&output.stderr);
+    assert!(code(output.status) == 69 && said.contains(&advice) && !said.contains("Redis"), "{said}");
+    postgres.psql(&advice);
+    eventually("it is free", || store.counts("x") == (0, 0));
+}
