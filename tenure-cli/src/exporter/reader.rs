@@ -76,9 +76,17 @@ impl<'a> Reader<'a> {
         Ok(reader)
     }
 
+    /// The client of the last read, if that succeeded.
+    pub(crate) fn client(&self) -> Option<Client> {
+        self.client.clone()
+    }
+
     pub(crate) async fn read<L: From<LockInfo>>(&mut self) -> Sample<L> {
         let began = clock::now();
-        let contents = self.read_while_up().await;
+        let client = within(self.plan.timeout, self.connect()).await;
+        // A store that cannot be reached has done no work, and needs no rest.
+        let rest = if client.is_ok() { REST } else { 0 };
+        let contents = async { self.read_while_up(client?).await }.await;
         let took = clock::now() - began;
         match (&contents, std::mem::replace(&mut self.is_down, contents.is_err())) {
             (Err(failure), false) => self.out.error(&format!("the store is down: {}", failure.message), None),
@@ -89,20 +97,17 @@ impl<'a> Reader<'a> {
             // A SQLite file that was replaced only works after it is opened again.
             self.client = None;
         }
-        // Waiting for an answer that never came was no work for the store.
-        let work = if self.is_down { took.checked_sub(self.plan.timeout).unwrap_or(took) } else { took };
-        Sample { contents, began, took, next_read: began + took + self.plan.pause.max(REST * work) }
+        Sample { contents, began, took, next_read: began + took + self.plan.pause.max(rest * took) }
     }
 
-    async fn read_while_up<L: From<LockInfo>>(&mut self) -> Result<Contents<L>> {
-        let limit = self.plan.timeout;
-        let Some(client) = within(limit, self.connect()).await? else {
+    async fn read_while_up<L: From<LockInfo>>(&self, client: Option<Client>) -> Result<Contents<L>> {
+        let Some(client) = client else {
             return Ok(Contents { locks: Ok(Vec::new()), skipped: 0, jobs: Ok(Vec::new()) });
         };
         let pings = async {
             loop {
                 clock::sleep(PING_PAUSE).await;
-                within(limit, ping(&client)).await?;
+                within(self.plan.timeout, ping(&client)).await?;
             }
         };
         tokio::select! {

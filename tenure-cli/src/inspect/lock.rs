@@ -132,7 +132,7 @@ fn kind(info: &LockInfo) -> &'static str {
     }
 }
 
-fn kind_text(info: &LockInfo) -> String {
+pub(crate) fn kind_text(info: &LockInfo) -> String {
     let in_use = info.holders.iter().map(|holder| holder.permits).fold(0, u32::saturating_add);
     info.limit.map_or_else(|| kind(info).to_owned(), |limit| format!("{in_use} of {limit} slots"))
 }

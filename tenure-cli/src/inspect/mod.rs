@@ -11,7 +11,7 @@ use tenure::Client;
 use tenure::store::Memory;
 
 use self::lock::{HolderJson, LockJson, details, list_of_rows, row};
-pub(crate) use self::lock::{by, timestamp, who};
+pub(crate) use self::lock::{by, kind_text, timestamp, who};
 pub(crate) use self::watch::watch;
 use crate::exit::{DECLINED, Failure, Result, STORE};
 use crate::identity;

@@ -1,1 +1,223 @@
-//! `tenure ui`.
+//! `tenure ui`: what its server answers, and to whom. `page/test` uses the page itself.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::support::{Running, Store, code, eventually};
+
+const OFTEN: &str = "--interval=50ms";
+const ONCE: &str = "--interval=1h";
+
+struct Ui {
+    _process: Running,
+    address: String,
+    /// From the link that it printed.
+    token: Option<String>,
+}
+
+impl Ui {
+    fn command(store: &Store, options: &[&str]) -> Command {
+        let mut command = store.tenure(&["--json", "ui", "--listen", "127.0.0.1:0"]);
+        command.args(options).env_remove("TENURE_UI_TOKEN");
+        command
+    }
+
+    fn start(store: &Store, options: &[&str]) -> Self {
+        Self::of(&mut Self::command(store, options))
+    }
+
+    fn of(command: &mut Command) -> Self {
+        let mut process = Running::start(command.stderr(Stdio::piped()));
+        let lines = BufReader::new(process.child().stderr.take().expect("it is piped")).lines();
+        let mut events = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
+        let url = events.find_map(|event| event["url"].as_str().map(str::to_owned)).expect("it listens");
+        let token = url.split_once("#token=").map(|(_, token)| token.to_owned());
+        Self { _process: process, address: url.split('/').nth(2).unwrap().to_owned(), token }
+    }
+
+    /// The status, and the whole response.
+    fn send(&self, request: &str, headers: &str) -> (u16, String) {
+        let mut stream = TcpStream::connect(&self.address).expect("it listens");
+        stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("it reads");
+        let mut response = String::new();
+        // If the server has not read the whole request, a reset follows its answer.
+        let _ = stream.read_to_string(&mut response);
+        (response[9..12].parse().expect("a status"), response)
+    }
+
+    fn send_with(&self, request: &str, token: &str) -> (u16, String) {
+        self.send(request, &format!("Host: localhost\r\nAuthorization: Bearer {token}"))
+    }
+
+    /// Sends a request as the page does, and again if the test was too fast.
+    fn call(&self, request: &str) -> (u16, String) {
+        let mut answer = (0, String::new());
+        eventually("the limit allows it", || {
+            answer = self.send_with(request, self.token.as_deref().unwrap_or_default());
+            answer.0 != 429
+        });
+        answer
+    }
+
+    fn state(&self, query: &str) -> Value {
+        let (_, response) = self.call(&format!("GET /api/state?{query}"));
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).expect(&response)
+    }
+
+    fn picture(&self, query: &str) -> Value {
+        eventually("the store was read", || self.state("")["picture"].is_object());
+        self.state(query)["picture"].take()
+    }
+
+    /// The request that breaks one holder of the lock `x`.
+    fn break_request(&self, holder: usize) -> String {
+        let handle = &self.picture("lock=x")["locks"]["rows"][0]["holders"]["rows"][holder]["handle"];
+        format!("POST /api/break?lock=x&handle={}", handle.as_str().expect("it holds the lock"))
+    }
+}
+
+fn names(rows: &Value) -> Vec<&str> {
+    rows.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn the_page_shows_who_blocks_whom_and_remembers_it() {
+    let store = Store::sqlite();
+    let ui = Ui::start(&store, &[OFTEN]);
+    let (_calm, holder) = (store.hold(&["calm"]), store.hold(&["deploy", "--purpose", "Release 41"]));
+    let _waiter = store.start(&["run", "deploy", "--", "true"]);
+    eventually("it waits", || names(&ui.picture("")["contended"]) == ["deploy"]);
+    let picture = ui.picture("");
+    assert_eq!(picture["totals"], json!({ "held": 2, "waiters": 1, "leaders": 0, "troubled": 0 }));
+    assert_eq!(names(&picture["locks"]["rows"]), ["deploy", "calm"]);
+    assert!(!picture.to_string().contains(store.show("calm")["holders"][0]["id"].as_str().unwrap()), "ids are secret");
+    for (query, name) in [("q=rELEASE+41", "deploy"), ("rows=1", "deploy"), ("lock=c%61lm", "calm")] {
+        assert_eq!(names(&ui.picture(query)["locks"]["rows"]), [name], "{query}");
+    }
+    holder.signal(rustix::process::Signal::TERM);
+    eventually("both have ended", || ui.picture("")["totals"]["held"] == 1);
+    assert!(ui.picture("q=release+41")["timeline"][0]["holds"][0]["ended"].is_u64());
+    assert_eq!(names(&ui.picture("")["contended"]), ["deploy"]);
+}
+
+/// Lets two candidates campaign until the runtime is dropped.
+fn election(redis: &testkit::Redis) -> Runtime {
+    let runtime = Runtime::new().unwrap();
+    for url in [redis.url(), redis.url()] {
+        runtime.spawn(async move {
+            tenure::open(&url).await?.leader("scheduler").address("web1:80").run(|_| std::future::pending()).await
+        });
+    }
+    runtime
+}
+
+#[test]
+fn the_page_shows_a_leader_and_does_not_count_its_candidates_as_blocked() {
+    let store = Store::redis();
+    let (ui, _election) = (Ui::start(&store, &[OFTEN]), election(store.redis.as_ref().unwrap()));
+    eventually("one leads and one waits", || ui.picture("")["leaders"]["rows"][0]["waiters"]["total"] == 1);
+    let picture = ui.picture("");
+    assert_eq!(picture["leaders"]["rows"][0]["address"], "web1:80");
+    assert_eq!(picture["totals"], json!({ "held": 0, "waiters": 0, "leaders": 1, "troubled": 0 }));
+}
+
+#[test]
+fn more_browsers_add_no_load_on_the_store() {
+    let store = Store::redis();
+    let redis = store.redis.as_ref().unwrap();
+    let ui = Ui::start(&store, &[ONCE]);
+    ui.picture("");
+    redis.command(&["CONFIG", "RESETSTAT"]);
+    for number in 0..10 {
+        ui.state(&format!("q={number}"));
+        ui.state(&format!("lock={number}"));
+    }
+    let stats = redis.command(&["INFO", "commandstats"]);
+    let mut commands = stats.split("cmdstat_").skip(1);
+    assert!(commands.all(|command| command.starts_with("config") || command.starts_with("ping")), "{stats}");
+}
+
+#[test]
+fn the_last_picture_stays_while_the_store_is_down() {
+    let mut store = Store::redis();
+    let _holder = store.hold(&["x"]);
+    let ui = Ui::start(&store, &[OFTEN, "--allow-break"]);
+    let request = ui.break_request(0);
+    store.redis.as_mut().unwrap().kill();
+    eventually("it is down", || ui.state("")["down"].is_string());
+    eventually("the picture ages", || ui.picture("")["age"].as_u64() > Some(500));
+    assert_eq!(names(&ui.picture("")["locks"]["rows"]), ["x"]);
+    assert_eq!(ui.call(&request).0, 503);
+    store.redis.as_mut().unwrap().restart();
+    eventually("it is back", || ui.state("")["down"].is_null());
+}
+
+#[test]
+fn the_page_breaks_only_if_allowed_and_only_the_holder_that_it_showed() {
+    let store = Store::sqlite();
+    let (first, _second) = (store.hold(&["x", "-s", "--purpose=1"]), store.hold(&["x", "-s", "--purpose=2"]));
+    let read_only = Ui::start(&store, &[ONCE]);
+    assert_eq!(read_only.call(&read_only.break_request(0)).0, 403);
+    let ui = Ui::start(&store, &[ONCE, "--allow-break"]);
+    let request = ui.break_request(0);
+    assert_eq!(ui.send(&request, "Host: localhost").0, 401);
+    assert_eq!(ui.call(&request.replace("POST", "GET")).0, 405);
+    assert_eq!(ui.call("POST /api/break?lock=x").0, 409);
+    assert_eq!(store.counts("x"), (2, 0));
+    assert_eq!(ui.call(&request).0, 200);
+    assert_eq!(first.code(), 76);
+    // The picture still has the first holder.
+    assert_eq!(ui.call(&request).0, 409);
+    assert_eq!(store.show("x")["holders"][0]["purpose"], "2");
+}
+
+#[test]
+fn requests_of_other_sites_and_long_requests_are_refused() {
+    let store = Store::sqlite();
+    let ui = Ui::start(&store, &[ONCE]);
+    for (headers, expected) in [
+        ("Host: LOCALHOST:8000", 200),
+        ("Host: [::1]:80\r\nOrigin: http://[::1]:80", 200),
+        ("Accept: */*", 403),
+        ("Host: localhost.example", 403),
+        ("Host: 127.0.0.1.example\r\nOrigin: http://127.0.0.1.example", 403),
+        ("Host: localhost:1\r\nOrigin: http://localhost:2", 403),
+        ("Host: localhost\r\nOrigin: null", 403),
+        ("Host: localhost\r\nSec-Fetch-Site: cross-site", 403),
+    ] {
+        let (status, response) = ui.send("GET /api/state", headers);
+        assert_eq!(status, expected, "{headers}");
+        assert!(response.contains("content-security-policy: default-src 'none';"), "{response}");
+    }
+    assert_eq!(ui.call(&format!("GET /api/state?q={}", "a".repeat(40_000))).0, 431);
+    assert_eq!(ui.call("GET /package.json").0, 404);
+}
+
+#[test]
+fn a_given_token_is_required_and_never_printed() {
+    const TOKEN: &str = "0123456789abcdef";
+    let store = Store::sqlite();
+    let ui = Ui::of(Ui::command(&store, &["--host", "locks.example"]).env("TENURE_UI_TOKEN", TOKEN));
+    assert_eq!(ui.token, None);
+    let statuses = ["", &TOKEN[..15], "0123456789abcdeF", TOKEN].map(|token| ui.send_with("GET /api/state", token).0);
+    assert_eq!(statuses, [401, 401, 401, 200]);
+    assert_eq!(ui.send("GET /", "Host: locks.example").0, 200);
+    for weak in ["", "short"] {
+        assert_eq!(code(Ui::command(&store, &[]).env("TENURE_UI_TOKEN", weak).output().unwrap().status), 64);
+    }
+}
+
+#[test]
+#[ignore = "needs Node and Chromium: `cargo xtask ci page` runs it"]
+fn the_page_works_in_chromium() {
+    let redis = testkit::Redis::start();
+    let _election = election(&redis);
+    let mut node = Command::new("node");
+    node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/page/test/page.test.js")).env_remove("TENURE_UI_TOKEN");
+    node.env("TENURE", env!("CARGO_BIN_EXE_tenure")).env("TENURE_STORE", redis.url());
+    assert!(node.env("REDIS_PID", redis.pid().to_string()).status().expect("Node is installed").success());
+}

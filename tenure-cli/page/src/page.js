@@ -1,0 +1,153 @@
+// Asks the server for the state every second, and handles the user's input. The address says what to show: `#lock=NAME` or `#q=TEXT`.
+
+/** @import { State } from "./state.js" */
+import { update } from "./dom.js";
+import { details, duration, overview } from "./views.js";
+
+const POLL_MS = 1000;
+const TIMEOUT_MS = 15_000;
+const FIRST_ROWS = 15;
+
+/** @param {string} id */
+const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
+const search = /** @type {HTMLInputElement} */ (byId("search"));
+const dialog = /** @type {HTMLDialogElement} */ (byId("confirm"));
+const main = byId("main");
+const route = () => new URLSearchParams(location.hash.slice(1));
+
+let rows = FIRST_ROWS;
+let timer = 0;
+/** Counts the requests, so that a late answer cannot replace a newer one. */
+let requests = 0;
+/** The picture that is shown. @type {{ takenAt: number, interval: number, stale: boolean } | null} */
+let shown = null;
+
+/**
+ * The text of the server's answer. The message of an error is for the user.
+ * @param {string} method
+ * @param {string} path
+ */
+async function ask(method, path) {
+  const token = sessionStorage.getItem("token");
+  const headers = new Headers(token && /^[!-~]+$/.test(token) ? { Authorization: `Bearer ${token}` } : {});
+  const response = await fetch(path, { method, headers, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
+    throw new Error("tenure ui does not answer. Check that it still runs.");
+  });
+  byId("login").hidden = response.status !== 401;
+  const text = (await response.text()).trim();
+  if (!response.ok) throw new Error(text);
+  return text;
+}
+
+async function refresh() {
+  const [request, query] = [++requests, route()];
+  query.set("rows", String(rows));
+  const answer = await ask("GET", `api/state?${query}`).then(JSON.parse).catch((error) => error);
+  if (request !== requests) return;
+  if (!document.hidden) refreshIn(POLL_MS);
+  if (answer instanceof Error) showProblem(answer.message);
+  else show(answer, query);
+  showAge();
+}
+
+/** @param {number} ms */
+function refreshIn(ms) {
+  clearTimeout(timer);
+  timer = window.setTimeout(refresh, ms);
+}
+
+/** @param {State} state @param {URLSearchParams} query */
+function show({ store, can_break, down, picture }, query) {
+  const lock = query.get("lock");
+  document.title = lock ? `${lock} · tenure` : "tenure";
+  shown = picture && { takenAt: Date.now() - picture.age, interval: picture.interval, stale: picture.stale };
+  update(byId("store"), store);
+  showProblem(down && `The store is down: ${down}`);
+  if (!picture) update(main, !down && "Reading the store…");
+  else update(main, lock ? details(picture, lock, can_break) : overview(picture, query.has("q")));
+}
+
+/** @param {string | null} problem */
+function showProblem(problem) {
+  update(byId("problem"), problem);
+  main.classList.toggle("old", problem !== null);
+}
+
+function showAge() {
+  if (!shown) return update(byId("sampled"), "");
+  const age = duration(Math.max(1000, Date.now() - shown.takenAt));
+  update(byId("sampled"), [
+    `This picture is ${age} old. The store is sampled every ${duration(shown.interval)}, so shorter holds can be missed.`,
+    shown.stale && " It is read from a replica, which may lag behind.",
+  ]);
+}
+
+function navigate() {
+  const query = route();
+  const token = query.get("token");
+  if (token) {
+    // A link that the user copies must not have the token.
+    sessionStorage.setItem("token", token);
+    query.delete("token");
+    history.replaceState(null, "", `#${query}`);
+  }
+  search.value = query.get("q") ?? "";
+  rows = FIRST_ROWS;
+  update(byId("outcome"), "");
+  refreshIn(0);
+}
+
+/**
+ * Asks about the holder of that moment. If the lock passes on while the dialog is open, the server breaks nothing.
+ * @param {DOMStringMap} holder
+ */
+function confirmBreak({ lock = "", handle = "", who }) {
+  update(byId("question"), `This takes the lock “${lock}” away from ${who}.`);
+  dialog.returnValue = "";
+  dialog.onclose = async () => {
+    if (dialog.returnValue !== "break") return;
+    const outcome = await ask("POST", `api/break?${new URLSearchParams({ lock, handle })}`).catch((error) => error.message);
+    update(byId("outcome"), outcome);
+  };
+  dialog.showModal();
+}
+
+main.addEventListener("click", ({ target }) => {
+  if (!(target instanceof HTMLButtonElement)) return;
+  if ("more" in target.dataset) {
+    rows *= 4;
+    refreshIn(0);
+  } else {
+    confirmBreak(target.dataset);
+  }
+});
+
+search.addEventListener("input", () => {
+  history.replaceState(null, "", search.value ? `#${new URLSearchParams({ q: search.value })}` : "#");
+  refreshIn(100);
+});
+
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  sessionStorage.setItem("token", /** @type {HTMLInputElement} */ (byId("token")).value.trim());
+  refreshIn(0);
+});
+
+document.addEventListener("keydown", (event) => {
+  if (dialog.open || event.target instanceof HTMLInputElement || event.ctrlKey || event.metaKey) return;
+  if (event.key === "/") {
+    event.preventDefault();
+    search.focus();
+  } else if (event.key === "Escape") {
+    location.hash = "";
+  }
+});
+
+window.addEventListener("hashchange", () => {
+  navigate();
+  main.focus({ preventScroll: true });
+  window.scrollTo(0, 0);
+});
+document.addEventListener("visibilitychange", () => refreshIn(0));
+setInterval(showAge, POLL_MS);
+navigate();

@@ -1,0 +1,168 @@
+// Uses the page in Chromium. `tests/cli/ui.rs` starts this with TENURE (the program), and a Redis in TENURE_STORE and REDIS_PID.
+// That Redis has one leader. SCREENSHOTS names a folder for pictures of the page.
+
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import process from "node:process";
+import { createInterface } from "node:readline";
+import { after, test } from "node:test";
+import { chromium } from "playwright-core";
+
+const { TENURE = "tenure", REDIS_PID, CHROMIUM, SCREENSHOTS } = process.env;
+
+/** @type {import("node:child_process").ChildProcess[]} */
+const children = [];
+const endChildren = () => children.forEach((child) => child.kill());
+process.on("exit", endChildren);
+
+/**
+ * Starts tenure, and waits for its first event.
+ * @param {string[]} args
+ */
+async function start(...args) {
+  const child = spawn(TENURE, ["--json", ...args]);
+  children.push(child);
+  const exit = once(child, "exit").then(([code]) => code);
+  const [line] = await once(createInterface(child.stderr), "line");
+  return { child, exit, event: JSON.parse(line) };
+}
+
+/**
+ * Holds a lock or waits for it, until its input is closed.
+ * @param {string} name
+ * @param {string} purpose
+ */
+const run = (name, purpose) => start("run", "-v", "--purpose", purpose, name, "--", "cat");
+
+const server = await start("ui", "--listen", "127.0.0.1:0", "--allow-break", "--timeout", "3s");
+const address = server.event.url.split("#")[0];
+const browser = await chromium.launch({
+  executablePath: CHROMIUM ?? execFileSync("which", ["chromium"], { encoding: "utf8" }).trim(),
+  args: ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
+});
+after(async () => {
+  endChildren();
+  await browser.close();
+});
+
+const page = await browser.newPage({ viewport: { width: 1200, height: 800 } });
+page.setDefaultTimeout(60_000);
+/** @type {string[]} */
+const faults = [];
+page.on("pageerror", (error) => faults.push(error.message));
+page.on("console", (line) => line.type() === "error" && !line.text().startsWith("Failed to load") && faults.push(line.text()));
+page.on("request", (request) => request.url().startsWith(address) || faults.push(request.url()));
+
+/** @param {string} name */
+const section = (name) => page.getByRole("region", { name, exact: true });
+/** @param {string} name */
+const screenshot = async (name) => SCREENSHOTS && page.screenshot({ path: `${SCREENSHOTS}/${name}.png`, fullPage: true });
+
+test("the page asks for the token, and keeps it out of its address", async () => {
+  await page.goto(address);
+  await page.getByLabel("Token").fill(server.event.url.split("=")[1]);
+  await page.keyboard.press("Enter");
+  await page.getByText("No lock is held").waitFor();
+  await page.evaluate(() => sessionStorage.clear());
+  await page.getByLabel("Token").waitFor();
+  await page.goto(server.event.url);
+  await page.getByLabel("Token").waitFor({ state: "hidden" });
+  assert.doesNotMatch(page.url(), /token/);
+});
+
+test("a leader is shown with its address", () => section("Leaders").getByText("web1:80").waitFor());
+
+test("a failed job comes first, with its exit code", async () => {
+  for (const [name, code] of [["backup", 0], ["report", 3]]) {
+    await (await start("run", "-v", "--every", "1h", `${name}`, "--", "sh", "-c", `exit ${code}`)).exit;
+  }
+  await section("Jobs").getByText("exit code 3").waitFor();
+  assert.deepEqual(await section("Jobs").getByRole("link").allTextContents(), ["report", "backup"]);
+});
+
+test("the keyboard traces a blocked deploy to its holder", async () => {
+  await run("cache", "warm up");
+  await run("deploy", "release 41");
+  await run("deploy", "release 42");
+  await section("Most contended").getByText("deploy").waitFor();
+  assert.deepEqual(await section("Locks").getByRole("link").allTextContents(), ["deploy", "cache"]);
+  await screenshot("light");
+  await page.locator("main").focus();
+  await page.keyboard.type("/RELEASE 42");
+  await section("Locks").getByText("cache").waitFor({ state: "detached" });
+  await page.keyboard.press("Tab");
+  // The focus survives a new sample.
+  await page.waitForResponse(/api\/state/);
+  await page.keyboard.press("Enter");
+  await section("Holders").getByText("release 41").waitFor();
+  await page.reload();
+  await section("Waiters").getByText("release 42").waitFor();
+  await page.keyboard.press("Escape");
+  await section("Locks").getByText("cache").waitFor();
+});
+
+test("names and purposes stay text, and fit on a phone in the dark", async () => {
+  const name = `<b>a+b</b> & "50%" #?${"x".repeat(150)}`;
+  await run(name, "<i>why</i>\u202e");
+  await section("Locks").getByText("<i>why</i>\\u{202e}").waitFor();
+  assert.equal(await page.locator("b, i").count(), 0);
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const width = () => page.evaluate(() => document.documentElement.scrollWidth);
+  const light = await background();
+  await page.emulateMedia({ colorScheme: "dark" });
+  await page.setViewportSize({ width: 360, height: 740 });
+  await screenshot("phone");
+  assert.notEqual(await background(), light);
+  assert.equal(await width(), 360);
+  await section("Locks").getByText(name).click();
+  await section("Holders").getByText("<i>why</i>").waitFor();
+  assert.equal(await width(), 360);
+  await page.setViewportSize({ width: 1200, height: 800 });
+});
+
+test("breaking needs a confirmation, and spares a holder that came after the question", async () => {
+  const [first, second] = [await run("import", "first"), await run("import", "second")];
+  await page.goto(`${address}#lock=import`);
+  await section("Holders").getByText("(first)").waitFor();
+  await page.getByText("Break…").click();
+  // Cancel has the focus.
+  await page.keyboard.press("Enter");
+  await page.getByText("Break…").click();
+  await screenshot("break");
+  first.child.stdin.end();
+  assert.equal(await first.exit, 0);
+  await page.locator("main rect.ended").waitFor();
+  await page.getByText("Break the hold").click();
+  await page.getByText("Nothing was broken").waitFor();
+  await section("Holders").getByText("(second)").waitFor();
+  await page.getByText("Break…").click();
+  await page.getByText("Break the hold").click();
+  await page.getByText("Nobody holds this lock").waitFor();
+  assert.equal(await second.exit, 76);
+});
+
+test("a long list shows more rows on request", async () => {
+  for (let number = 0; number < 16; number++) execFileSync(TENURE, ["acquire", `order-${number}`, "--for", "5m"]);
+  await page.goto(`${address}#q=order`);
+  await page.getByText("15 of 16").getByRole("button").click();
+  await section("Locks").getByRole("link").nth(15).waitFor();
+});
+
+test("in an outage the last picture stays, with its age", async () => {
+  await page.goto(`${address}#`);
+  process.kill(Number(REDIS_PID), "SIGSTOP");
+  try {
+    await page.getByText("The store is down").waitFor();
+    await page.getByText(/This picture is ([2-9]|\d\d)s old/).waitFor();
+    await section("Locks").getByText("release 41").waitFor();
+    await screenshot("down");
+  } finally {
+    process.kill(Number(REDIS_PID), "SIGCONT");
+  }
+  await page.getByText("The store is down").waitFor({ state: "detached" });
+  server.child.kill();
+  await page.getByText("tenure ui does not answer").waitFor();
+});
+
+test("the page had no error, and loaded nothing from elsewhere", () => assert.deepEqual(faults, []));
