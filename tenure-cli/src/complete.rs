@@ -1,5 +1,8 @@
 //! Completions for shells, also of the locks' names, and the manual pages.
 
+#[cfg(test)]
+mod reference;
+
 use std::path::Path;
 use std::time::Duration;
 
