@@ -43,7 +43,7 @@ pub(crate) struct Sample<L> {
 }
 
 pub(crate) struct Contents<L> {
-    /// Sorted by name; or why the store cannot list them, as with `names=plain`.
+    /// Sorted by name; or why the store cannot list them.
     pub(crate) locks: Result<Vec<L>>,
     /// The number of locks beyond [`Plan::max_locks`].
     pub(crate) skipped: usize,

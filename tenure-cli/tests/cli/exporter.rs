@@ -230,14 +230,12 @@ fn labels_have_no_control_characters_and_stay_distinct() {
 }
 
 #[test]
-fn a_store_that_cannot_list_its_locks_is_up() {
-    let mut redis = testkit::Redis::start();
-    let exporter = Exporter::start(&Store::at(format!("{}?names=plain", redis.url())), &[]);
-    let figures = exporter.scrape();
-    assert_eq!((figures["tenure_store_up"], figures["tenure_store_lists_locks"]), (1.0, 0.0));
-    assert!(!figures.contains_key("tenure_store_locks"), "nobody knows how many there are");
-    redis.kill();
-    eventually("it is down", || exporter.scrape()["tenure_store_up"] == 0.0);
+fn locks_with_plain_names_are_exported() {
+    let redis = testkit::Redis::start();
+    let store = Store::at(format!("{}?names=plain", redis.url()));
+    let _holder = store.hold(&["x"]);
+    let figures = Exporter::start(&store, &[]).scrape();
+    assert_eq!((figures["tenure_store_up"], figures["tenure_lock_holders x"]), (1.0, 1.0));
 }
 
 #[test]
