@@ -60,7 +60,7 @@ fn check<S: Strategy>(cases: u64, values: S, test: impl Fn(S::Value)) {
 
 #[test]
 fn a_password_is_hidden_whether_its_url_is_accepted_or_refused() {
-    check(3_000, (select(FORMS), passwords(), any::<bool>()), |(form, password, is_encoded)| {
+    let is_hidden = |(form, password, is_encoded): (&str, String, bool)| {
         let url = url(form, &if is_encoded { encoded(&password) } else { password }, 1);
         let layout = Layout::of(&url);
         assert!(has_secrets(&url) && !format!("{layout:?}").contains(MARK), "{url}: {layout:?}");
@@ -69,7 +69,13 @@ fn a_password_is_hidden_whether_its_url_is_accepted_or_refused() {
             let shown = without_secrets(&url);
             assert!(!shown.contains(MARK) && Layout::of(&shown).is_ok(), "{url}: {shown}");
         }
-    });
+    };
+    check(1_000, (select(FORMS), passwords(), any::<bool>()), is_hidden);
+    // Few combinations of three signs look like another URL, so chance would rarely find them.
+    for (form, n) in FORMS.iter().flat_map(|form| (0..7 * 7 * 7).map(move |n| (*form, n))) {
+        let [a, b, c] = [n % 7, n / 7 % 7, n / 49].map(|n| ["?", "@", ":", "/", "&", "=", ","][n]);
+        is_hidden((form, ["", a, b, c, ""].join(MARK), false));
+    }
 }
 
 #[test]

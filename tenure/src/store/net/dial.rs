@@ -40,3 +40,19 @@ pub(crate) async fn first<T, E>(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_does_not_keep_the_next_from_being_tried() {
+        let env = Env::simulated(1);
+        let answer = async |after: u64, result: Result<u8, u8>| {
+            env.sleep(Duration::from_secs(after)).await;
+            result
+        };
+        assert_eq!(first(&env, HEAD_START, vec![answer(60, Ok(1)), answer(0, Err(2)), answer(1, Ok(3))]).await, Ok(3));
+        assert_eq!(first(&env, HEAD_START, vec![answer(5, Err(1)), answer(0, Err(2))]).await, Err(vec![2, 1]));
+    }
+}

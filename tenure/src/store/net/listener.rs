@@ -51,3 +51,25 @@ where
         env.sleep(backoff.failed(&env)).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_that_lasted_resets_the_backoff() {
+        let (env, mut starts) = (&Env::simulated(1), Vec::new());
+        let listen = |listener: Listener| {
+            starts.push(env.now());
+            let lasts = if starts.len() == 10 { STABLE } else { Duration::ZERO };
+            listener.began();
+            async move {
+                env.sleep(lasts).await;
+                Ok(())
+            }
+        };
+        env.timeout(Duration::from_secs(10), keep_listening(env.clone(), Hub::new(), listen)).await;
+        assert!(starts[9] - starts[8] >= Duration::from_millis(500), "{starts:?}");
+        assert!(starts[10] - starts[9] < STABLE + Duration::from_millis(20), "{starts:?}");
+    }
+}
