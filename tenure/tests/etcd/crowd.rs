@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 use etcd_client::{Txn, TxnOp};
 use futures_util::future::join_all;
 use tenure::ErrorKind;
-use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Refusal};
+use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Refusal, Release};
 use tenure::store::{Etcd, Store};
 
 use crate::common::requests::*;
@@ -147,4 +147,23 @@ async fn a_listing_has_all_pages_and_an_unreadable_lock_affects_no_other() {
     let read = store.read_many(&names[4_000..]).await.into_iter();
     let read: Vec<_> = read.map(|read| read.map(|it| it.record.holders.len()).map_err(|error| error.kind())).collect();
     assert_eq!(read[99..], [Err(ErrorKind::Corrupt), Err(ErrorKind::Foreign), Ok(1)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_that_is_under_way_does_not_revive_a_cancelled_waiter() {
+    let server = testkit::Etcd::start();
+    let link = testkit::Link::to(server.port());
+    let (near, far) = (connect(server.port()).await, connect(link.port()).await);
+    for n in 1..=3 {
+        done(&far, "a", wait(n)).await;
+    }
+    link.cut(false, true);
+    let sent = server.bytes_sent();
+    let cancel = async {
+        until("the release has read the queue", async || server.bytes_sent() > sent + 300.0).await;
+        done(&near, "a", Op::Release(Release { id: wait(2).id(), tombstone: secs(60), fence: 0 })).await;
+        link.heal();
+    };
+    tokio::join!(done(&far, "a", release(id(1))), cancel);
+    assert!(is_held(done(&near, "a", wait(3)).await));
 }

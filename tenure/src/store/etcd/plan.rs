@@ -137,8 +137,10 @@ impl<'a> Plan<'a> {
             }
             Basis::Nothing => {}
         }
+        // A tombstone keeps the waiter's key, so a grant that is under way would overwrite it.
+        let leaves_tombstone = after.is_none() && self.ttl > 0;
         // A waiter that leaves an empty queue may have been the only reason for another one to join it.
-        if changes_holders || record.queue.is_empty() {
+        if changes_holders || leaves_tombstone || record.queue.is_empty() {
             // Times have the same number of digits. A later one stays, but gets a new revision.
             let (clock, time) = (&*keys.clock, record.fence.max(lock.now).to_string());
             let raise = Txn::new()
