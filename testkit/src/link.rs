@@ -48,10 +48,21 @@ struct State {
     joined: usize,
     delay: Duration,
     to_lose: u32,
+    /// By how much the next request is late.
+    to_strand: Option<Duration>,
+    drops_until: Option<Instant>,
+    /// Addresses in replies, and what replaces each.
+    addresses: Vec<(String, String)>,
     carried: Carried,
     /// Both ends of every connection.
     ends: Vec<TcpStream>,
     over: bool,
+}
+
+impl State {
+    fn drops_requests(&self) -> bool {
+        self.drops_until.is_some_and(|until| Instant::now() < until)
+    }
 }
 
 /// The direction of a piece.
@@ -104,6 +115,29 @@ impl Link {
         self.shared.set(|state| state.to_lose = replies);
     }
 
+    /// Closes the connection of the next request at once, and delivers the request after `delay`.
+    pub fn strand(&self, delay: Duration) {
+        self.shared.set(|state| state.to_strand = Some(delay));
+    }
+
+    /// Loses all requests for that long, each with its connection. Connections that only listen stay open.
+    pub fn drop_requests(&self, time: Duration) {
+        self.shared.set(|state| state.drops_until = Some(Instant::now() + time));
+    }
+
+    /// Where a Sentinel or a node of a Redis Cluster names the server on that port, the client reads the address of `link`.
+    ///
+    /// # Panics
+    ///
+    /// If one of the ports does not have five digits.
+    pub fn redirect(&self, server: u16, link: &Self) {
+        assert!(server.min(link.port) >= 10_000, "a reply must keep its length");
+        for between in [":", "\r\n:", "\r\n$5\r\n", "\r\n$4\r\nport\r\n$5\r\n"] {
+            let address = |port| format!("127.0.0.1{between}{port}");
+            self.shared.set(|state| state.addresses.push((address(server), address(link.port))));
+        }
+    }
+
     /// What was done so far.
     pub fn carried(&self) -> Carried {
         self.shared.state().carried
@@ -113,6 +147,7 @@ impl Link {
     pub fn heal(&self) {
         self.shared.set(|state| {
             (state.cut, state.split, state.delay, state.to_lose) = ([false; 2], None, Duration::ZERO, 0);
+            (state.to_strand, state.drops_until) = (None, None);
         });
     }
 }
@@ -139,6 +174,9 @@ impl Shared {
     }
 
     fn join(self: &Arc<Self>, client: &TcpStream, server: u16) {
+        if self.state().drops_requests() {
+            return;
+        }
         let Ok(server) = TcpStream::connect(("127.0.0.1", server)) else { return };
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         let clone = |stream: &TcpStream| stream.try_clone().expect("a socket can be cloned");
@@ -158,8 +196,18 @@ impl Shared {
         spawn(move || {
             let mut chunk = vec![0; 64 * 1024];
             while let Ok(n @ 1..) = (&from).read(&mut chunk) {
-                let delay = shared.state().delay;
-                if send.send((Instant::now() + delay, chunk[..n].to_vec())).is_err() {
+                let (mut state, mut piece, now) = (shared.state(), chunk[..n].to_vec(), Instant::now());
+                if way.0 == Way::Back {
+                    state.addresses.iter().for_each(|(old, new)| replace(&mut piece, old, new));
+                } else if state.to_strand.is_some() || state.drops_requests() {
+                    if let Some(delay) = state.to_strand.take() {
+                        let _ = send.send((now + delay, piece));
+                    }
+                    state.carried.lost += 1;
+                    let _ = from.shutdown(Shutdown::Both);
+                    break;
+                }
+                if send.send((now + state.delay, piece)).is_err() {
                     break;
                 }
             }
@@ -200,5 +248,14 @@ impl Shared {
             state.carried.lost += 1;
         }
         !lost
+    }
+}
+
+/// Both texts have the same length.
+fn replace(bytes: &mut [u8], old: &str, new: &str) {
+    if String::from_utf8_lossy(bytes).contains(old) {
+        while let Some(at) = bytes.windows(old.len()).position(|window| window == old.as_bytes()) {
+            bytes[at..at + old.len()].copy_from_slice(new.as_bytes());
+        }
     }
 }
