@@ -52,6 +52,8 @@ struct Written {
     /// On the wall clock of the writer, in microseconds since the Unix epoch.
     expires: Micros,
     /// Requests with this id may still arrive after the release, which has to refuse them then.
+    // The alias is its name in tickets of the first release.
+    #[serde(alias = "bury")]
     tombstone: bool,
 }
 
@@ -122,6 +124,8 @@ impl TryFrom<Written> for Ticket {
         }
         let term = Duration::from_millis(term_ms);
         within("term", term, TTL)?;
+        // In the first release, a cluster was a kind of its own.
+        let store = if store == "redis-cluster" { "redis".to_owned() } else { store };
         let (owner, fence) = (Owner::new(owner), Fence::new(fence));
         Ok(Self { store, key, id, owner, fence, permits, term, expires, tombstone })
     }
