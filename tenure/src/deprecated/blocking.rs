@@ -1,0 +1,219 @@
+//! The API without async, on top of `block_on`.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::in_root::HoldInfo;
+use crate::base::env::spawn;
+use crate::{
+    Client, Events, Fence, HoldState, LockBuilder, LockInfo, Loss, Metrics, NodeHealth, Result, Ticket, Txid, Wait,
+    block_on,
+};
+
+type Begin = Wait<crate::Transaction>;
+
+pub fn open(url: &str) -> Result<Locks> {
+    block_on(crate::open(url)).map(Locks)
+}
+
+#[derive(Clone, Debug)]
+pub struct Locks(Client);
+
+impl Locks {
+    pub fn lock(&self, describe: impl FnOnce(&Client) -> LockBuilder) -> Result<Lock> {
+        describe(&self.0).build().map(Lock)
+    }
+
+    pub fn resume(&self, ticket: Ticket) -> Result<Lease> {
+        block_on(self.0.resume(ticket)).map(Lease::new)
+    }
+
+    pub fn begin_transaction(&self, locks: &[Lock], describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
+        let locks: Vec<_> = locks.iter().map(|lock| lock.0.clone()).collect();
+        block_on(describe(self.0.begin_transaction(&locks))).map(Transaction)
+    }
+
+    pub fn resolve(&self, txid: &Txid) -> Result<bool> {
+        block_on(self.0.resolve(txid))
+    }
+
+    pub fn list(&self) -> Result<Vec<LockInfo>> {
+        block_on(self.0.list())
+    }
+
+    pub fn events(&self) -> Events {
+        self.0.events()
+    }
+
+    pub fn metrics(&self) -> Metrics {
+        self.0.metrics()
+    }
+
+    pub fn health(&self) -> Vec<NodeHealth> {
+        self.0.health()
+    }
+
+    pub fn close(&self) {
+        block_on(self.0.close())
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Lock(crate::Lock);
+
+impl Lock {
+    pub fn try_lock(&self) -> Result<Option<Guard>> {
+        Ok(block_on(self.0.try_lock())?.map(Guard))
+    }
+
+    pub fn lock(&self, timeout: Option<Duration>) -> Result<Guard> {
+        block_on(timeout.into_iter().fold(self.0.lock(), Wait::timeout)).map(Guard)
+    }
+
+    pub fn lease(&self, term: Duration, timeout: Option<Duration>) -> Result<Lease> {
+        block_on(timeout.into_iter().fold(self.0.lease(term), Wait::timeout)).map(Lease::new)
+    }
+
+    pub fn begin_transaction(&self, describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
+        block_on(describe(self.0.begin_transaction())).map(Transaction)
+    }
+
+    pub fn is_locked(&self) -> Result<bool> {
+        block_on(self.0.is_locked())
+    }
+
+    pub fn info(&self) -> Result<LockInfo> {
+        block_on(self.0.info())
+    }
+}
+
+#[derive(Debug)]
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct Guard(crate::Guard);
+
+impl Guard {
+    pub fn name(&self) -> &str {
+        self.0.name()
+    }
+
+    pub fn fence(&self) -> Fence {
+        self.0.fence()
+    }
+
+    pub fn is_degraded(&self) -> bool {
+        self.0.is_degraded()
+    }
+
+    pub fn info(&self) -> HoldInfo {
+        self.0.info()
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.0.is_held()
+    }
+
+    pub fn state(&self) -> HoldState {
+        self.0.state()
+    }
+
+    pub fn remaining(&self) -> Duration {
+        self.0.remaining()
+    }
+
+    pub fn refresh(&self) -> Result<()> {
+        block_on(self.0.refresh())
+    }
+
+    pub fn on_lost(&self, report: impl FnOnce(Loss) + Send + 'static) {
+        let lost = self.0.lost();
+        block_on(async { drop(spawn(async { report(lost.await) })) });
+    }
+
+    pub fn begin_transaction(&self, describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
+        let begun = self.0.begin_transaction();
+        block_on(describe(Wait::new(async move |_| begun))).map(Transaction)
+    }
+
+    pub fn release(self) -> Result<bool> {
+        was_held(block_on(self.0.release()))
+    }
+}
+
+/// The mutex is there because `release` takes `&self`.
+#[derive(Debug)]
+pub struct Lease {
+    ticket: Ticket,
+    lease: Mutex<crate::Lease>,
+}
+
+impl Lease {
+    fn new(lease: crate::Lease) -> Self {
+        Self { ticket: lease.ticket().clone(), lease: lease.into() }
+    }
+
+    fn lease(&self) -> MutexGuard<'_, crate::Lease> {
+        self.lease.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn fence(&self) -> Fence {
+        self.ticket.fence()
+    }
+
+    pub fn ticket(&self) -> &Ticket {
+        &self.ticket
+    }
+
+    pub fn remaining(&self) -> Duration {
+        self.lease().remaining()
+    }
+
+    pub fn refresh(&mut self) -> Result<()> {
+        let lease = self.lease.get_mut().unwrap_or_else(PoisonError::into_inner);
+        block_on(lease.refresh())?;
+        self.ticket = lease.ticket().clone();
+        Ok(())
+    }
+
+    pub fn release(&self) -> Result<bool> {
+        was_held(block_on(self.lease().release()))
+    }
+
+    pub fn into_guard(self) -> Guard {
+        let lease = self.lease.into_inner().unwrap_or_else(PoisonError::into_inner);
+        // Its renewals need a runtime.
+        Guard(block_on(async { lease.into_guard() }))
+    }
+}
+
+fn was_held(released: Result<()>) -> Result<bool> {
+    released.map(|()| true).or_else(|error| if error.is_lost() { Ok(false) } else { Err(error) })
+}
+
+#[derive(Debug)]
+#[must_use = "a transaction that is dropped is rolled back"]
+pub struct Transaction(crate::Transaction);
+
+impl Transaction {
+    pub fn commit(self) -> Result<()> {
+        block_on(self.0.commit())
+    }
+
+    pub fn rollback(self) {
+        self.0.rollback()
+    }
+}
+
+impl Deref for Transaction {
+    type Target = crate::Transaction;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Transaction {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}

@@ -1,0 +1,86 @@
+//! Receivers of events, on top of `on_event`.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use crate::{ClientBuilder, Event};
+
+pub trait Sink: Send + Sync + 'static {
+    fn event(&self, event: &Event);
+}
+
+impl<F: Fn(&Event) + Send + Sync + 'static> Sink for F {
+    fn event(&self, event: &Event) {
+        self(event);
+    }
+}
+
+impl ClientBuilder {
+    /// Each sink gets each event, also if another one panics.
+    #[doc(hidden)]
+    pub fn sink(mut self, sink: impl Sink) -> Self {
+        let earlier = self.on_event.take();
+        self.on_event(move |event| {
+            let called = catch_unwind(AssertUnwindSafe(|| earlier.iter().for_each(|earlier| earlier(event))));
+            sink.event(event);
+            called.unwrap_or_else(|panic| resume_unwind(panic));
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Log;
+
+impl Sink for Log {
+    fn event(&self, event: &Event) {
+        tracing::info!(target: "tenure::event", event = event.kind.name(), name = event.name.as_str(), "{event}");
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Channel {
+    sender: SyncSender<Event>,
+    dropped: Arc<AtomicU64>,
+}
+
+#[derive(Debug)]
+pub struct ChannelEvents {
+    receiver: Receiver<Event>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl Channel {
+    pub fn bounded(room: usize) -> (Self, ChannelEvents) {
+        let (sender, receiver) = sync_channel(room);
+        let dropped = Arc::new(AtomicU64::new(0));
+        (Self { sender, dropped: dropped.clone() }, ChannelEvents { receiver, dropped })
+    }
+}
+
+impl Sink for Channel {
+    fn event(&self, event: &Event) {
+        if self.sender.try_send(event.clone()).is_err() {
+            self.dropped.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+impl ChannelEvents {
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Relaxed)
+    }
+
+    pub fn try_next(&self) -> Option<Event> {
+        self.receiver.try_recv().ok()
+    }
+}
+
+impl Iterator for ChannelEvents {
+    type Item = Event;
+
+    fn next(&mut self) -> Option<Event> {
+        self.receiver.recv().ok()
+    }
+}
