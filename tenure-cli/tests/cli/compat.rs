@@ -1,1 +1,172 @@
-//! Command lines and stored data of released versions.
+//! The command still has the flags, exit codes, JSON fields, variables and metrics of each release.
+//!
+//! `compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the releases for them.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::support::{Running, Store, code, eventually, text};
+
+const RELEASES: [&str; 2] = ["2261b23", "b513435"];
+
+/// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
+const CALLS: &[&str] = &[
+    "ls",
+    "show held",
+    "show free",
+    "run -v free -- true",
+    "run free -- false",
+    "run free -- /",
+    "run free -- no-such-program",
+    "run -n held -- true",
+    "run -n -E 9 held -- true",
+    "run -n --slots 2 held -- true",
+    "run -q --max-hold 1s free -- sleep 60",
+    "run --ttl never free -- true",
+    "try -v free",
+    "try held",
+    "doctor",
+    "quorum status",
+    "tx migration --dialect postgres",
+    "--store nothing: ls",
+    "--store redis+unix:///no/such/socket ls",
+    "break held",
+    "break -y held",
+];
+
+/// The two releases differ here, so only the later one can be kept. `docs/upgrading.md` lists these.
+const REPLACED: &[&str] = &[
+    "broken holder: stderr told.event text",
+    "broken holder: stderr told.name text",
+    "broken holder: stderr told.signal text",
+];
+
+fn fixture(release: &str) -> String {
+    format!("{}/../compat/fixtures/{release}/command.txt", env!("CARGO_MANIFEST_DIR"))
+}
+
+#[test]
+fn the_command_does_what_scripts_for_each_release_expect() {
+    let (today, store) = (behaviour(Path::new(env!("CARGO_BIN_EXE_tenure"))), Store::sqlite());
+    // The help does not show deprecated flags. The parser names the first word that it does not know.
+    let is_accepted = |words: &str| {
+        let error = text(&store.tenure(&[]).args(words.split(' ')).arg("--no-such-flag").output().unwrap().stderr);
+        error.contains("'--no-such-flag'") || error.contains("a value is required")
+    };
+    assert!(!is_accepted("run --another-flag") && !is_accepted("another-subcommand"));
+    let fixtures = RELEASES.map(|release| std::fs::read_to_string(fixture(release)).unwrap());
+    let mut facts: BTreeSet<&str> = fixtures.iter().flat_map(|fixture| fixture.lines()).collect();
+    assert!(facts.len() > 200, "the fixtures are incomplete");
+    facts.retain(|fact| !fact.strip_prefix("flag: ").map_or_else(|| today.contains(*fact), is_accepted));
+    assert_eq!(Vec::from_iter(facts), REPLACED);
+}
+
+#[test]
+#[ignore = "`cargo xtask compat --record` runs it"]
+fn record_fixtures() {
+    let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
+    for release in RELEASES {
+        let program = Path::new(&folder).join(release).join("bin/tenure");
+        let mut facts = behaviour(&program);
+        flags(&program, "", &mut facts);
+        std::fs::write(fixture(release), facts.into_iter().map(|fact| fact + "\n").collect::<String>()).unwrap();
+    }
+}
+
+/// Reads the flags of a subcommand, and of those below it, from the help.
+fn flags(program: &Path, subcommand: &str, facts: &mut BTreeSet<String>) {
+    let help = text(&Command::new(program).args(subcommand.split_whitespace()).arg("-h").output().unwrap().stdout);
+    for section in help.split("\n\n") {
+        for line in section.lines().skip(1).filter(|line| !line.starts_with("       ")) {
+            let mut words = line.split_whitespace().map(|word| word.trim_end_matches(','));
+            if section.starts_with("Commands:") && !line.starts_with("  help") {
+                flags(program, &format!("{subcommand}{} ", words.next().unwrap()), facts);
+            } else if section.starts_with("Options") && !line.contains(", --help") && !line.contains(", --version") {
+                facts.extend(
+                    words.take_while(|word| word.starts_with('-')).map(|flag| format!("flag: {subcommand}{flag}")),
+                );
+            }
+        }
+    }
+}
+
+fn behaviour(program: &Path) -> BTreeSet<String> {
+    // With these settings, `doctor` finds a fault on every version of Redis.
+    let server = testkit::Redis::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
+    let mut facts = BTreeSet::new();
+    let command = |call: &str| {
+        let mut command = Command::new(program);
+        command.arg("--json").args(call.split(' ')).env("TENURE_STORE", server.url());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    };
+    let stdout = |call: &str| text(&command(call).output().unwrap().stdout);
+    let holder = Running::start(&mut command("run --ttl 15s --purpose holding held -- sleep 600"));
+    eventually("it holds", || stdout("show held").contains("holding"));
+    let mut waiter = Running::start(&mut command("run -v --purpose queueing held -- true"));
+    let mut events = BufReader::new(waiter.child().stderr.take().unwrap()).lines().map(Result::unwrap);
+    json("waiter", &events.find(|line| line.contains("\"waiting\"")).unwrap(), &mut facts);
+    let mut watch = Running::start(&mut command("watch held"));
+    for change in BufReader::new(watch.child().stdout.take().unwrap()).lines().take(2) {
+        json("watch", &change.unwrap(), &mut facts);
+    }
+
+    let names = |text: String, prefix: &str| -> Vec<String> {
+        let lines = text.lines().filter(|line| line.starts_with(prefix));
+        lines.map(|line| format!("name: {}", line.split([' ', '=']).next().unwrap())).collect()
+    };
+    facts.extend(names(
+        text(&command("run free -- env").env_remove("TENURE_RELEASES").output().unwrap().stdout),
+        "TENURE_",
+    ));
+    let address = format!("127.0.0.1:{}", testkit::free_port());
+    let _exporter = Running::start(&mut command(&format!("exporter --listen {address}")));
+    facts.extend(names(scrape(&address), "tenure_"));
+
+    let calls = CALLS.iter().map(|call| (*call, command(call).output().unwrap()));
+    for (call, output) in calls.chain(std::iter::once_with(|| ("broken holder", holder.output()))) {
+        if !text(&output.stderr).contains("unrecognized subcommand") {
+            facts.insert(format!("{call}: exit {}", code(output.status)));
+            json(&format!("{call}: stdout"), &text(&output.stdout), &mut facts);
+            json(&format!("{call}: stderr"), &text(&output.stderr), &mut facts);
+        }
+    }
+    facts
+}
+
+fn scrape(address: &str) -> String {
+    eventually("the exporter listens", || TcpStream::connect(address).is_ok());
+    let (mut stream, mut page) = (TcpStream::connect(address).unwrap(), String::new());
+    write!(stream, "GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
+    stream.read_to_string(&mut page).unwrap();
+    page
+}
+
+fn json(source: &str, output: &str, facts: &mut BTreeSet<String>) {
+    for value in serde_json::Deserializer::from_str(output).into_iter::<Value>().map_while(Result::ok) {
+        fields(format!("{source} {}", value["event"].as_str().unwrap_or_default()), &value, facts);
+    }
+}
+
+/// The path and the type of each field.
+fn fields(path: String, value: &Value, facts: &mut BTreeSet<String>) {
+    let kind = match value {
+        Value::Object(object) => {
+            return object.iter().for_each(|(name, one)| fields(format!("{path}.{name}"), one, facts));
+        }
+        Value::Array(items) => {
+            items.iter().for_each(|item| fields(format!("{path}[]"), item, facts));
+            "list"
+        }
+        Value::String(_) => "text",
+        Value::Number(_) => "number",
+        Value::Bool(_) => "boolean",
+        Value::Null => "null",
+    };
+    facts.insert(format!("{path} {kind}"));
+}

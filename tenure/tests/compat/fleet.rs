@@ -1,0 +1,208 @@
+//! A mixed fleet: old and new clients hold, wait, read and lease on one lock.
+
+use std::sync::Mutex;
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use testkit::eventually;
+
+use crate::version::{FIRST, LATEST, TODAY, Worker, tenure};
+
+/// Starts a store as a user of that release would, and passes its URL on.
+type Start = fn(&'static str, &dyn Fn(&str));
+
+const REDIS: Start = |_, test| test(&testkit::Redis::start().url());
+const PLAIN: Start = |_, test| test(&(testkit::Redis::start().url() + "?names=plain"));
+const SENTINEL: Start = |_, test| test(&testkit::SentinelGroup::start().url());
+const CLUSTER: Start = |_, test| test(&testkit::Cluster::start_with_timeout(10_000).url());
+const QUORUM: Start = |release, test| group("redlock", release, test);
+const RING: Start = |release, test| group("ring", release, test);
+const ETCD: Start = |_, test| test(&testkit::Etcd::start().url());
+const SQLITE: Start = |_, test| {
+    let folder = tempfile::tempdir().unwrap();
+    test(&format!("sqlite:{}/locks.db", folder.path().display()));
+};
+
+fn group(scheme: &str, release: &str, test: &dyn Fn(&str)) {
+    // The first release has no `init`. Its durable nodes vote at once.
+    let start = if release == FIRST { testkit::Redis::start_durable } else { testkit::Redis::start };
+    let nodes = [start(), start(), start()];
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port()));
+    let url = format!("{scheme}://{}?node_timeout=1s&longest_ttl=20s", hosts.join(","));
+    if release != FIRST {
+        tenure(release, &url, &["quorum", "init"]);
+    }
+    test(&url);
+}
+
+macro_rules! tests {
+    ($release:ident, $test:ident: $($name:ident $start:ident),*) => {
+        mod $test {
+            $(
+                #[test]
+                #[ignore = "`cargo xtask compat` runs it"]
+                fn $name() {
+                    super::$start(super::$release, &super::$test);
+                }
+            )*
+        }
+    };
+}
+
+tests!(LATEST, shares_with_the_latest_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
+tests!(FIRST, takes_over_from_the_first_release: redis REDIS, sentinel SENTINEL, cluster CLUSTER, sqlite SQLITE);
+tests!(FIRST, replaces_the_first_release: quorum QUORUM, ring RING);
+
+fn fleet(url: &str) -> [Worker; 6] {
+    [LATEST, TODAY, LATEST, TODAY, LATEST, TODAY].map(|version| Worker::start(version, url))
+}
+
+fn shares_with_the_latest_release(url: &str) {
+    share(&mut fleet(url));
+}
+
+#[test]
+#[ignore = "`cargo xtask compat` runs it"]
+fn postgres_is_shared_before_and_after_a_migration() {
+    let server = testkit::Postgres::start_fast();
+    let url = &server.url();
+    tenure(LATEST, url, &["migrate"]);
+    let mut workers = fleet(url);
+    share(&mut workers);
+    // An old machine may run its own `migrate` again, whenever it starts.
+    for version in [TODAY, LATEST] {
+        let [old, new, waiter, ..] = &workers;
+        let fence = old.take("wait read lock 20").max(new.take("wait read lock 20"));
+        waiter.send("wait write lock 20");
+        eventually("the writer waits", || new.ask("count lock") == "2 1");
+        match version {
+            TODAY => tenure::block_on(tenure::store::Postgres::migrate(url)).unwrap(),
+            _ => drop(tenure(version, url, &["migrate"])),
+        }
+        for reader in [old, new] {
+            reader.expect("refresh", "ok");
+            reader.expect("release", "ok");
+        }
+        assert!(waiter.fence() > fence);
+        waiter.expect("release", "ok");
+        // Some clients are from before the migration, and some from after it.
+        (workers[0], workers[1]) = (Worker::start(LATEST, url), Worker::start(TODAY, url));
+        share(&mut workers);
+    }
+}
+
+fn share(workers: &mut [Worker]) {
+    take_turns(&workers[0], &workers[1]);
+    take_turns(&workers[1], &workers[0]);
+    contend(workers, "lock", &["write", "read", "read", "lease"]);
+    contend(workers, "semaphore", &["permit"]);
+}
+
+fn take_turns(one: &Worker, other: &Worker) {
+    for (held, wanted) in [("write", "write"), ("read", "lease"), ("lease", "read")] {
+        let fence = one.take(&format!("wait {held} lock 20"));
+        other.expect(&format!("try {wanted} lock 20"), "busy");
+        other.send(&format!("wait {wanted} lock 20"));
+        eventually("the holder sees the waiter", || one.ask("count lock") == "1 1");
+        one.expect("refresh", "ok");
+        one.expect("release", "ok");
+        assert!(other.fence() > fence, "{wanted} after {held}");
+        other.expect("release", "ok");
+    }
+    for (kind, name) in [("read", "lock"), ("permit", "semaphore")] {
+        for worker in [one, other] {
+            worker.take(&format!("wait {kind} {name} 20"));
+        }
+        eventually("both hold it", || one.ask(&format!("count {name}")) == "2 0");
+        one.expect("release", "ok");
+        other.expect("release", "ok");
+    }
+    let fence = one.take("wait lease lock 20");
+    resume(other, &one.ask("ticket"), fence);
+}
+
+pub(crate) fn resume(worker: &Worker, ticket: &str, fence: u64) {
+    assert_eq!(worker.take(&format!("resume {ticket}")), fence);
+    worker.expect("refresh", "ok");
+    worker.expect("release", "ok");
+}
+
+/// All workers take the lock again and again, in random ways.
+fn contend(workers: &mut [Worker], name: &str, kinds: &[&str]) {
+    #[derive(Debug)]
+    struct Grant<'a> {
+        version: &'a str,
+        kind: &'a str,
+        fence: u64,
+        is_held: bool,
+    }
+    let grants = Mutex::new(Vec::<Grant<'_>>::new());
+    let work = |worker: &Worker, seed| {
+        let mut random = StdRng::seed_from_u64(seed);
+        for _ in 0..15 {
+            let kind = *kinds.choose(&mut random).unwrap();
+            let fence = worker.take(&format!("wait {kind} {name} 20"));
+            let (new, mut all) =
+                (Grant { version: worker.version, kind, fence, is_held: true }, grants.lock().unwrap());
+            for old in all.iter().filter(|old| kind != "permit" && (old.kind, kind) != ("read", "read")) {
+                assert!(!old.is_held && old.fence < fence, "{new:?} after {old:?}");
+            }
+            let holders: Vec<_> = all.iter().filter(|old| old.is_held).map(|old| old.version).collect();
+            assert!(kind != "permit" || holders.len() < 2, "{new:?} beside {holders:?}");
+            let index = all.len();
+            all.push(new);
+            drop(all);
+            sleep(Duration::from_millis(random.random_range(0..10)));
+            worker.expect("refresh", "ok");
+            grants.lock().unwrap()[index].is_held = false;
+            worker.expect("release", "ok");
+        }
+    };
+    scope(|scope| {
+        for (worker, seed) in workers.iter_mut().zip(0..) {
+            scope.spawn(move || work(worker, seed));
+        }
+    });
+}
+
+/// The first release cannot read later records. So it may fail where a later one would wait.
+fn takes_over_from_the_first_release(url: &str) {
+    let (old, lessee) = (Worker::start(FIRST, url), Worker::start(FIRST, url));
+    let (fence, leased) = (old.take("wait write lock 20"), lessee.take("wait lease leased 20"));
+    let new = Worker::start(TODAY, url);
+    let ticket = lessee.ask("ticket");
+    for name in ["leased", "lock"] {
+        new.expect(&format!("count {name}"), "1 0");
+        new.expect(&format!("try read {name} 20"), "busy");
+    }
+    new.send("wait write lock 20");
+    for _ in 0..20 {
+        old.expect("refresh", "ok");
+    }
+    old.expect("release", "ok");
+    assert!(new.fence() > fence);
+    assert!(old.ask("try write lock 20").parse::<u64>().is_err(), "two holders");
+    new.expect("release", "ok");
+    resume(&new, &ticket, leased);
+    assert!(new.take("wait write leased 20") > leased);
+}
+
+/// The first release cannot read the members that later ones write, so its clients have to stop first. One that still runs loses its
+/// hold before a new client gets the lock.
+fn replaces_the_first_release(url: &str) {
+    let old = Worker::start(FIRST, url);
+    let leased = old.take("wait lease leased 20");
+    let (ticket, fence) = (old.ask("ticket"), old.take("wait write lock 20"));
+    let new = Worker::start(TODAY, url);
+    new.expect("count lock", "1 0");
+    // The nodes have no vote for `longest_ttl`, and no lease lasts longer.
+    assert!(new.ask(&format!("resume {ticket}")).contains("has no vote"));
+    assert!(new.take("wait write lock 20") > fence);
+    assert!(old.ask("refresh").contains("kind: Lost"), "two holders");
+    new.expect("release", "ok");
+    assert!(new.take("wait write leased 20") > leased);
+}

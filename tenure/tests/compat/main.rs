@@ -1,0 +1,15 @@
+//! Today's library beside the releases.
+//!
+//! * `names.rs` uses the deprecated names.
+//! * `stored.rs` opens what the releases stored, from `compat/fixtures`.
+//! * `parsers.rs` gives random input to the parsers of tickets and records.
+//! * `fleet.rs` shares locks with running releases, which `cargo xtask compat` builds.
+
+#![allow(missing_docs, clippy::disallowed_methods, reason = "tests live in real time")]
+#![cfg(all(feature = "etcd", feature = "postgres", feature = "redis", feature = "sqlite"))]
+
+mod fleet;
+mod names;
+mod parsers;
+mod stored;
+mod version;

@@ -1,0 +1,198 @@
+//! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore.
+//!
+//! `cargo xtask compat --record` writes the fixtures. The store's clock is a century ahead then, so that they do not expire.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tenure::block_on;
+use testkit::{Clock, Etcd, Postgres, Redis};
+
+use crate::fleet::resume;
+use crate::version::{FIRST, LATEST, TODAY, Worker, tenure};
+
+/// In microseconds.
+const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
+/// The bytes of a file in one row of its fixture. Rows of zeros are left out.
+const ROW: usize = 64;
+
+#[derive(Serialize, Deserialize)]
+struct Fixture {
+    ticket: String,
+    fence: u64,
+    /// Each store has a form of its own.
+    rows: Vec<String>,
+}
+
+fn path(release: &str, store: &str) -> PathBuf {
+    format!("{}/../compat/fixtures/{release}/{store}.json", env!("CARGO_MANIFEST_DIR")).into()
+}
+
+impl Fixture {
+    fn read(release: &str, store: &str) -> Self {
+        serde_json::from_slice(&fs::read(path(release, store)).unwrap()).unwrap()
+    }
+
+    fn record(release: &'static str, store: &str, url: &str, rows: impl FnOnce() -> Vec<String>) {
+        for lock in ["read shared", "read shared", "permit semaphore", "permit semaphore", "write held"] {
+            Worker::start(release, url).take(&format!("try {lock} 86400"));
+        }
+        let worker = Worker::start(release, url);
+        let (fence, ticket) = (worker.take("try lease leased 86400"), worker.ask("ticket"));
+        drop(worker);
+        let text = serde_json::to_string_pretty(&Self { ticket, fence, rows: rows() }).unwrap();
+        fs::write(path(release, store), text + "\n").unwrap();
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.rows.iter().map(|row| row.rsplit_once(' ').unwrap())
+    }
+
+    fn check(&self, url: &str) {
+        let locks = block_on(block_on(tenure::open(url)).unwrap().list()).unwrap();
+        let listed: Vec<_> = locks.iter().map(|lock| (&*lock.name, lock.holders.len(), lock.limit)).collect();
+        assert_eq!(listed, [("held", 1, None), ("leased", 1, None), ("semaphore", 2, Some(2)), ("shared", 2, None)]);
+        for holder in locks.iter().flat_map(|lock| &lock.holders) {
+            assert_eq!((holder.host.as_deref(), holder.purpose.as_deref()), (Some("fleet"), Some("compat")));
+        }
+        let worker = Worker::start(TODAY, url);
+        for lock in ["read held", "write leased", "permit semaphore", "write shared"] {
+            worker.expect(&format!("try {lock} 30"), "busy");
+        }
+        resume(&worker, &self.ticket, self.fence);
+        assert!(worker.take("try write leased 30") > self.fence);
+    }
+}
+
+#[test]
+fn the_redis_keys_of_each_release_open() {
+    let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
+                   (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
+    let mut clock = Clock::new();
+    for release in [FIRST, LATEST] {
+        let fixture = Fixture::read(release, "redis");
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
+        // A fence is the time of its grant.
+        clock.set(fixture.fence as i64 + 1_000_000 - now, 1.0);
+        let server = Redis::start_by_clock(&clock);
+        for (key, value) in fixture.pairs() {
+            let (key, expires) = key.split_once(' ').unwrap();
+            assert_eq!(server.command(&["EVAL", restore, "1", key, expires, value]), "");
+        }
+        fixture.check(&server.url());
+    }
+}
+
+fn record_redis(release: &'static str) {
+    let dump = "local rows = redis.call('KEYS', '*') table.sort(rows) for n, key in ipairs(rows) do \
+                rows[n] = string.format('%s %d ', key, math.max(0, redis.call('PEXPIRETIME', key))) .. \
+                redis.call('DUMP', key):gsub('.', function(byte) return string.format('%02x', byte:byte()) end) \
+                end return rows";
+    let mut clock = Clock::new();
+    clock.set(CENTURY, 1.0);
+    let server = Redis::start_by_clock(&clock);
+    let rows = || server.command(&["EVAL", dump, "0"]).lines().skip(2).step_by(2).map(str::to_owned).collect();
+    Fixture::record(release, "redis", &server.url(), rows);
+}
+
+#[test]
+fn the_sqlite_file_of_each_release_opens() {
+    for release in [FIRST, LATEST] {
+        let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
+        for (offset, row) in fixture.pairs() {
+            bytes.resize(offset.parse().unwrap(), 0);
+            bytes.extend(from_hex(row));
+        }
+        let (file, url) = sqlite(folder.path());
+        fs::write(file, bytes).unwrap();
+        fixture.check(&url);
+    }
+}
+
+fn record_sqlite(release: &'static str) {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, url) = sqlite(folder.path());
+    let execute = |sql: &str| rusqlite::Connection::open(&file).unwrap().execute_batch(sql).unwrap();
+    Worker::start(release, &url).expect("count held", "0 0");
+    execute(&format!("UPDATE clock SET zero = zero + {CENTURY}, seen = seen + {CENTURY}"));
+    Fixture::record(release, "sqlite", &url, || {
+        let column = if release == FIRST { "boot" } else { "name" };
+        execute(&format!("UPDATE clock SET {column} = 'an earlier boot', seen = seen + 60000000; VACUUM"));
+        let bytes = fs::read(&file).unwrap();
+        let rows = (0..).step_by(ROW).zip(bytes.chunks(ROW));
+        let rows = rows.filter(|(offset, row)| *row != [0; ROW] || offset + ROW == bytes.len());
+        rows.map(|(offset, row)| format!("{offset} {}", to_hex(row))).collect()
+    });
+}
+
+fn sqlite(folder: &Path) -> (PathBuf, String) {
+    (folder.join("locks.db"), format!("sqlite:{}/locks.db", folder.display()))
+}
+
+#[test]
+fn the_postgres_table_of_the_latest_release_opens_with_and_without_a_migration() {
+    let (fixture, server) = (Fixture::read(LATEST, "postgres"), Postgres::start_fast());
+    for migrates in [false, true] {
+        server.psql("DROP TABLE IF EXISTS tenure_lock CASCADE");
+        server.psql(&fixture.rows.join("\n"));
+        if migrates {
+            block_on(tenure::store::Postgres::migrate(&server.url())).unwrap();
+        }
+        fixture.check(&server.url());
+    }
+}
+
+fn record_postgres(release: &'static str) {
+    let server = Postgres::start_fast();
+    let schema = tenure(release, &server.url(), &["migrate", "--print"]);
+    server.psql(&schema.replace("clock_timestamp()", "clock_timestamp() + interval '100 years'"));
+    Fixture::record(release, "postgres", &server.url(), || {
+        let dump = "SELECT format('INSERT INTO tenure_lock SELECT (%L::tenure_lock).*;', entry) FROM tenure_lock entry";
+        schema.lines().chain(server.psql(dump).lines()).map(str::to_owned).collect()
+    });
+}
+
+#[test]
+fn the_etcd_keys_of_the_latest_release_open() {
+    let (fixture, server) = (Fixture::read(LATEST, "etcd"), Etcd::start());
+    let mut client = etcd(&server);
+    for (key, value) in fixture.pairs() {
+        // A request counts for as long as its key exists.
+        let lease = key.contains("/lock/").then(|| block_on(client.lease_grant(86_400, None)).unwrap().id());
+        let options = lease.map(|lease| etcd_client::PutOptions::new().with_lease(lease));
+        block_on(client.put(key, from_hex(value), options)).unwrap();
+    }
+    fixture.check(&server.url());
+}
+
+fn record_etcd(release: &'static str) {
+    let server = Etcd::start();
+    Fixture::record(release, "etcd", &server.url(), || {
+        let found = block_on(etcd(&server).get("tenure/", Some(etcd_client::GetOptions::new().with_prefix()))).unwrap();
+        found.kvs().iter().map(|one| format!("{} {}", one.key_str().unwrap(), to_hex(one.value()))).collect()
+    });
+}
+
+fn etcd(server: &Etcd) -> etcd_client::Client {
+    block_on(etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], None)).unwrap()
+}
+
+#[test]
+#[ignore = "`cargo xtask compat --record` runs it"]
+fn record_fixtures() {
+    for release in [FIRST, LATEST] {
+        record_redis(release);
+        record_sqlite(release);
+    }
+    record_postgres(LATEST);
+    record_etcd(LATEST);
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn from_hex(text: &str) -> Vec<u8> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+}
