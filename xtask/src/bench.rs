@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: runs the benchmarks and prints their results as one table.
 //!
-//! A benchmark is a program in `tenure/benches`. It starts the servers that it needs, and prints a line for each result:
+//! A benchmark is a program in `tenure/benches` or `tenure-cli/benches`. It starts the servers that it needs, and prints a line for
+//! each result:
 //!
 //! ```text
 //! latency of a free lock, 1 task: 1.08 (≤ 1.15) [26.1 µs against 24.2 µs]
@@ -14,14 +15,16 @@ use crate::{Outcome, servers};
 
 /// Runs all benchmarks, or those named.
 pub(crate) fn main(names: &[&str]) -> Outcome {
-    let all = benchmarks().map_err(|error| format!("tenure/benches cannot be read: {error}"))?;
+    let of_library = benchmarks("tenure/benches").map_err(|error| format!("tenure/benches cannot be read: {error}"))?;
+    let all = [of_library.clone(), benchmarks("tenure-cli/benches").unwrap_or_default()].concat();
+    let package = |name| if of_library.contains(name) { "tenure" } else { "tenure-cli" };
     if let Some(other) = names.iter().find(|name| !all.iter().any(|known| known == *name)) {
         return Err(format!("there is no benchmark {other}; there are: {}", all.join(", ")));
     }
     servers::ensure(true)?;
     let chosen = all.iter().filter(|name| names.is_empty() || names.contains(&name.as_str()));
     let each: Vec<String> =
-        chosen.map(|name| format!("bench --package tenure --all-features --bench {name}")).collect();
+        chosen.map(|name| format!("bench --package {} --all-features --bench {name}", package(name))).collect();
     for bench in &each {
         run(&mut cargo(&format!("{bench} --no-run")))?;
     }
@@ -77,9 +80,9 @@ fn numbers(line: &str) -> Vec<f64> {
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
-fn benchmarks() -> std::io::Result<Vec<String>> {
+fn benchmarks(folder: &str) -> std::io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in std::fs::read_dir("tenure/benches")? {
+    for entry in std::fs::read_dir(folder)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         names.extend(name.strip_suffix(".rs").map(str::to_owned));
     }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::run::{cargo, command, output, read, run};
-use crate::{Outcome, layers, package, servers, simulate, test, tree, versions};
+use crate::{Outcome, compat, layers, package, servers, simulate, test, tree, versions};
 
 type Step = (&'static str, fn() -> Outcome);
 
@@ -17,6 +17,7 @@ const STEPS: &[Step] = &[
     ("docs", docs),
     ("deny", deny),
     ("test", || test::main(&[])),
+    ("page", page),
 ];
 
 /// The steps that only run if they are named: before a release, and after a change of what they check.
@@ -26,10 +27,11 @@ const NAMED_STEPS: &[Step] = &[
     ("servers", versions::main),
     ("deb", package::check),
     ("simulate", || simulate::main(&["--seeds", "5000"])),
+    ("compat", || compat::main(&[])),
 ];
 
 /// The libraries that are published. The command is published, too.
-const LIBRARIES: [&str; 3] = ["tenure-fence", "tenure", "tenure-transactions"];
+pub(crate) const LIBRARIES: [&str; 3] = ["tenure-fence", "tenure", "tenure-transactions"];
 
 /// Runs the steps of each change, or those named, until one fails.
 pub(crate) fn main(names: &[&str]) -> Outcome {
@@ -88,7 +90,7 @@ fn features() -> Outcome {
     Ok(format!("{count} builds"))
 }
 
-fn features_in(manifest: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn features_in(manifest: &str) -> impl Iterator<Item = &str> {
     let section = manifest.lines().skip_while(|line| *line != "[features]").skip(1);
     let lines = section.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| Some(line.split_once(" = ")?.0)).filter(|name| *name != "default")
@@ -96,28 +98,56 @@ fn features_in(manifest: &str) -> impl Iterator<Item = &str> {
 
 /// The advisories need a git host, the other checks do not.
 fn deny() -> Outcome {
+    let mut prebuilt = None;
     if output(&mut cargo("deny --version")).is_none() {
-        println!("cargo-deny is missing: installing it with cargo");
-        // An optimised build would take minutes longer and save a second.
-        run(&mut cargo("install --quiet --locked --debug cargo-deny"))?;
+        println!("cargo-deny is missing: installing it from conda-forge if there is micromamba, or else with cargo");
+        prebuilt = versions::install("cargo-deny").ok().map(|folder| folder.join("bin/cargo-deny"));
+        prebuilt = prebuilt.filter(|program| program.exists());
+        if prebuilt.is_none() {
+            // An optimised build would take minutes longer and save a second.
+            run(&mut cargo("install --quiet --locked --debug cargo-deny"))?;
+        }
     }
-    run(&mut cargo("deny check bans licenses sources"))?;
-    if run(cargo("deny fetch db").env("GIT_TERMINAL_PROMPT", "0")).is_err() {
+    let deny = |args: &str| {
+        let mut deny = prebuilt.as_ref().map_or_else(|| cargo("deny"), command);
+        deny.args(args.split(' '));
+        deny
+    };
+    run(&mut deny("check bans licenses sources"))?;
+    if run(deny("fetch db").env("GIT_TERMINAL_PROMPT", "0")).is_err() {
         return Ok("advisories NOT checked: their database cannot be fetched from here".to_owned());
     }
-    run(&mut cargo("deny check --disable-fetch advisories"))?;
+    run(&mut deny("check --disable-fetch advisories"))?;
     Ok(String::new())
 }
 
 /// Builds the documentation with the features that docs.rs shows: all but the internals.
 fn docs() -> Outcome {
-    for library in LIBRARIES {
-        let manifest = read(&format!("{library}/Cargo.toml"))?;
-        let features: Vec<_> = features_in(&manifest).filter(|name| *name != "internals").collect();
-        let mut doc = cargo("doc --lib --no-deps");
-        doc.args(["--package", library, "--features", &features.join(",")]).env("RUSTDOCFLAGS", "-D warnings");
-        run(&mut doc)?;
+    // Libraries in one call share their dependencies. The last one turns the internals of `tenure` on, so it needs its own.
+    for libraries in [&LIBRARIES[..2], &LIBRARIES[2..]] {
+        run(cargo("doc --lib --no-deps").args(without("internals", libraries)?).env("RUSTDOCFLAGS", "-D warnings"))?;
     }
+    Ok(String::new())
+}
+
+/// The arguments that select the libraries with all features but one.
+fn without(feature: &str, libraries: &[&str]) -> Result<Vec<String>, String> {
+    let mut args = Vec::new();
+    for library in libraries {
+        let manifest = read(&format!("{library}/Cargo.toml"))?;
+        let features = features_in(&manifest).filter(|name| *name != feature).map(|name| format!("{library}/{name}"));
+        args.extend([format!("--package={library}"), format!("--features={}", features.collect::<Vec<_>>().join(","))]);
+    }
+    Ok(args)
+}
+
+/// Lints and type-checks the script of `tenure ui`, and tests the page in Chromium. Only this step needs Node.
+fn page() -> Outcome {
+    servers::ensure_browser()?;
+    for args in ["ci --ignore-scripts --no-audit --no-fund", "run check"] {
+        run(command("npm").args(args.split(' ')).current_dir("tenure-cli/page"))?;
+    }
+    run(&mut cargo("test --workspace --all-features --test cli -- --ignored the_page_works_in_chromium"))?;
     Ok(String::new())
 }
 
@@ -135,8 +165,9 @@ fn msrv() -> Outcome {
     if !is_installed() {
         return Ok(format!("NOT checked: Rust {version} cannot be installed here"));
     }
-    let packages = LIBRARIES.iter().flat_map(|library| ["--package", library]);
-    run(command("rustup").args(["run", version, "cargo", "check", "--lib", "--all-features"]).args(packages))?;
+    // sqlx 0.9 needs a newer compiler.
+    let packages = without("sqlx-09", &LIBRARIES)?;
+    run(command("rustup").args(["run", version, "cargo", "check", "--lib"]).args(packages))?;
     Ok(format!("with Rust {version}"))
 }
 

@@ -9,7 +9,10 @@ use crate::imports::{Import, Source, Sources, imports};
 
 /// The folders of `tenure/src`. A file may use its own folder and those before it. All others, such as `conformance/`
 /// and `lib.rs`, may use everything.
-const LAYERS: &[&str] = &["base", "record", "telemetry", "store", "hold", "acquire", "client"];
+const LAYERS: &[&str] = &["base", "record", "telemetry", "store", "hold", "acquire", "client", "leader", "job"];
+
+/// The only uses of `deprecated/`: a module, and what it exports.
+const OLD_NAMES: [(&str, &str); 2] = [("", "deprecated::in_root::*"), ("store", "crate::deprecated::in_store::*")];
 
 /// Checks `tenure`, or the crates named. The others have no layers, so only circles are found there.
 pub(crate) fn main(crates: &[&str]) -> Outcome {
@@ -48,8 +51,12 @@ fn check(sources: &Sources, layers: &[&str]) -> Result<Vec<String>, String> {
     };
     // What belongs to no layer comes after the last.
     let layer = |module: &Path| layers.iter().position(|layer| module.starts_with(layer)).unwrap_or(layers.len());
+    let is_old = |import: &Import| import.to.starts_with("deprecated") && !import.from.starts_with("deprecated");
+    let (mut old, imports): (Vec<_>, Vec<_>) = imports(sources)?.into_iter().partition(is_old);
+    old.retain(|import| !OLD_NAMES.contains(&(&import.from.to_string_lossy(), &import.path)));
+    let old = old.iter().map(|import| uses(import) + "  deprecated/ is only for old programs. Use today's name.");
     let (upward, allowed): (Vec<_>, Vec<_>) =
-        imports(sources)?.into_iter().partition(|import| layer(&import.from) < layer(&import.to));
+        imports.into_iter().partition(|import| layer(&import.from) < layer(&import.to));
     let upward = upward.chunk_by(|a, b| a.from == b.from).map(|imports| {
         let layer = layer(&imports[0].from);
         format!(
@@ -70,7 +77,7 @@ fn check(sources: &Sources, layers: &[&str]) -> Result<Vec<String>, String> {
             files.join(", ")
         )
     });
-    Ok(upward.chain(circles).collect())
+    Ok(old.chain(upward).chain(circles).collect())
 }
 
 /// The files that import each other in circles, each set with its shortest circle. A module and its children may import
@@ -126,7 +133,8 @@ mod tests {
 
     /// Modules without a fault. `base` and `base/error` use each other, as parent and child may.
     const CRATE: &[(&str, &str)] = &[
-        ("", "mod base; mod client; mod hold; pub use client::guard::Guard;"),
+        ("", "mod base; mod client; mod deprecated; mod hold; pub use {client::guard::Guard, deprecated::in_root::*};"),
+        ("deprecated", "pub mod in_root { pub type Old = crate::Guard; }"),
         ("base", "pub mod error; pub mod key; pub fn run(_: error::Error) {}"),
         ("base/error", "pub struct Error; fn f() { super::run(Error) }"),
         ("base/key", "pub struct Key(super::error::Error);"),
@@ -156,6 +164,9 @@ mod tests {
         ("hold/task", "#[cfg(test)] mod tests { use crate::Guard; } #[cfg(all(test, loom))] mod model;", ""),
         ("hold/task", "impl Task { #[cfg(loom)] fn f() { crate::client::open() } }", ""),
         ("hold/task", "/// [Guard](crate::Guard)\n#[cfg(doc)] use crate::Guard;", ""),
+        // Not even `lib.rs` may use a deprecated name.
+        ("", "fn f(_: Old) {}", "2: uses Old (deprecated)\n  deprecated/ is only"),
+        ("client", "use crate::Old;", "2: uses crate::Old (deprecated)\n  deprecated/ is only"),
         // Siblings.
         (
             "base/error",

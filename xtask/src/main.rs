@@ -5,7 +5,7 @@
 //! | `test.rs` | `test`; `servers.rs` and `install.sh` install the servers that it needs |
 //! | `ci.rs` | `ci`, whose steps are here and in `tree.rs` |
 //! | `layers.rs` | `layers`; `imports.rs` reads the imports |
-//! | `simulate.rs`, `chaos.rs`, `tx_soak.rs`, `bench.rs` | the command of that name |
+//! | `simulate.rs`, `chaos.rs`, `compat.rs`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `peers.rs` | `bench --peers`, `interop` |
 //! | `versions.rs` | `servers` |
 //! | `package.rs` | `package` |
@@ -17,6 +17,7 @@
 mod bench;
 mod chaos;
 mod ci;
+mod compat;
 mod imports;
 mod layers;
 mod package;
@@ -39,7 +40,11 @@ cargo xtask: tests, checks and benchmarks of tenure
       with sudo) without starting their services; with --no-install it only says what is missing.
   cargo xtask ci [STEP…]
       Runs all checks that a change must pass, or only some steps. These run only if they are named, before a release:
-      msrv crates servers deb simulate.
+      msrv crates servers deb simulate compat.
+  cargo xtask compat [api] [fixtures] [fleet] [--record]
+      Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
+      JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
+      from the git history. With --record they write compat/fixtures again.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
   cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]
@@ -68,6 +73,7 @@ cargo xtask: tests, checks and benchmarks of tenure
 
 Examples:
   cargo xtask test -- fence                                      the tests with `fence` in their name
+  TENURE_CASES=300 cargo xtask test -- workload                  300 random rounds on each real store
   cargo xtask ci clippy docs                                     two steps of the checks
   cargo xtask simulate --seeds 1 --seed 7                        one seed
   cargo xtask chaos --topology quorum3 --nemesis kill-empty      nodes that lose their data, for ten seconds
@@ -84,6 +90,7 @@ fn main() -> ExitCode {
         [.., "-h" | "--help"] | ["help", ..] => Ok(HELP.trim_end().to_owned()),
         ["test", rest @ ..] => test::main(rest),
         ["ci", steps @ ..] => ci::main(steps),
+        ["compat", parts @ ..] => compat::main(parts),
         ["layers", crates @ ..] => layers::main(crates),
         ["simulate", rest @ ..] => simulate::main(rest),
         ["chaos", rest @ ..] => chaos::main(rest),
@@ -95,7 +102,7 @@ fn main() -> ExitCode {
         ["bench", names @ ..] => bench::main(names),
         [] => Err(HELP.trim_end().to_owned()),
         [other, ..] => Err(format!(
-            "there is no `cargo xtask {other}`; there are test, ci, layers, simulate, chaos, tx-soak, package, servers, interop and bench: see --help"
+            "there is no `cargo xtask {other}`; there are test, ci, compat, layers, simulate, chaos, tx-soak, package, servers, interop and bench: see --help"
         )),
     };
     match outcome {

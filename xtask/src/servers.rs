@@ -68,6 +68,7 @@ const SERVERS: &[Server] = &[
         package: "python3-redis",
         service: "",
     },
+    Server { program: "openssl", version: &["version"], variable: "", oldest: (3, 0), package: "openssl", service: "" },
     PROTOC,
 ];
 
@@ -91,6 +92,20 @@ const MUSL: Server = Server {
     service: "",
 };
 
+/// Checks and tests the page of `tenure ui`.
+const BROWSER: &[Server] = &[
+    Server {
+        program: "chromium",
+        version: &["--version"],
+        variable: "CHROMIUM",
+        oldest: (120, 0),
+        package: "chromium",
+        service: "",
+    },
+    Server { program: "node", version: &["--version"], variable: "", oldest: (18, 18), package: "nodejs", service: "" },
+    Server { program: "npm", version: &["--version"], variable: "", oldest: (9, 0), package: "npm", service: "" },
+];
+
 /// Installs missing servers if `install` is set. Otherwise, or if that fails, the error says how to install them.
 pub(crate) fn ensure(install: bool) -> Result<(), String> {
     ensure_all(SERVERS, install)
@@ -104,6 +119,11 @@ pub(crate) fn ensure_protoc() -> Result<(), String> {
 /// The same for the C compiler for a static binary.
 pub(crate) fn ensure_musl() -> Result<(), String> {
     ensure_all(&[MUSL], true)
+}
+
+/// The same for Chromium and Node.
+pub(crate) fn ensure_browser() -> Result<(), String> {
+    ensure_all(BROWSER, true)
 }
 
 fn ensure_all(servers: &[Server], install: bool) -> Result<(), String> {

@@ -192,12 +192,13 @@ fn hunt(copy: &Path, target: &Path) -> Outcome {
 
 /// Copies `folder`, without hidden files and what cargo has built. Does not write files that are the same, so that cargo does not
 /// build them again.
-fn copy_tree(folder: &Path, copy: &Path) -> std::io::Result<()> {
+pub(crate) fn copy_tree(folder: &Path, copy: &Path) -> std::io::Result<()> {
     fs::create_dir_all(copy)?;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let (from, to): (PathBuf, _) = (entry.path(), copy.join(entry.file_name()));
-        if entry.file_name().to_string_lossy().starts_with('.') || from.join("CACHEDIR.TAG").exists() {
+        let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
+        if is_hidden || entry.file_name() == "node_modules" || from.join("CACHEDIR.TAG").exists() {
             continue;
         } else if entry.file_type()?.is_dir() {
             copy_tree(&from, &to)?;

@@ -27,6 +27,8 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     if filter.is_empty() {
         // Outside of the workspace, whose lock file cannot have both `sqlx` and `rusqlite`.
         let mut examples = cargo("test --manifest-path examples/Cargo.toml --target-dir target");
+        // With the workspace's profile, it shares the dependencies that have the same features.
+        examples.args(["--config", "profile.dev.debug=false"]);
         ended = ended.and(watch(&mut examples, |line| total.add(line)));
     }
     if filter.iter().all(|name| name.starts_with("model")) {

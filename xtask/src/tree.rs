@@ -22,13 +22,14 @@ pub(crate) fn main() -> Outcome {
     Ok(format!("{files} files"))
 }
 
-/// Checks all files below `folder`, except hidden ones and what cargo has built (it marks that as a cache). Returns their number.
+/// Checks all files below `folder`, except hidden ones, npm's packages, and what cargo has built (it marks that as a cache).
+/// Returns their number.
 fn look(folder: &Path, faults: &mut Vec<String>) -> std::io::Result<usize> {
     let mut files = 0;
     for entry in fs::read_dir(folder)? {
         let (path, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.starts_with('.') || path.join("CACHEDIR.TAG").exists() {
+        if name.starts_with('.') || name == "node_modules" || path.join("CACHEDIR.TAG").exists() {
             continue;
         } else if kind.is_dir() {
             files += look(&path, faults)?;

@@ -14,7 +14,7 @@ enum Origin {
 }
 
 /// The program, the stores to test on it, and the tests of what else can go wrong with Redis.
-const SERVERS: [(Origin, &str, &[&str], &[&str]); 7] = [
+const SERVERS: [(Origin, &str, &[&str], &[&str]); 8] = [
     // It has no permissions for channels, which some tests of refusals need.
     (Origin::Debian("r/redis/redis_6.0.16.orig.tar.gz"), "redis-server", &["redis::"], &["store::faults::"]),
     (Origin::Conda("redis-server=6.2"), "redis-server", &["redis::", "redis_manager::", "sentinel::"], FAULTS),
@@ -22,6 +22,7 @@ const SERVERS: [(Origin, &str, &[&str], &[&str]); 7] = [
     (Origin::Conda("redis-server"), "redis-server", REDIS, FAULTS),
     (Origin::Debian("v/valkey/valkey_8.1.1+dfsg1.orig.tar.xz"), "valkey-server", REDIS, FAULTS),
     (Origin::Conda("valkey-server"), "valkey-server", REDIS, FAULTS),
+    (Origin::Conda("postgresql=12"), "", &["postgres::"], &[]),
     (Origin::Conda("postgresql"), "", &["postgres::"], &[]),
 ];
 const REDIS: &[&str] = &["redis::", "redis_manager::", "sentinel::", "cluster::"];
@@ -41,7 +42,7 @@ pub(crate) fn main() -> Outcome {
         };
         let tests = stores.iter().map(|test| ("stores", test)).chain(faults.iter().map(|test| ("redis", test)));
         for (target, test) in tests {
-            run(cargo("test --quiet --package tenure --all-features --test")
+            run(cargo("test --quiet --workspace --all-features --test")
                 .args([target, "--", test])
                 .env(variable, &path))?;
         }
@@ -56,7 +57,8 @@ fn folder(name: &str) -> Result<PathBuf, String> {
     absolute(Path::new("target/servers").join(name)).map_err(|error| error.to_string())
 }
 
-fn install(package: &str) -> Result<PathBuf, String> {
+/// Installs a package of conda-forge, and returns its folder.
+pub(crate) fn install(package: &str) -> Result<PathBuf, String> {
     let folder = folder(package)?;
     if !folder.exists() {
         run(command("micromamba")

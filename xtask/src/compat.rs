@@ -1,0 +1,138 @@
+//! `cargo xtask compat`: checks this tree against the releases, which it builds from the git history into `target/compat`.
+
+use std::fs;
+use std::path::{Path, PathBuf, absolute};
+
+use crate::ci::{LIBRARIES, features_in};
+use crate::run::{cargo, command, output, read, run};
+use crate::simulate::copy_tree;
+use crate::{Outcome, servers};
+
+const LATEST: &str = "b513435";
+const RELEASES: [&str; 2] = ["2261b23", LATEST];
+const FOLDER: &str = "target/compat";
+
+pub(crate) fn main(args: &[&str]) -> Outcome {
+    let parts = if args.is_empty() { &["api", "fixtures", "fleet"] } else { args };
+    if let Some(other) = parts.iter().find(|part| !["api", "fixtures", "fleet", "--record"].contains(part)) {
+        return Err(format!("`cargo xtask compat` does not know {other}: see --help"));
+    }
+    servers::ensure(true)?;
+    let run_part = |part: &&str| match *part {
+        "api" => api(),
+        "fixtures" => {
+            test("--test compat")?;
+            test("--test cli -- compat::").map(|()| "the fixtures of all releases pass".to_owned())
+        }
+        "fleet" => {
+            RELEASES.into_iter().try_for_each(build)?;
+            test("--test compat -- --ignored fleet::").map(|()| "old and new clients share their locks".to_owned())
+        }
+        _ => {
+            RELEASES.into_iter().try_for_each(build)?;
+            test("--test compat --test cli -- --ignored record_fixtures").map(|()| "wrote compat/fixtures".to_owned())
+        }
+    };
+    let outcomes: Vec<Outcome> = parts.iter().map(run_part).collect();
+    let line = |outcome: &Outcome| outcome.clone().unwrap_or_else(|error| format!("FAILED: {error}"));
+    let summary = outcomes.iter().map(line).collect::<Vec<_>>().join("\n");
+    if outcomes.iter().all(Result::is_ok) { Ok(summary) } else { Err(summary) }
+}
+
+fn test(args: &str) -> Result<(), String> {
+    let folder = absolute(FOLDER).map_err(failed)?;
+    run(cargo(&format!("test --workspace --all-features {args}")).env("TENURE_RELEASES", folder))
+}
+
+/// The folder with the sources of a release.
+fn sources(release: &str) -> Result<PathBuf, String> {
+    let folder = Path::new(FOLDER).join(release);
+    if !folder.exists() {
+        let (archive, unpacked) = (folder.with_extension("tar"), folder.with_extension("new"));
+        fs::create_dir_all(&unpacked).map_err(failed)?;
+        run(command("git").args(["archive", release, "--output"]).arg(&archive))
+            .map_err(|error| format!("{error}. This needs the whole history: `git fetch --unshallow`"))?;
+        run(command("tar").arg("-xf").arg(&archive).arg("-C").arg(&unpacked))?;
+        mark_version(&unpacked, release)?;
+        fs::rename(unpacked, &folder).map_err(failed)?;
+    }
+    Ok(folder)
+}
+
+/// Workspaces that share a target folder need different versions. Otherwise cargo takes the build of one for that of the other.
+fn mark_version(workspace: &Path, mark: &str) -> Result<(), String> {
+    let path = workspace.join("Cargo.toml");
+    let manifest = fs::read_to_string(&path).map_err(failed)?;
+    let version = manifest.lines().find(|line| line.starts_with("version = ")).ok_or("Cargo.toml has no version")?;
+    let marked = format!("{}+{mark}\"", version.trim_end_matches('"'));
+    fs::write(path, manifest.replacen(version, &marked, 1)).map_err(failed)
+}
+
+/// Builds the command of a release and `compat/worker.rs` with it, into its folder `bin`.
+fn build(release: &str) -> Result<(), String> {
+    let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
+    copy_tree(Path::new("compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
+    let mut build = cargo("build --quiet --package tenure-cli --all-features --bins --config profile.dev.debug=false");
+    build.args(["--config", "profile.dev.package.\"*\".opt-level=0"]).env("CARGO_INCREMENTAL", "0");
+    run(build.arg("--manifest-path").arg(folder.join("Cargo.toml")).arg("--target-dir").arg(&target))?;
+    fs::create_dir_all(folder.join("bin")).map_err(failed)?;
+    for program in ["tenure", "worker"] {
+        fs::copy(target.join("debug").join(program), folder.join("bin").join(program)).map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn api() -> Outcome {
+    let has_semver_checks = output(&mut cargo("semver-checks --version")).is_some();
+    for (release, library) in RELEASES.into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library))) {
+        // The first release has only one library.
+        let Ok(old) = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")) else { continue };
+        let new = read(&format!("{library}/Cargo.toml"))?;
+        if let Some(gone) = features_in(&old).find(|old| features_in(&new).all(|new| new != *old)) {
+            return Err(format!("{library} has lost the feature `{gone}` of {release}"));
+        }
+        if has_semver_checks && release == LATEST {
+            let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);
+            let mut check = cargo("semver-checks --release-type minor --only-explicit-features");
+            run(check.args(["--package", library, "--baseline-rev", release]).args(public))?;
+        }
+    }
+    let remark = if has_semver_checks { "agrees" } else { "is not installed" };
+    Ok(format!("{} examples and test programs of {LATEST} compile; cargo-semver-checks {remark}", old_programs()?))
+}
+
+/// Compiles the examples and tests of the latest release in a copy of this tree, and returns their number.
+fn old_programs() -> Result<usize, String> {
+    let (old, copy) = (sources(LATEST)?, Path::new(FOLDER).join("api"));
+    let _ = fs::remove_dir_all(&copy);
+    copy_tree(Path::new("."), &copy).map_err(failed)?;
+    mark_version(&copy, "api")?;
+    let mut targets = Vec::new();
+    for (library, kind) in LIBRARIES.into_iter().flat_map(|library| [(library, "example"), (library, "test")]) {
+        let folder = format!("{library}/{kind}s");
+        for entry in fs::read_dir(old.join(&folder)).map_err(failed)? {
+            let path = entry.map_err(failed)?.path();
+            let name = path.file_stem().unwrap_or_default().to_string_lossy();
+            // A file may have become a folder.
+            let _ = fs::remove_dir_all(copy.join(&folder).join(&*name));
+            if path.is_file() || path.join("main.rs").exists() {
+                targets.push(format!("--{kind}={name}"));
+            }
+        }
+        copy_tree(&old.join(&folder), &copy.join(&folder)).map_err(failed)?;
+    }
+    let check = |manifest: &str| {
+        let mut check = cargo("check --quiet --keep-going --target-dir target --config profile.dev.debug=false");
+        check.arg("--manifest-path").arg(copy.join(manifest));
+        check
+    };
+    run(check("Cargo.toml").args(["--workspace", "--all-features"]).args(&targets))?;
+    fs::remove_dir_all(copy.join("examples")).map_err(failed)?;
+    copy_tree(&old.join("examples"), &copy.join("examples")).map_err(failed)?;
+    run(&mut check("examples/Cargo.toml"))?;
+    Ok(targets.len() + fs::read_dir(old.join("examples/src/bin")).map_err(failed)?.count())
+}
+
+fn failed(error: std::io::Error) -> String {
+    format!("cannot prepare {FOLDER}: {error}. Delete that folder, and try again")
+}
