@@ -115,7 +115,8 @@ fn old_programs() -> Result<usize, String> {
             let name = path.file_stem().unwrap_or_default().to_string_lossy();
             // A file may have become a folder.
             let _ = fs::remove_dir_all(copy.join(&folder).join(&*name));
-            if path.is_file() || path.join("main.rs").exists() {
+            // The tests of the rule are about `record`, which only the feature `internals` exports. Any version may change it.
+            if name != "rule" && (path.is_file() || path.join("main.rs").exists()) {
                 targets.push(format!("--{kind}={name}"));
             }
         }
