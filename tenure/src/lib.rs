@@ -28,11 +28,13 @@
 //! | take several locks, all or none | [`Client::lock_all`] |
 //! | learn that a lock is lost | [`Guard::protect`], [`Guard::lost`] |
 //! | keep a lock after the process ends | [`Lease`] |
+//! | run a job once per period, or elect a leader | [`Client::job`], [`Client::leader`] |
 //! | go on while the store is down | [`fallback`](ClientBuilder::fallback), [`store::Breaker`] |
 //! | keep others out until a transaction on Postgres has ended | `Guard::verify` |
 //! | write to Redis only while the lock is held | [`Guard::begin_transaction`] |
 //! | see and break locks | [`Client::list`], [`Client::info`], [`Client::break_lock`] |
 //! | monitor | [`Client::metrics`], [`Client::events`], [`Client::health`], and the spans and logs of the crate `tracing` |
+//! | test your own code | [`testing`] |
 //! | work without async | [`block_on`] |
 //! | choose a store, or write one | [`store`] |
 //!
@@ -42,7 +44,8 @@
 //! | --- | --- |
 //! | `redis` (default) | Redis and Valkey, alone, with Sentinels, as a cluster, or as a quorum |
 //! | `postgres` | Postgres, also over a pool and in transactions of `tokio-postgres` |
-//! | `sqlx` | the same over a pool and in transactions of sqlx 0.8 |
+//! | `sqlx-09`, `sqlx` | the same over a pool and in transactions of sqlx 0.9 or 0.8 |
+//! | `calendar` | jobs by a cron expression, and in a time zone |
 //! | `etcd` | etcd. The build needs `protoc`, the compiler of Protocol Buffers |
 //! | `sqlite` | SQLite files, for the processes of one machine. It compiles SQLite, and excludes other versions of `libsqlite3-sys` |
 //! | `metrics` | the metrics for the crate `metrics`, and so for its exporters |

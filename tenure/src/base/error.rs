@@ -16,7 +16,7 @@ pub enum ErrorKind {
     /// The owner has as many requests for the lock as [`reentrant`](crate::LockBuilder::reentrant) allows.
     ReentryLimit,
     /// The lock is in use as another kind: for example as a semaphore, or as one with another number of permits. Or a saga was
-    /// begun with another definition.
+    /// begun with another definition, or the clocks of a job's machine and its store are too far apart.
     Mismatch,
     /// Invalid option, name or URL.
     Invalid,

@@ -209,10 +209,10 @@ impl Guard {
     }
 
     /// Makes sure, inside your own transaction on Postgres, that nobody else gets the lock before the transaction has ended. So it
-    /// needs no [fence](Self::fence), however long the process pauses in between.
+    /// needs no [fence](Self::fence), however long the process pauses in between. Of a shared lock it keeps only its own permits.
     ///
     /// The locks must be in the same database: [`store::Postgres`](crate::store::Postgres). The transaction may be one of `tokio-postgres`
-    /// or, with the feature `sqlx`, of sqlx.
+    /// or, with the feature `sqlx-09` or `sqlx`, of sqlx.
     ///
     /// ```no_run
     /// # async fn example(client: &tenure::Client, database: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
