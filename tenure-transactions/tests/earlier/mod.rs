@@ -1,6 +1,6 @@
 //! Journals and participants' data of commit 2261b23 open whole, and what it left unfinished is finished.
 //!
-//! `write.rs`, built with that commit, wrote the data. `postgres.sql` is from `pg_dump --inserts`, and `redis.json` has the
+//! `write.rs`, built with that commit, wrote the data. `postgres.sql` and `sqlite.sql` are dumps, and `redis.json` has the
 //! commands that restore the keys. The expiry of finished records was put off, so that they are still there.
 
 use tenure_transactions::coordinator::{Coordinator, Decision};
@@ -32,7 +32,7 @@ async fn transactions_and_sagas_of_the_first_release_are_finished() {
     }
     postgres.psql(include_str!("postgres.sql"));
     let file = folder.path().join("journal.db");
-    std::fs::write(&file, include_bytes!("journal.db")).unwrap();
+    rusqlite::Connection::open(&file).unwrap().execute_batch(include_str!("sqlite.sql")).unwrap();
     let client = tenure::Client::new(tenure::store::Memory::new());
 
     for (kind, url) in

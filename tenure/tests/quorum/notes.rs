@@ -43,7 +43,11 @@ async fn a_note_that_was_read_once_is_read_by_every_majority() {
         assert_eq!(client.quorum.get(&name).await.unwrap(), Some(note(2, "second")));
     }
     assert_eq!(other.quorum.raise(&name, &note(1, "late")).await.unwrap(), note(2, "second"));
-    assert_eq!(other.quorum.remove(&name).await.unwrap_err().kind(), ErrorKind::NoReply, "one node keeps it");
+    assert_eq!(
+        other.quorum.note_store().unwrap().remove(&name).await.unwrap_err().kind(),
+        ErrorKind::NoReply,
+        "one node keeps it"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +69,7 @@ async fn notes_survive_a_change_of_all_members() {
         for name in &names {
             assert_eq!(store.get(name).await.unwrap(), Some(note(1, name)));
         }
-        store.remove(&names[0]).await.unwrap();
+        store.note_store().unwrap().remove(&names[0]).await.unwrap();
         assert_eq!(store.list().await.unwrap(), names[1..]);
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::Serialize;
 
+use super::database::priority;
 use super::error::{damaged, unexpected};
 use super::pool::Priority;
 use super::row::{self, Answer, encode, to_hex};
@@ -72,10 +73,6 @@ impl<'a> Request<'a> {
 
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("text and numbers can be encoded")
-}
-
-pub(super) fn priority(op: &Op) -> Priority {
-    if matches!(op, Op::Acquire(_)) { Priority::Other } else { Priority::Holder }
 }
 
 /// The statement for a call of a fast function. If that leaves the `request` undone, the rule gets it, where the server has the rule.

@@ -8,9 +8,9 @@ use tokio::sync::{Semaphore, oneshot};
 use super::client::{PostgresClient, PostgresError, literal};
 use super::error::unexpected;
 use super::pool::{Pool, Priority};
-use super::schema::quoted;
 use crate::base::env::start;
 use crate::base::error::Result;
+use crate::record::Op;
 
 /// Clones the program's client.
 pub(super) type Connect = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
@@ -104,4 +104,13 @@ pub(super) async fn in_task<T: Send + 'static>(work: impl Future<Output = T> + S
         }
     });
     reply.await.ok()
+}
+
+/// A name as an identifier in SQL.
+pub(super) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+pub(super) fn priority(op: &Op) -> Priority {
+    if matches!(op, Op::Acquire(_)) { Priority::Other } else { Priority::Holder }
 }

@@ -4,7 +4,7 @@
 
 use serde::Deserialize;
 
-use super::database::Database;
+use super::database::{Database, quoted};
 use super::error::{refused, unexpected};
 use super::pool::Priority;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -103,11 +103,6 @@ pub(super) async fn find(database: &Database, named: &[String]) -> Result<(LockT
         (_, false) => Err(refused(database.location(), "42501", "permission denied for table tenure_lock")),
         _ => Ok((table, others)),
     }
-}
-
-/// A name as an identifier in SQL.
-pub(super) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// The statement that sets the search path of a `SESSION`, or `LOCAL`ly. Empty without schemas.

@@ -5,8 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::apply::priority;
-use super::database::in_task;
+use super::database::{in_task, priority};
 use super::row::{Answer, Row, encode};
 use super::verify::{TRANSACTION, transaction_as_holder};
 use super::{Inner, listener};

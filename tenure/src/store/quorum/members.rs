@@ -21,7 +21,6 @@ use futures_util::future::{join_all, try_join};
 use tokio::sync::oneshot;
 
 use super::node::{Node, Trust, no_opener};
-use super::options::Agreement;
 use super::stored::{Membership, is_reserved, lasts, members_key, options_key, remove};
 use super::voters::{Group, Voters, votes_needed};
 use super::{Inner, Quorum, unavailable};
@@ -49,6 +48,21 @@ pub(super) struct View {
     pub(super) conflict: Option<Error>,
     /// Whether the nodes have the options of this client.
     pub(super) options: Agreement,
+}
+
+/// Whether the nodes have the options of this client.
+#[derive(Clone, Debug)]
+pub(super) enum Agreement {
+    /// Too few nodes have them, and none has others.
+    NotStored,
+    Same,
+    Refused(Error),
+}
+
+impl Agreement {
+    pub(super) fn check(&self) -> Result<()> {
+        if let Self::Refused(error) = self { Err(error.clone()) } else { Ok(()) }
+    }
 }
 
 impl View {

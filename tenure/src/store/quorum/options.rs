@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::members::View;
+use super::members::{Agreement, View};
 use super::stored::{entry, lasts, options_key, remove};
 use super::{ChangeStep, Inner, Quorum, unavailable};
-use crate::base::error::{Error, Result, invalid};
+use crate::base::error::{Result, invalid};
 use crate::record::{Acquire, Entry, Op, RequestId};
 use crate::store::{Snapshot, Store};
 
@@ -34,21 +34,6 @@ pub(super) struct Options {
     retention: Duration,
     /// See [`PlaceOf`].
     places: BTreeMap<String, String>,
-}
-
-/// Whether the nodes have the options of this client.
-#[derive(Clone, Debug)]
-pub(super) enum Agreement {
-    /// Too few nodes have them, and none has others.
-    NotStored,
-    Same,
-    Refused(Error),
-}
-
-impl Agreement {
-    pub(super) fn check(&self) -> Result<()> {
-        if let Self::Refused(error) = self { Err(error.clone()) } else { Ok(()) }
-    }
 }
 
 impl Options {
