@@ -16,15 +16,16 @@ use crate::{Outcome, servers};
 /// Runs all benchmarks, or those named.
 pub(crate) fn main(names: &[&str]) -> Outcome {
     let of_library = benchmarks("tenure/benches").map_err(|error| format!("tenure/benches cannot be read: {error}"))?;
-    let all = [of_library.clone(), benchmarks("tenure-cli/benches").unwrap_or_default()].concat();
-    let package = |name| if of_library.contains(name) { "tenure" } else { "tenure-cli" };
+    let all = [of_library, benchmarks("tenure-cli/benches").unwrap_or_default()].concat();
     if let Some(other) = names.iter().find(|name| !all.iter().any(|known| known == *name)) {
         return Err(format!("there is no benchmark {other}; there are: {}", all.join(", ")));
     }
     servers::ensure(true)?;
     let chosen = all.iter().filter(|name| names.is_empty() || names.contains(&name.as_str()));
-    let each: Vec<String> =
-        chosen.map(|name| format!("bench --package {} --all-features --bench {name}", package(name))).collect();
+    // With both packages each time, their dependencies have the same features, and are built once.
+    let each: Vec<String> = chosen
+        .map(|name| format!("bench --package tenure --package tenure-cli --all-features --bench {name}"))
+        .collect();
     for bench in &each {
         run(&mut cargo(&format!("{bench} --no-run")))?;
     }

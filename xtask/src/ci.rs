@@ -135,7 +135,8 @@ fn without(feature: &str, libraries: &[&str]) -> Result<Vec<String>, String> {
     let mut args = Vec::new();
     for library in libraries {
         let manifest = read(&format!("{library}/Cargo.toml"))?;
-        let features = features_in(&manifest).filter(|name| *name != feature).map(|name| format!("{library}/{name}"));
+        // Not `library/feature`: a library is its own dev-dependency, and cargo would take that for the dependency's feature.
+        let features = features_in(&manifest).filter(|name| *name != feature);
         args.extend([format!("--package={library}"), format!("--features={}", features.collect::<Vec<_>>().join(","))]);
     }
     Ok(args)
