@@ -70,12 +70,12 @@ pub(super) async fn two_names_are_two_locks(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let names = odd_names();
     for (i, key) in names.iter().enumerate() {
-        let lock = Lock { key: key.clone(), ..if i % 2 == 0 { here.clone() } else { there.clone() } };
+        let lock = Lock::of(if i % 2 == 0 { &here } else { &there }.store.clone(), key.clone());
         let reply = lock.acquire(&mutex()).await;
         assert!(matches!(reply.outcome, Outcome::Held { .. }), "{key:?} is the same lock as another of {names:?}");
     }
     for key in names {
-        Lock { key, ..here.clone() }.must_not_get(&mutex()).await;
+        Lock::of(here.store.clone(), key).must_not_get(&mutex()).await;
     }
 }
 

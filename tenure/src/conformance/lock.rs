@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ pub(super) const SHORT: Duration = Duration::from_millis(50);
 pub(super) struct Lock {
     pub(super) store: Arc<dyn Store>,
     pub(super) key: Key,
+    /// How long its slowest operation took, in microseconds.
+    slowest: Arc<AtomicU64>,
 }
 
 /// The fields of [`Outcome::Held`], and the store's clock.
@@ -43,12 +46,16 @@ impl Lock {
 
     /// A lock that nobody has used.
     pub(super) async fn new(subject: &Subject) -> Self {
-        Self { store: subject.open().await, key: new_key("lock-") }
+        Self::of(subject.open().await, new_key("lock-"))
+    }
+
+    pub(super) fn of(store: Arc<dyn Store>, key: Key) -> Self {
+        Self { store, key, slowest: Arc::default() }
     }
 
     /// The same lock through another handle.
     pub(super) async fn other_handle(&self, subject: &Subject) -> Self {
-        Self { store: subject.open().await, key: self.key.clone() }
+        Self { store: subject.open().await, ..self.clone() }
     }
 
     /// Whether requests wait in a queue in the store. A quorum has none: it may queue a request at one of its nodes.
@@ -67,12 +74,14 @@ impl Lock {
         self.store.capabilities().expiry_delay
     }
 
-    /// Whether two times that the store reports mean the same one. Asking for its clock takes time as well.
+    /// Whether two times that the store reports mean the same one. A store may read its clock at any time during an operation,
+    /// and more than once.
     pub(super) fn is_same_time(&self, one: Micros, other: Micros) -> bool {
-        one.abs_diff(other) <= self.clock_error().max(20_000)
+        one.abs_diff(other) <= self.clock_error().max(20_000) + self.slowest.load(Relaxed)
     }
 
     pub(super) async fn apply(&self, op: Op) -> Reply {
+        let (env, sent) = (Env::system(), Env::system().now());
         let reply = self.store.apply(&self.key, &op).await;
         let mut reply = reply.unwrap_or_else(|error| panic!("{op:?} on {:?}: {error}", self.key));
         if reply.now == 0 {
@@ -82,6 +91,7 @@ impl Lock {
                 *until += reply.now;
             }
         }
+        self.slowest.fetch_max((env.now() - sent).as_micros() as Micros, Relaxed);
         reply
     }
 

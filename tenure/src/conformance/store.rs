@@ -50,7 +50,7 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
     assert!(store.apply_many(&[]).await.is_empty());
     let keys: Vec<Key> = (0..60).map(|_| new_key("many-")).collect();
     for key in keys.iter().step_by(3) {
-        Lock { store: store.clone(), key: key.clone() }.must_get(&permits(1, 2)).await;
+        Lock::of(store.clone(), key.clone()).must_get(&permits(1, 2)).await;
     }
     let apply_many = async |ops: Vec<Op>| {
         let ops: Vec<(Key, Op)> = keys.iter().cloned().zip(ops).collect();
@@ -112,7 +112,7 @@ pub(super) async fn scanning_lists_every_name(subject: Subject) {
     let store = subject.open().await;
     let mut names = odd_names();
     for key in &names {
-        Lock { store: store.clone(), key: key.clone() }.must_get(&mutex()).await;
+        Lock::of(store.clone(), key.clone()).must_get(&mutex()).await;
     }
     let listed = subject.open().await.scan().await.expect("the store can be scanned");
     assert!(listed.is_sorted(), "{listed:?}");
@@ -189,13 +189,15 @@ async fn acquire_often(lock: Lock, kind: fn() -> Acquire, seen: Arc<Seen>) {
         let mut watch = lock.store.watch(&lock.key, request.id);
         let give_up = env.now() + LONG;
         let fence = loop {
+            let asked = env.now();
             let Reply { outcome, .. } = lock.acquire(&request).await;
+            let took = (env.now() - asked).as_millis() as u64;
             let pause = match outcome {
                 Outcome::Held { fence, .. } => break fence,
                 // Clients ask at least every third of the time in the queue, which is 10 s here.
                 Outcome::Busy { .. } if notifies => 500,
-                // Waiters near the front ask sooner.
-                Outcome::Busy { ahead, .. } => 2 + 2 * u64::from(ahead),
+                // Each waiter ahead needs two operations. Asking sooner would only keep a slow store from carrying them out.
+                Outcome::Busy { ahead, .. } => (2 + 2 * u64::from(ahead) * took.max(1)).min(1_000),
                 other => panic!("neither granted nor busy: {other:?}"),
             };
             assert!(env.now() < give_up, "busy for {LONG:?}");

@@ -56,6 +56,7 @@ fn model_closing_a_client_waits_for_every_release() {
     World::model(|world| {
         let releases = [pending_release(world), pending_release(world)];
         world.client().renewals.schedule().pending_releases = releases.len();
+        world.client().renewals.schedule().releases_expire = releases[0].expires;
         let threads = releases.map(|release| {
             let client = world.client().clone();
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::Holder }, now: 1_000_000_000 };

@@ -86,7 +86,8 @@ pub use sqlite::Sqlite;
 ///
 /// # Contract
 ///
-/// * [`apply`](Self::apply) is atomic, and uses the store's own clock.
+/// * [`apply`](Self::apply) is atomic. The store decides what has expired, by its own clock or its own timers. No clock of a client
+///   has a say in that.
 /// * An error of kind [`NoReply`](crate::ErrorKind::NoReply) says that an operation may have been carried out, or may be
 ///   carried out later. Any other error says that it never will be. A store never sends an operation twice.
 /// * A store sets no time limit beyond what its transport needs. The client sets one, by dropping the future.
