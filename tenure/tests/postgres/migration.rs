@@ -53,6 +53,23 @@ async fn a_schema_with_the_name_of_the_user_gets_no_second_table() {
 }
 
 #[tokio::test]
+async fn the_search_path_of_a_role_or_a_database_gets_no_second_table() {
+    let server = server();
+    let url = add_user(&server, "app", "ALL");
+    server.psql("CREATE SCHEMA other AUTHORIZATION app");
+    for whose in ["DATABASE postgres", "ROLE app"] {
+        server.psql(&format!("ALTER {whose} SET search_path = other"));
+        assert_eq!(Postgres::migrate(&url).await.unwrap_err().kind(), ErrorKind::Mismatch, "{whose}");
+    }
+    let tables = "SELECT count(*) FROM pg_tables WHERE tablename = 'tenure_lock'";
+    assert_eq!(server.psql(tables), "1");
+    for url in [format!("{url}?schema=other"), url] {
+        Postgres::migrate(&url).await.unwrap();
+        assert_eq!(server.psql(tables), "2");
+    }
+}
+
+#[tokio::test]
 async fn a_named_schema_works_through_a_pooler_and_is_never_guessed() {
     let server = server_with(r#"CREATE SCHEMA "It's @""#);
     let pooler = testkit::PgBouncer::start(&server);

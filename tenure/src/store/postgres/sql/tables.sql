@@ -2,6 +2,9 @@
 DO $tenure$
 DECLARE
     callers_path text := current_setting('search_path');
+    -- The default of a role or a database is nobody's choice of a place for locks.
+    is_named boolean := callers_path NOT LIKE '%$user%'
+        AND (SELECT source IN ('session', 'client') FROM pg_settings WHERE name = 'search_path');
     home text;
     command text;
 BEGIN
@@ -11,7 +14,7 @@ PERFORM pg_advisory_xact_lock(1952804469);
 -- Clients of two tables would not exclude each other. So a table that is visible stays the only one, and a further one needs a
 -- search path that names its schema.
 SELECT quote_ident(nspname) INTO home FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-WHERE relname = 'tenure_lock' AND (nspname = ANY (current_schemas(false)) OR callers_path LIKE '%$user%')
+WHERE relname = 'tenure_lock' AND (nspname = ANY (current_schemas(false)) OR NOT is_named)
 ORDER BY array_position(current_schemas(false), nspname) LIMIT 1;
 IF FOUND THEN
     IF (parse_ident(home))[1] <> ALL (current_schemas(false)) THEN
