@@ -16,7 +16,7 @@ use crate::doctor::Options;
 use crate::exit::{Failure, NO_SUBCOMMAND, USAGE};
 use crate::exporter::Exporter;
 use crate::jobs::JobsAction;
-use crate::output::{Output, excerpt, print};
+use crate::output::{Output, excerpt, print, with_short_words};
 use crate::quorum::Action;
 use crate::run::signals::OnLost;
 use crate::store::without_password;
@@ -37,8 +37,8 @@ macro_rules! help {
 #[command(after_long_help = help!("tenure", "stores", "exit_codes"), max_term_width = 100)]
 pub(crate) struct Cli {
     /// Where the locks are: `sqlite:PATH`, `postgres://HOST/DB`, `redis://HOST`, `redis-sentinel://`,
-    /// `redis-cluster://`, `redlock://` or `ring://`; `--help` explains them [env: TENURE_STORE] [default: from the configuration
-    /// file, or else a file of this user]
+    /// `redis-cluster://`, `redlock://`, `ring://` or `etcd://`; `--help` explains them [env: TENURE_STORE] [default: from the
+    /// configuration file, or else a file of this user]
     #[arg(long, global = true, value_name = "URL", help_heading = "Options of all commands")]
     pub(crate) store: Option<String>,
 
@@ -162,7 +162,7 @@ pub(crate) struct Request {
     wait: Option<Duration>,
 
     /// Do not wait: if the lock is busy, exit with code 75, or that of -E
-    #[arg(short, long, aliases = ["nb", "nonblock", "nonblocking"], conflicts_with = "wait")]
+    #[arg(short, long, aliases = ["nb", "nonblock", "nonblocking"])]
     pub(crate) no_wait: bool,
 
     /// Share the lock with others that use -s, and exclude those that do not
@@ -335,7 +335,8 @@ fn purpose(text: &str) -> Result<String, &'static str> {
 /// Prints the help that was asked for, or what is wrong with the command line.
 pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
     explain_word(&mut error);
-    let text = error.render().to_string();
+    let whole = error.render().to_string();
+    let text = with_short_words(&whole);
     let json = std::env::args_os().take_while(|argument| argument != "--").any(|argument| argument == "--json");
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         let _ = print(&text);
@@ -343,6 +344,8 @@ pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
     }
     if json && error.use_stderr() {
         Output { json }.error(text.trim_end(), Some(USAGE));
+    } else if text != whole {
+        eprint!("{text}");
     } else {
         let _ = error.print();
     }

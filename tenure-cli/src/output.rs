@@ -33,12 +33,13 @@ impl Output {
     /// Prints a message to stderr that no program needs.
     pub(crate) fn say(self, text: &str) {
         if !self.json {
-            self.report(&(), text);
+            self.report(&(), &with_short_words(text));
         }
     }
 
     /// Prints an error to stderr. `code` is the exit code, if the error ends the process.
     pub(crate) fn error(self, message: &str, code: Option<u8>) {
+        let message = &with_short_words(message);
         self.report(&serde_json::json!({ "event": "error", "code": code, "message": message }), message);
     }
 }
@@ -76,6 +77,11 @@ const LONGEST: usize = 1024;
 /// `text`, cut if it is longer than what a client of the library writes.
 pub(crate) fn brief(text: &str) -> String {
     cut(text, LONGEST)
+}
+
+/// A message in which long input is cut, wherever the message quotes it.
+pub(crate) fn with_short_words(text: &str) -> String {
+    text.split(' ').map(brief).collect::<Vec<_>>().join(" ")
 }
 
 /// The beginning of a user's input, for an error that quotes it.

@@ -208,7 +208,7 @@ pub(crate) fn without_password(word: &str) -> String {
 
 /// A path, encoded for a URL.
 fn encoded(path: &str) -> String {
-    path.replace('%', "%25").replace('?', "%3F").replace('#', "%23")
+    path.replace('%', "%25").replace('?', "%3F").replace('#', "%23").replace('\r', "%0D").replace('\n', "%0A")
 }
 
 fn default_path() -> Result<String> {

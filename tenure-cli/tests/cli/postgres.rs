@@ -54,7 +54,15 @@ fn variables_and_files_mean_what_they_mean_to_psql() {
     compare(home, &full, &[("PGSSLMODE", "requir")], "PGSSLMODE");
     compare(home, &full, &[("PGOPTIONS", "-c search_path=other")], "schema \"public\"");
     compare(home, &format!("{full}?sslmode=require&sslmode=allow"), &[("PGSSLMODE", "require")], "");
-    compare(home, &format!("{full}?ssl=true"), &[], "has no TLS");
+    for options in ["ssl=true", "sslmode=disable&ssl=true", "sslmode=prefer&requiressl=1"] {
+        compare(home, &format!("{full}?{options}"), &[], "has no TLS");
+    }
+    compare(home, &format!("{full}?ssl=true&sslmode=disable"), &[], "");
+    compare(home, &format!("{full}?sslmode="), &[("PGSSLMODE", "require")], "sslmode is empty");
+    compare(home, &format!("{full}?channel_binding="), &[("PGCHANNELBINDING", "require")], "is empty");
+    compare(home, &format!("{full}?replication=false&ssl_min_protocol_version=tlsv1.2"), &[], "");
+    server.psql("CREATE ROLE team PASSWORD 'team'");
+    compare(home, &format!("{bare}?user=team&password=team"), &[], "ALTER ROLE");
     compare(home, &format!("{full}?channel_binding=require"), &[], "channel_binding");
     compare(home, &format!("{full}?host={}&sslmode=verify-full", home.display()), &[], "");
     compare(home, &format!("{full}?target_session_attrs=standby"), &[], "target_session_attrs");
@@ -113,6 +121,13 @@ fn certificates_are_trusted_as_psql_trusts_them() {
             write(&own.join("key"), std::fs::read(&key).unwrap(), mode);
             check("localhost", &format!("user=card&sslcert={cert}&sslkey={}/key", own.display()), refusal);
         }
+        server.certificates().openssl(&format!("pkcs8 -topk8 -nocrypt -in {key} -outform DER -out client.der"));
+        write(&own.join("key"), std::fs::read(server.certificates().path("client.der")).unwrap(), 0o600);
+        check("localhost", &format!("user=card&sslcert={cert}&sslkey={}/key", own.display()), "");
+        check("localhost", &format!("user=card&sslmode=require&sslcert={cert}"), "Add sslkey=FILE");
+        let saved_on_windows = format!("\u{feff}{}", std::fs::read_to_string(&ca).unwrap().replace('\n', "\r\n"));
+        write(&own.join("ca"), saved_on_windows, 0o600);
+        check("localhost", &format!("sslmode=verify-full&sslrootcert={}/ca", own.display()), "");
         std::fs::copy(stranger.ca(), own.join("root.crt")).unwrap();
         check("localhost", "sslmode=require", "not trusted");
     }

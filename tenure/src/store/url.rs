@@ -45,6 +45,15 @@ impl<'a> Url<'a> {
             return Err(invalid(format!("the store's URL has {} bytes: give it at most {MAX}", text.len())));
         }
         let scheme = Scheme::of(text)?;
+        // Nobody sees these, and they would lead to another file or prefix, and so to other locks.
+        if text.contains(['\r', '\n'])
+            || (matches!(scheme.kind, Kind::Sqlite | Kind::Etcd) && text.ends_with([' ', '\t']))
+        {
+            return Err(invalid(
+                "the store's URL contains a line break or ends with a space, as from a file with Windows line ends. Remove that, \
+                 or percent-encode it if it is meant",
+            ));
+        }
         let rest = text.split_once(':').map_or("", |(_, rest)| rest);
         let Some(rest) = rest.strip_prefix("//").filter(|_| scheme.kind != Kind::Sqlite) else {
             let (path, query) = rest.split_once('?').unwrap_or((rest, ""));

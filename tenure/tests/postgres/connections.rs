@@ -146,6 +146,8 @@ fn invalid_options_are_named_and_passwords_are_not() {
         ("host/db?sslmod=require", "Did you mean sslmode"),
         ("host/db?sslmode=verify", "verify-full"),
         ("host/db?sslrootcert=system&sslmode=require", "verify-full"),
+        ("host/db?schema=", "schema is empty"),
+        ("host/db?schema=a&schema=b", "twice"),
         ("host/db?pool_size=0", "pool_size"),
         ("host/db?gssencmode=require", "gssencmode"),
         ("host/db?require_auth=md5", "require_auth"),

@@ -5,8 +5,11 @@
     allow(dead_code, reason = "each store uses a part")
 )]
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 pub(crate) mod dial;
 pub(crate) mod listener;
@@ -16,10 +19,25 @@ mod verifier;
 
 /// Reads a file that a URL names. It may be the wrong one, and of any size.
 pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
+    /// A pipe, as from the shell's `<(command)`, has its contents only once, and each connection needs them. By device and inode.
+    static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
+    let file = path.metadata()?;
+    if !file.file_type().is_fifo() {
+        return read(path, max);
+    }
+    let (mut pipes, id) = (PIPES.lock().unwrap_or_else(PoisonError::into_inner), (file.dev(), file.ino()));
+    if let Some(bytes) = pipes.get(&id) {
+        return Ok(bytes.clone());
+    }
+    read(path, max).inspect(|bytes| _ = pipes.insert(id, bytes.clone()))
+}
+
+/// The contents, without the byte order mark that some editors write.
+fn read(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)?.take(max as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > max {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("the file has more than {max} bytes")));
     }
-    Ok(bytes)
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes))
 }

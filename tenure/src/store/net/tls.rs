@@ -162,7 +162,10 @@ impl Tls {
             (Some(cert), key) => (cert, key.as_ref().unwrap_or(cert)),
         };
         let chain: Vec<CertificateDer<'_>> = read_pem(cert, cert_path, "certificate")?;
-        let private: PrivateKeyDer<'_> = read_pem(key, key_path, "private key without a passphrase")?.swap_remove(0);
+        let private = read_key(key, key_path).map_err(|error| match self.key {
+            None => wrong_file(cert, cert_path, format!("the file contains no private key. Add {key}=FILE")),
+            Some(_) => error,
+        })?;
         let private = provider.key_provider.load_private_key(private).map_err(|why| wrong_file(key, key_path, why))?;
         // The same check in rustls refuses a certificate of X.509 version 1.
         if private.public_key().zip(public_key(&chain[0]).ok()).is_some_and(|(ours, certified)| ours != certified) {
@@ -206,10 +209,13 @@ impl Tls {
             rustls::Error::AlertReceived(Alert::CertificateRequired | Alert::BadCertificate) if self.cert.is_none() => {
                 (ErrorKind::Denied, format!("wants a client certificate. Add {cert}=FILE&{key}=FILE"))
             }
-            rustls::Error::AlertReceived(Alert::HandshakeFailure) if self.cert.is_none() => (
-                ErrorKind::Denied,
-                format!("refused TLS: it wants a client certificate ({cert}=FILE&{key}=FILE), or has only old ciphers"),
-            ),
+            rustls::Error::AlertReceived(Alert::HandshakeFailure) => {
+                let which = if self.cert.is_none() { "a" } else { "another" };
+                let wants = format!("it wants {which} client certificate ({cert}=FILE&{key}=FILE)");
+                let lacks =
+                    "it has only old ciphers, or a key on the curve P-521. Give it a key of RSA, P-256 or P-384";
+                (ErrorKind::Denied, format!("refused TLS: {wants}. Or {lacks}"))
+            }
             rustls::Error::AlertReceived(
                 alert @ (Alert::CertificateRequired
                 | Alert::BadCertificate
@@ -241,6 +247,13 @@ fn read_pem<T: PemObject>(option: &str, path: &Path, what: &str) -> Result<Vec<T
     // The parser's own error may quote a line of a key.
     let items = T::pem_slice_iter(&pem).collect::<Result<Vec<T>, _>>().ok().filter(|items| !items.is_empty());
     items.ok_or_else(|| wrong_file(option, path, format!("the file contains no {what}. Expected a PEM file")))
+}
+
+/// The first key in a PEM file. As in libpq, the file may also be in DER.
+fn read_key(option: &str, path: &Path) -> Result<PrivateKeyDer<'static>> {
+    let der = || PrivateKeyDer::try_from(super::read_file(path, MAX_FILE).ok()?).ok();
+    let keys = read_pem(option, path, "private key without a passphrase");
+    keys.map(|mut keys| keys.swap_remove(0)).or_else(|error| der().ok_or(error))
 }
 
 fn wrong_file(option: &str, path: &Path, why: impl Display) -> Error {

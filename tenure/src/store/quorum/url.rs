@@ -304,8 +304,12 @@ mod tests {
 
     #[test]
     fn a_password_with_a_question_mark_has_to_be_encoded() {
-        let error = quorum_nodes("ring:?node=redis%3A%2F%2Fal%3As3cr%3Fe%3Dt%40a%2F0").unwrap_err().to_string();
-        assert!(error.contains("%3F") && !error.contains("s3cr"), "{error}");
+        // Digits before the question mark look like a port.
+        for (start, advice) in [("s3cr", "password percent-encoded"), ("4711", "%3F")] {
+            let url = format!("ring:?node=redis%3A%2F%2Fal%3A{start}%3Fe%3Dt%40a%2F0");
+            let error = quorum_nodes(&url).unwrap_err().to_string();
+            assert!(error.contains(advice) && !error.contains(start), "{error}");
+        }
     }
 
     #[test]

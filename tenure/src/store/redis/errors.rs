@@ -68,6 +68,7 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         "WRONGPASS" => (Denied, WRONG_LOGIN),
         "NOPERM" if detail.contains("'select'") => (Denied, "does not let this user choose a database. Grant +select"),
         "NOPERM" if detail.contains("to access") && detail.contains("key") => (Denied, NO_KEYS),
+        "NOPERM" if detail.starts_with("PUBLISH") || detail.starts_with("SUBSCRIBE") => (Denied, NO_CHANNELS),
         "NOPERM" => (Denied, NO_RIGHTS),
         "DENIED" => (Denied, "is in protected mode. Set a password, or bind the server to this host's address"),
         "WRONGTYPE" => (Foreign, NO_RECORD),
@@ -96,7 +97,9 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
     }
 }
 
-const WRONG_LOGIN: &str = "refuses this user and password. Correct them, and percent-encode @ : / ? # % in a URL";
+const WRONG_LOGIN: &str = "refuses this user and password. Correct them in the URL, with @ : / ? # % percent-encoded, or in the file of password_file";
+const NO_CHANNELS: &str = "does not let this user send notifications. `tenure doctor` prints the command that grants all rights. \
+    With ?protocol=2, locks work without notifications";
 const NO_KEYS: &str =
     "does not let this user use a key. Correct the prefix, or grant the key: `tenure doctor` prints the rights";
 const NO_RECORD: &str =

@@ -177,6 +177,10 @@ async fn the_documented_rights_are_sufficient_and_each_is_needed() {
         let error = refusal(&url).await;
         assert_eq!(error.kind(), ErrorKind::Denied, "without {right}: {error}");
         assert!(error.to_string().contains("`tenure doctor`"), "{error}");
+        if error.to_string().contains("protocol=2") {
+            assert!(["+publish", "+subscribe", "&tenure:inbox:*"].contains(right), "without {right}: {error}");
+            hold(&connect(&format!("{url}?protocol=2")).await, right, 1).await;
+        }
     }
 }
 

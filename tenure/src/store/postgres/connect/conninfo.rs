@@ -44,7 +44,8 @@ const VARIABLES: [(&str, &str); 27] = [
 
 /// The other parameters: of libpq, of frameworks, and our own.
 const OTHERS: &str = "fallback_application_name keepalives keepalives_idle keepalives_interval keepalives_count \
-    tcp_user_timeout load_balance_hosts ssl sslaccept schema search_path pgbouncer listen_url password_file pool_size idle_timeout";
+    tcp_user_timeout load_balance_hosts replication ssl sslaccept schema search_path pgbouncer listen_url password_file pool_size \
+    idle_timeout";
 
 /// Other clients' names for parameters.
 const ALIASES: [(&str, &str); 9] = [
@@ -96,11 +97,25 @@ impl Conninfo {
         let Some(hosts) = url.hosts.filter(|_| url.scheme.kind == Kind::Postgres) else {
             return Err(invalid("invalid Postgres URL: expected postgres://user:password@host:port/database"));
         };
+        let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.rest());
         let names = VARIABLES.iter().map(|(name, _)| *name).chain(OTHERS.split(' '));
         for (written, name) in names.map(|name| (name, name)).chain(ALIASES) {
             let mut values = url.options.take_all(written);
+            if matches!(name, "schema" | "search_path") && values.iter().any(|value| *value != values[0]) {
+                return Err(invalid(format!("the postgres URL contains the option {written:?} twice: remove one")));
+            }
             let is_list = matches!(name, "host" | "hostaddr" | "port") && values.len() > 1;
             self.offer(name, if is_list { Some(values.join(",")) } else { values.pop() }, written);
+        }
+        if demands_tls && matches!(self.get("sslmode"), Some("disable" | "allow" | "prefer")) {
+            self.0.insert("sslmode", ("require".to_owned(), "ssl"));
+        }
+        // It comes from an unset variable in a template. It would move the locks, or cancel what a `PG*` variable demands.
+        let is_empty = |name: &&str| self.0.get(name).is_some_and(|(value, _)| value.is_empty());
+        if let Some(name) =
+            ["schema", "search_path", "sslmode", "channel_binding", "gssencmode"].into_iter().find(is_empty)
+        {
+            return Err(invalid(format!("the option {name} is empty: give it a value, or remove it")));
         }
         IGNORED.split(' ').for_each(|name| drop(url.options.take_all(name)));
         url.options.finish().map_err(|error| {
@@ -194,6 +209,12 @@ impl Conninfo {
             self.source(name)
         ))
     }
+}
+
+/// In libpq, `ssl=true` and `requiressl=1` are spellings of `sslmode=require`, and the last of them all counts.
+fn ends_with_demand_for_tls(options: &str) -> bool {
+    let demands = |option: &str| matches!(option, "ssl=true" | "requiressl=1");
+    options.rsplit('&').find(|option| demands(option) || option.starts_with("sslmode=")).is_some_and(demands)
 }
 
 fn variable(name: &str) -> Option<String> {

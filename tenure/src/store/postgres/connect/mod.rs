@@ -258,6 +258,9 @@ impl Connector {
             "28000" if has("pg_hba") && mode == SslMode::Disable => {
                 (Denied, "does not accept this user from here, or not without TLS", "See sslmode, and its pg_hba.conf")
             }
+            "28000" if has("not permitted to log in") => {
+                (Denied, "does not let this role log in", "Use another one, or run ALTER ROLE … LOGIN")
+            }
             "28000" if has("PAM") || has("LDAP") => (Denied, "refuses this user and password", password_advice),
             "08P01" if has("authentication failed") => (Denied, "refuses this user and password", password_advice),
             "08P01" if has("no such database") => {

@@ -196,8 +196,11 @@ fn tls(info: &Conninfo) -> Result<(&'static [SslMode], Tls)> {
     let cert = info.file("sslcert", ".postgresql/postgresql.crt").filter(|_| sends_cert);
     let key = info.file("sslkey", ".postgresql/postgresql.key").filter(|_| cert.is_some());
     let crl = info.file("sslcrl", ".postgresql/root.crl").filter(|_| ca.is_some() || info.get("sslcrl").is_some());
-    let versions = [("TLSv1", false), ("TLSv1.1", false), ("TLSv1.2", false), ("TLSv1.3", true)];
-    let needs_tls13 = info.choice("ssl_min_protocol_version", &versions)?.unwrap_or(false);
+    let is_tls13 = |version: &str| match &*version.to_ascii_lowercase() {
+        "tlsv1" | "tlsv1.1" | "tlsv1.2" => Some(false),
+        other => (other == "tlsv1.3").then_some(true),
+    };
+    let needs_tls13 = info.parsed("ssl_min_protocol_version", "TLSv1.2 or TLSv1.3", is_tls13)?.unwrap_or(false);
     Ok((modes, Tls { protocol: Protocol::Postgres, verify, ca, crl, cert, key, needs_tls13, ..Tls::default() }))
 }
 
@@ -220,6 +223,8 @@ fn refuse_missing_safeguards(info: &Conninfo, hosts: &[Host], tls: &Tls) -> Resu
 }
 
 fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
+    let is_off = |value: &str| ["false", "off", "no", "0"].contains(&&*value.to_ascii_lowercase()).then_some(());
+    info.parsed("replication", "false, because locks need an ordinary connection", is_off)?;
     let mut config = Config::new();
     if let Some(user) = info.get("user") {
         config.user(user);
