@@ -23,7 +23,7 @@ use crate::store::Memory;
 /// # }
 /// ```
 pub fn builder() -> ClientBuilder {
-    let env = Env::simulated(0);
+    let env = Env::steady();
     let mut builder = Client::builder(Arc::new(Memory::on(env.clone())));
     builder.env = env;
     builder

@@ -5,6 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tokio::sync::Notify;
+
 use crate::acquire::admission::Admission;
 use crate::acquire::local_queue::LocalQueue;
 use crate::acquire::sharing::Sharing;
@@ -31,14 +33,15 @@ pub(crate) struct ClientCore {
     pub(crate) sharing: Sharing,
     admission: Admission,
     pub(crate) unanswered: UnansweredReleases,
+    closing: Notify,
 }
 
 impl ClientCore {
     pub(crate) fn new(store: ClientStore) -> Self {
         let (store, queue) = (Arc::new(store), Arc::<LocalQueue>::default());
         let renewals = RenewalTask::new(store.clone(), queue.clone());
-        let (sharing, admission, unanswered) = Default::default();
-        Self { store, renewals, queue, sharing, admission, unanswered }
+        let (sharing, admission, unanswered, closing) = Default::default();
+        Self { store, renewals, queue, sharing, admission, unanswered, closing }
     }
 
     /// # Errors
@@ -51,9 +54,18 @@ impl ClientCore {
         }
     }
 
+    /// Completes when [`close`](Self::close) has been called.
+    pub(crate) async fn closed(&self) {
+        let closing = self.closing.notified();
+        if self.check_open().is_ok() {
+            closing.await;
+        }
+    }
+
     /// Acquires nothing more from now on, and waits until everything that was dropped is released.
     pub(crate) async fn close(&self) {
         self.renewals.is_closed.store(true, Ordering::Release);
+        self.closing.notify_waiters();
         self.renewals.release_kept();
         self.renewals.all_released().await;
     }

@@ -36,6 +36,8 @@ struct Simulated {
     skew: AtomicI64,
     /// How far all clocks are ahead, in microseconds.
     shift: AtomicI64,
+    /// The longest single sleep.
+    slice: Duration,
 }
 
 impl Simulated {
@@ -62,12 +64,22 @@ impl Env {
 
     /// For tests: the clock of the present tokio runtime, which can be paused, and random numbers from a seed.
     pub fn simulated(seed: u64) -> Self {
+        Self::with_slice(seed, SLICE)
+    }
+
+    /// The same for clocks that nobody [shifts](Self::shift). A sleep need not look at them, so months pass quickly.
+    pub(crate) fn steady() -> Self {
+        Self::with_slice(0, Duration::from_secs(86_400))
+    }
+
+    fn with_slice(seed: u64, slice: Duration) -> Self {
         let random = Mutex::new(StdRng::seed_from_u64(seed));
         Self(Kind::Simulated(Arc::new(Simulated {
             start: Instant::now(),
             random,
             skew: AtomicI64::new(0),
             shift: AtomicI64::new(0),
+            slice,
         })))
     }
 
@@ -121,7 +133,8 @@ impl Env {
             if left.is_zero() {
                 return;
             }
-            tokio::time::sleep(left.min(SLICE)).await;
+            let slice = if let Kind::Simulated(simulated) = &self.0 { simulated.slice } else { SLICE };
+            tokio::time::sleep(left.min(slice)).await;
         }
     }
 

@@ -322,7 +322,9 @@ impl Client {
     ///
     /// Call it at the end of `main`: otherwise the runtime may end before a lock is released, which others then have to wait
     /// for until it expires. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
-    /// locks, and release them when they are dropped.
+    /// locks, and release them when they are dropped. Leaders end their term, and jobs their schedule.
+    ///
+    /// While the store is down, this can take as long as the longest ttl.
     ///
     /// # Cancel safety
     ///

@@ -38,6 +38,9 @@ impl Calendar {
             )));
         }
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+        // As in Linux's cron, day and weekday must both match if one of them begins with a star. Otherwise either is enough.
+        let has_star = expression.split_whitespace().skip(2).step_by(2).any(|days| days.starts_with('*'));
+        let parser = parser.dom_and_dow(has_star);
         let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(expression).map_err(|error| {
             let (why, fix) = (error.to_string(), "Give minute, hour, day, month and weekday, as in \"30 1 * * *\"");
             invalid(format!("cannot read the cron expression {expression:?}: {}. {fix}", why.trim_end_matches('.')))

@@ -19,11 +19,12 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
+use futures_util::future::FusedFuture;
 use tenure_fence::Fence;
 
 pub use self::info::{JobInfo, RunInfo, RunResult};
 use self::schedule::Schedule;
-use self::scheduler::{Scheduler, may_pass, warn};
+use self::scheduler::{Scheduler, warn};
 pub use self::slot::Skip;
 use self::slot::{Plan, Slot};
 #[cfg(doc)]
@@ -70,7 +71,7 @@ impl Client {
         }
     }
 
-    /// All jobs that have run or are scheduled by a program, sorted by name.
+    /// All jobs that a machine has run or scheduled, sorted by name.
     ///
     /// # Errors
     ///
@@ -174,8 +175,9 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// Those that waiting cannot help with, such as [`ErrorKind::Invalid`], [`ErrorKind::Denied`], [`ErrorKind::Unsupported`] and
-    /// [`ErrorKind::Closed`].
+    /// Those that waiting cannot help with, such as [`ErrorKind::Invalid`], [`ErrorKind::Unsupported`] and [`ErrorKind::Closed`].
+    /// [`ErrorKind::Denied`] at once if the store has never accepted this client, and otherwise after a minute: a new password may
+    /// be on its way.
     ///
     /// # Panics
     ///
@@ -191,7 +193,8 @@ impl Job {
         self.run_until(pending::<()>(), work).await
     }
 
-    /// The same until `shutdown` completes. A run that has begun is finished first.
+    /// The same until `shutdown` completes. A run that has begun is finished first. If the store is down then, it gets 5 s to take
+    /// the result.
     ///
     /// # Errors
     ///
@@ -205,19 +208,21 @@ impl Job {
         F: Future<Output = Result<(), WorkError>>,
     {
         let (plan, lock) = self.build()?;
-        let (mut scheduler, mut shutdown) = (Scheduler::new(&plan, lock), pin!(shutdown.map(drop)));
-        loop {
+        let (mut scheduler, mut shutdown) = (Scheduler::new(&plan, lock), pin!(shutdown.map(drop).fuse()));
+        while !shutdown.is_terminated() {
             let (slot, guard) = tokio::select! {
                 biased;
-                () = &mut shutdown => return Ok(()),
+                () = &mut shutdown => break,
                 due = scheduler.next() => due?,
             };
-            match attempt(&slot, guard, &mut work).await {
+            let give_up = shutdown.as_mut().then(|()| plan.env().sleep(LAST_RECORD));
+            match attempt(&slot, guard, &mut work, give_up).await {
                 Ok(Outcome::Succeeded | Outcome::Skipped(_)) => scheduler.finished(&slot),
-                Err(error) if !may_pass(&error) => return Err(error),
+                Err(error) if !scheduler.may_pass(&error) => return Err(error),
                 Ok(Outcome::Failed(_)) | Err(_) => scheduler.failed(&slot),
             }
         }
+        Ok(())
     }
 
     /// Tries the current slot once, for programs with a scheduler of their own. This machine's clock chooses the slot, so call it
@@ -249,7 +254,7 @@ impl Job {
             Ok(Some(guard)) => guard,
             _ => lock.lock().timeout(give_up - env.now()).await?,
         };
-        attempt(&slot, guard, work).await
+        attempt(&slot, guard, work, pending()).await
     }
 
     /// The job's state; `None` if the store does not know the job. It needs no schedule.
@@ -292,8 +297,16 @@ impl Job {
     }
 }
 
-/// Makes the slot's next attempt, records its end, and releases the lock.
-async fn attempt<F>(slot: &Slot<'_>, guard: Guard, work: impl FnOnce(Run) -> F) -> Result<Outcome>
+/// How long a shutdown waits for the store to take the result of the last run.
+const LAST_RECORD: Duration = Duration::from_secs(5);
+
+/// Makes the slot's next attempt, records its end unless `give_up` completes first, and releases the lock.
+async fn attempt<F>(
+    slot: &Slot<'_>,
+    guard: Guard,
+    work: impl FnOnce(Run) -> F,
+    give_up: impl Future<Output = ()>,
+) -> Result<Outcome>
 where
     F: Future<Output = Result<(), WorkError>>,
 {
@@ -315,7 +328,12 @@ where
     if let Some(error) = &error {
         tracing::warn!(lock = guard.name(), attempt = attempt.number(), %error, "the job failed");
     }
-    if let Err(error) = attempt.end(error, None).await {
+    let recorded = tokio::select! {
+        biased;
+        recorded = attempt.end(error, None) => recorded.map_err(|error| error.to_string()),
+        () = give_up => Err("the store did not answer before the shutdown".to_owned()),
+    };
+    if let Err(error) = recorded {
         tracing::warn!(lock = guard.name(), %error, "the job's result was not recorded, so it counts as interrupted");
     }
     // If another thread is just looking at the guard, or the store fails, the release goes on in the background.

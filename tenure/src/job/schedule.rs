@@ -37,7 +37,7 @@ impl Schedule {
     pub fn every(period: Duration, zone: Option<&str>) -> Result<Self> {
         within("the period", period, PERIOD)?;
         let (every, slots) = (format!("every {}", text(period)), Slots::Every(period.as_micros() as Micros));
-        let is_utc = zone.is_none_or(|zone| zone.eq_ignore_ascii_case("UTC"));
+        let is_utc = zone.is_none_or(is_utc);
         if !period.as_nanos().is_multiple_of(DAY.as_nanos()) {
             let why =
                 "is no whole number of days, so it counts in UTC: leave out the time zone, or use a cron expression";
@@ -101,9 +101,14 @@ impl Schedule {
 
 /// With days of UTC, a job that cron starts at 01:30 in Berlin would miss a day each year.
 fn required(zone: Option<&str>) -> Result<&str> {
-    zone.ok_or_else(|| {
+    zone.map(|zone| if is_utc(zone) { "UTC" } else { zone }).ok_or_else(|| {
         invalid("days and cron expressions need a time zone: give one, such as Europe/Berlin or UTC, by --tz or `time_zone`")
     })
+}
+
+/// Servers often name it in the second way.
+fn is_utc(zone: &str) -> bool {
+    ["UTC", "Etc/UTC"].iter().any(|name| name.eq_ignore_ascii_case(zone))
 }
 
 impl fmt::Display for Schedule {

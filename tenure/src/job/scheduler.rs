@@ -9,7 +9,7 @@ use crate::base::backoff::Backoff;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::lock::Lock;
-use crate::leader::work::pause_after;
+use crate::leader::work::{Denials, pause_after, rest};
 use crate::record::Micros;
 
 /// How often the store's clock is read between two slots. It may drift, or be set.
@@ -23,22 +23,23 @@ pub(super) struct Scheduler<'a> {
     /// Our attempts at the present slot that did not succeed.
     failures: u32,
     pause: Duration,
+    denials: Denials,
 }
 
 impl<'a> Scheduler<'a> {
     pub(super) fn new(plan: &'a Plan, lock: Lock) -> Self {
-        Self { plan, lock, done: None, failures: 0, pause: Duration::ZERO }
+        Self { plan, lock, done: None, failures: 0, pause: Duration::ZERO, denials: Denials::default() }
     }
 
     /// Waits, also through outages, until a slot is to be run and the lock is held.
     pub(super) async fn next(&mut self) -> Result<(Slot<'a>, Guard)> {
         let (env, mut backoff) = (self.plan.env(), Backoff::default());
         loop {
-            env.sleep(std::mem::take(&mut self.pause)).await;
+            rest(&self.plan.client, std::mem::take(&mut self.pause)).await;
             match self.step().await {
                 Ok(Some(due)) => return Ok(due),
                 Ok(None) => backoff = Backoff::default(),
-                Err(error) if may_pass(&error) => {
+                Err(error) if self.may_pass(&error) => {
                     if backoff.failures == 0 {
                         tracing::warn!(lock = self.lock.name(), %error, "the job waits");
                     }
@@ -93,11 +94,13 @@ impl<'a> Scheduler<'a> {
         self.failures = self.failures.saturating_add(1);
         self.pause = slot.clock.until(slot.next).min(pause_after(self.failures));
     }
-}
 
-/// Whether the schedule goes on after this error.
-pub(super) fn may_pass(error: &Error) -> bool {
-    error.is_transient() || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
+    /// Whether the schedule goes on after this error.
+    pub(super) fn may_pass(&mut self, error: &Error) -> bool {
+        error.is_transient()
+            || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
+            || self.denials.may_pass(&self.plan.client, error)
+    }
 }
 
 pub(super) fn warn(message: String) {

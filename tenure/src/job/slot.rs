@@ -5,6 +5,8 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use futures_util::TryFutureExt;
+
 use super::clock::{Clock, MAX_SKEW, micros};
 use super::schedule::Schedule;
 use super::state::{LastRun, MAX_ATTEMPTS, State, notes};
@@ -160,13 +162,21 @@ impl Slot<'_> {
     ///
     /// # Cancel safety
     ///
-    /// It only reads.
+    /// The schedule of a new job may have been stored.
     pub async fn check(&self, patience: Duration, warn: impl FnOnce(String)) -> Result<Option<Skip>> {
-        let state = self.plan.repeat(patience, || State::read(&self.plan.client, &self.plan.key)).await?;
-        if let Some(message) = state.as_ref().and_then(|state| self.plan.disagreement(state)) {
+        let plan @ Plan { client, key, .. } = self.plan;
+        let state = match plan.repeat(patience, || State::read(client, key)).await? {
+            Some(state) => state,
+            // A job that is always too late, or never gets its lock, must still become overdue.
+            None => {
+                let new = State { since: self.at, revision: 1, ..self.scheduled(Duration::ZERO) };
+                plan.repeat(patience, || new.raise(client, key)).await?
+            }
+        };
+        if let Some(message) = plan.disagreement(&state) {
             warn(message);
         }
-        Ok(self.next_attempt(&state.unwrap_or_default())?.err())
+        Ok(self.next_attempt(&state)?.err())
     }
 
     /// The number of the attempt that may begin.
@@ -277,6 +287,11 @@ impl Attempt<'_> {
             state.success = ended;
         }
         state.run = state.run.map(|run| LastRun { ended, exit_code, error, ..run });
-        plan.repeat(RECORD, || state.raise(&plan.client, &plan.key)).await.map(drop)
+        // The store accepted the attempt's beginning, so a denial may be a password in rotation.
+        let passing = |error: Error| match error.kind() {
+            ErrorKind::Denied => Error::with_source(ErrorKind::Unavailable, error.to_string(), error),
+            _ => error,
+        };
+        plan.repeat(RECORD, || state.raise(&plan.client, &plan.key).map_err(passing)).await.map(drop)
     }
 }

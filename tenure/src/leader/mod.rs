@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 
 pub use self::observe::{Changes, Leader, Leadership};
 pub use self::work::WorkError;
-use self::work::{exclusive, pause_after};
+use self::work::{Denials, exclusive, pause_after, rest};
 use crate::base::duration::within;
 use crate::base::error::{ErrorKind, Result};
 use crate::client::client::Client;
@@ -104,7 +104,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Those that waiting cannot help with, such as [`ErrorKind::Invalid`], [`ErrorKind::Denied`] and [`ErrorKind::Closed`].
+    /// Those that waiting cannot help with, such as [`ErrorKind::Invalid`] and [`ErrorKind::Closed`]. [`ErrorKind::Denied`] at
+    /// once if the store has never accepted this client, and otherwise after a minute: a new password may be on its way.
     ///
     /// # Panics
     ///
@@ -161,13 +162,15 @@ impl Election {
 
     /// Waits for the lock, after a pause.
     async fn campaign(&self, lock: &Lock, mut pause: Duration) -> Result<Guard> {
+        let mut denials = Denials::default();
         loop {
-            self.client.client.store.env.sleep(pause).await;
+            rest(&self.client, pause).await;
             match lock.lock().await {
                 // After a slow reply or a pause of this process, the term would end as it begins.
                 Ok(guard) if guard.remaining() > self.ttl / 2 || guard.refresh().await.is_ok() => return Ok(guard),
                 Ok(_) => pause = Duration::ZERO,
                 Err(error) if error.is_transient() || error.kind() == ErrorKind::Overloaded => pause = pause_after(1),
+                Err(error) if denials.may_pass(&self.client, &error) => pause = pause_after(1),
                 Err(error) => return Err(error),
             }
         }
@@ -197,6 +200,7 @@ impl Election {
             biased;
             () = shutdown => None,
             () = self.step_down.notified() => None,
+            () = self.client.client.closed() => None,
             () = expires_soon => None,
             result = &mut work => Some(result),
         };

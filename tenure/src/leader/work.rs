@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::env::Moment;
+use crate::base::error::{Error, ErrorKind};
 use crate::client::client::Client;
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::Options;
@@ -29,4 +31,34 @@ pub(crate) fn exclusive(client: &Client, name: &Arc<str>, ttl: Duration, max_hol
 /// The pause after so many failures in a row: it doubles from a second to a minute.
 pub(crate) fn pause_after(failures: u32) -> Duration {
     Duration::from_secs(2_u64.saturating_pow(failures.saturating_sub(1)).min(60))
+}
+
+/// Sleeps, unless the client is closed.
+pub(crate) async fn rest(client: &Client, pause: Duration) {
+    tokio::select! {
+        biased;
+        () = client.client.store.env.sleep(pause) => {}
+        () = client.client.closed() => {}
+    }
+}
+
+/// How long a store may deny a client that it has accepted before. In a rotation, the server may have the new password first.
+const ROTATION: Duration = Duration::from_secs(60);
+
+/// The first and the last time of a series of refused logins or rights.
+#[derive(Default)]
+pub(crate) struct Denials(Option<(Moment, Moment)>);
+
+impl Denials {
+    /// Whether the error is a denial that is still worth waiting through.
+    pub(crate) fn may_pass(&mut self, client: &Client, error: &Error) -> bool {
+        let (store, now) = (&client.client.store, client.client.store.env.now());
+        if error.kind() != ErrorKind::Denied || store.health.usual().is_none() {
+            return false;
+        }
+        // No pause between two tries is as long.
+        let first = self.0.filter(|(_, last)| now - *last < 2 * ROTATION).map_or(now, |(first, _)| first);
+        self.0 = Some((first, now));
+        now - first < ROTATION
+    }
 }

@@ -57,4 +57,20 @@ fn a_daily_job_has_365_slots_in_a_year() {
 #[test]
 fn spelling_does_not_make_machines_disagree() {
     assert_eq!(schedule(" 0  9 * * MON", "europe/berlin").to_string(), "0 9 * * mon in Europe/Berlin");
+    assert_eq!(schedule("@daily", "Etc/UTC").to_string(), "@daily in UTC");
+    assert_eq!(Schedule::every(secs(3_600), Some("Etc/UTC")).unwrap().to_string(), "every 1h");
+}
+
+/// The first of January 2025 was a Wednesday.
+#[test]
+fn day_and_weekday_combine_as_in_cron() {
+    for (when, expected) in [
+        ("0 0 10 * mon", ["01-06", "01-10", "01-13"]),
+        ("0 0 */2 * mon", ["01-13", "01-27", "02-03"]),
+        ("0 0 1 * */2", ["02-01", "03-01", "04-01"]),
+        ("0 0 * * mon", ["01-06", "01-13", "01-20"]),
+    ] {
+        let slots = slots(schedule(when, "UTC"), "2025-01-01T00:00Z").take(3);
+        assert_eq!(slots.map(|slot| slot[5..10].to_owned()).collect::<Vec<_>>(), expected, "{when}");
+    }
 }

@@ -118,6 +118,8 @@ async fn one_machine_wins_an_attempt_even_if_the_lock_fails() {
 async fn a_lost_reply_costs_no_attempt_and_a_result_outlasts_an_outage() {
     let (world, log) = (World::new(1), Starts::new());
     let (client, link) = world.machine(0);
+    // With its schedule stored, the job's next write is the beginning of the attempt.
+    assert_eq!(once(minutely(&client).late(Duration::from_micros(1))).await.unwrap(), Some(Skip::TooLate));
     let faults = async {
         for (fault, time) in [(Fault::LoseNoteReplies, 2), (Fault::None, 3), (Fault::Refuse, 10), (Fault::None, 0)] {
             link.set(fault);
@@ -226,4 +228,55 @@ async fn wrong_clocks_damaged_state_and_a_store_without_notes_are_errors() {
         link.set(fault);
         assert_eq!(minutely(&client).run(|_| pending()).await.unwrap_err().kind(), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_outlasts_the_rotation_of_a_password_but_not_its_loss() {
+    let (world, log) = (World::new(1), Starts::new());
+    let (client, link) = world.machine(0);
+    let task = schedule(minutely(&client), &log, 0);
+    // The first denial meets the beginning of a run, and the second its end.
+    for (fault, time) in
+        [(Fault::None, 55), (Fault::Deny, 10), (Fault::None, 237), (Fault::Deny, 10), (Fault::None, 10)]
+    {
+        link.set(fault);
+        sleep(time).await;
+    }
+    assert_eq!(log.all(), [60, 120, 180, 240, 300].map(|slot| (slot, 1)));
+    assert_eq!(info(&world).await.last_run.unwrap().result, RunResult::Succeeded);
+    link.set(Fault::Deny);
+    let ended = tokio::time::timeout(secs(150), task).await.unwrap();
+    assert_eq!(ended.unwrap().unwrap_err().kind(), ErrorKind::Denied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_during_an_outage_and_a_closed_client_end_a_job_soon() {
+    let (world, log, start) = (World::new(1), Starts::new(), tokio::time::Instant::now());
+    let (client, link) = world.machine(0);
+    let outage = async {
+        sleep(62).await;
+        link.set(Fault::Refuse);
+    };
+    let job = minutely(&client);
+    tokio::join!(job.run_until(sleep(63), work(&log, 0)), outage).0.unwrap();
+    assert_eq!(start.elapsed().as_secs(), 60 + 5 + 5);
+
+    let client = world.client();
+    let task = schedule(client.job("y").every(secs(3_600)), &log, 0);
+    sleep(1).await;
+    client.close().await;
+    let ended = tokio::time::timeout(secs(1), task).await.unwrap();
+    assert_eq!(ended.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_test_does_not_wake_a_job_in_each_second() {
+    let (job, mut polls) = (tenure::testing::builder().build().unwrap().job("x").every(secs(43_200)), 0);
+    let mut day = std::pin::pin!(job.run_until(sleep(86_400), |_| async { Ok(()) }));
+    let counted = std::future::poll_fn(|context| {
+        polls += 1;
+        day.as_mut().poll(context)
+    });
+    counted.await.unwrap();
+    assert!(polls < 5_000, "{polls}");
 }

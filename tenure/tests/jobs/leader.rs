@@ -206,3 +206,21 @@ async fn five_candidates_under_faults_have_one_leader_and_a_new_one_within_the_t
     }
     assert!(leaders(&log).len() > 10);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_outlasts_the_rotation_of_a_password_and_a_closed_client_hands_over() {
+    let (world, log) = (World::new(1), Terms::new());
+    let (first, (second, link)) = (world.client(), world.machine(0));
+    let leader = candidate(election(&first), &log, 0).await;
+    let waiting = candidate(election(&second), &log, 1).await;
+    for fault in [Fault::Deny, Fault::None] {
+        link.set(fault);
+        sleep(30).await;
+    }
+    first.close().await;
+    assert_eq!(timeout(secs(TTL), leader).await.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    tokio::time::sleep(MOMENT).await;
+    assert_eq!(leaders(&log), [0, 1]);
+    link.set(Fault::Deny);
+    assert_eq!(timeout(secs(90), waiting).await.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Denied);
+}
