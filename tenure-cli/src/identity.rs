@@ -11,6 +11,9 @@ use serde::Deserialize;
 use serde_json::json;
 use tenure::Holder;
 
+/// The program in the metadata of a lock across several steps.
+pub(crate) const ACQUIRE: &str = "tenure acquire";
+
 /// The metadata of this process, which is going to run `command`.
 pub(crate) fn metadata(command: &OsStr, purpose: Option<&str>) -> String {
     let program = Path::new(command).file_name().unwrap_or(command).to_string_lossy();

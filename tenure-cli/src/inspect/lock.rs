@@ -8,7 +8,7 @@ use tenure::record::Permits;
 use tenure::{Fence, Holder, LockInfo};
 
 use crate::duration;
-use crate::identity::Program;
+use crate::identity::{ACQUIRE, Program};
 use crate::output::{BOLD, RED, brief, count, fields, paint, printable, table};
 use crate::store::StoreName;
 
@@ -103,7 +103,9 @@ pub(crate) fn who(holder: &Holder) -> String {
     let user = user.map(|user| format!("{user}@")).unwrap_or_default();
     let process = process(holder).map(|process| format!("{user}{process}"));
     let purpose = holder.purpose.as_ref().map(|purpose| format!("({purpose})"));
-    let parts: Vec<String> = [holder.owner.clone(), process, program, purpose].into_iter().flatten().collect();
+    // The owner of its lease is a random name.
+    let owner = holder.owner.clone().filter(|_| program.as_deref() != Some(ACQUIRE));
+    let parts: Vec<String> = [owner, process, program, purpose].into_iter().flatten().collect();
     match parts.as_slice() {
         // Another library, or a program with metadata of its own.
         [] if !holder.meta.is_empty() => brief(&String::from_utf8_lossy(&holder.meta)),

@@ -41,7 +41,7 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
     let reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
     let client = unless_signalled(&mut signals, acquire::open(store, request.wait(), reporter)).await??;
-    let metadata = identity::metadata("tenure acquire".as_ref(), request.purpose.as_deref());
+    let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
     let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
     let lease = async {
         match acquire::left(request.wait(), clock::now() - start) {

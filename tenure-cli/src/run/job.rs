@@ -1,5 +1,6 @@
 //! `tenure run --every` and `--cron`: the steps of a slot before and after the command.
 
+use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
@@ -7,13 +8,16 @@ use tenure::Guard;
 use tenure::job::Skip;
 use tenure::job::internals::{Attempt, Plan, Slot};
 
-use super::acquire::Stop;
+use super::acquire::{Stop, unless_signalled};
 use super::report::{Event, Reporter};
+use super::signals::Signals;
 use crate::clock;
 use crate::exit::{End, Result, signalled};
 
 /// How long a job without --wait waits for a store that is down at its start. A misspelt host must not hang for a day.
 pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
+/// How long signals wait for the record of a result. One that has ended the command may come a second time.
+const UNDISTURBED: Duration = Duration::from_secs(2);
 
 /// The slot that this process was started for, if it is still to be run.
 pub(super) async fn due<'a>(
@@ -37,15 +41,30 @@ pub(super) async fn begin<'a>(slot: &'a Slot<'_>, guard: &Guard, reporter: Repor
 }
 
 /// Records how the command ended.
-pub(super) async fn end(attempt: Attempt<'_>, end: &Result<End>, reporter: Reporter<'_>) {
+pub(super) async fn end(attempt: Attempt<'_>, end: &Result<End, Stop>, reporter: Reporter<'_>, signals: &mut Signals) {
     let (error, code) = match end {
-        Ok(End::Code(code)) => ((*code != 0).then(|| format!("exit code {code}")), *code),
-        Ok(End::Signal(signal)) => (Some(format!("signal {signal}")), signalled(*signal)),
-        Err(failure) => (Some(failure.message.clone()), failure.code),
+        Ok(End::Code(code)) | Err(Stop::End(End::Code(code))) => {
+            ((*code != 0).then(|| format!("exit code {code}")), *code)
+        }
+        Ok(End::Signal(signal)) | Err(Stop::End(End::Signal(signal))) => {
+            (Some(format!("signal {signal}")), signalled(*signal))
+        }
+        Err(Stop::Failure(failure)) => (Some(failure.message.clone()), failure.code),
     };
-    if let Err(error) = attempt.end(error, Some(code)).await {
-        reporter.say(&Event::NotRecorded { error: error.to_string() });
-    }
+    let mut record = pin!(attempt.end(error, Some(code)));
+    let recorded = match clock::timeout(UNDISTURBED, &mut record).await {
+        Some(recorded) => Ok(recorded),
+        None => {
+            reporter.say(&Event::Recording);
+            unless_signalled(signals, record).await
+        }
+    };
+    let error = match recorded {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "a signal ended the wait for the store".to_owned(),
+    };
+    reporter.say(&Event::NotRecorded { error });
 }
 
 fn skipped(slot: &Slot<'_>, skip: Skip, reporter: Reporter<'_>) -> Stop {

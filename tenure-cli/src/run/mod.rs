@@ -27,7 +27,7 @@ pub(crate) mod watchdog;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
-use tenure::job::internals::{Plan, Slot};
+use tenure::job::internals::{Attempt, Plan, Slot};
 use tenure::{Client, Error, ErrorKind, Guard, Lock};
 
 use self::acquire::{Stop, unless_signalled};
@@ -45,6 +45,8 @@ use crate::store::Choice;
 
 /// How long we try to release the lock again.
 const RELEASE: Duration = Duration::from_secs(10);
+/// How long we wait for the store to explain a loss.
+const EXPLANATION: Duration = Duration::from_millis(200);
 
 /// Runs the command under the lock.
 pub(crate) async fn run(store: &Choice, options: &Run, out: Output) -> Result<End> {
@@ -78,11 +80,25 @@ async fn lock_and_run(store: &Choice, options: &Run, out: Output) -> Result<End,
     let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + guard.remaining()));
     reporter.say(&Event::Acquired { fence: guard.fence().get(), waited_ms, deadline_ms });
 
-    let end = match &slot {
+    let (end, attempt) = match &slot {
         Some(slot) => run_slot(slot, &guard, store, options, reporter, &mut signals).await,
-        None => run_command(&guard, store, options, reporter, &mut signals, Vec::new()).await.map_err(Stop::from),
+        None => {
+            (run_command(&guard, store, options, reporter, &mut signals, Vec::new()).await.map_err(Stop::from), None)
+        }
     };
-    let was_held = release(&client, guard, options, reporter).await;
+    let was_held_to_the_end = guard.is_held();
+    if let Some(attempt) = attempt {
+        job::end(attempt, &end, reporter, &mut signals).await;
+    }
+    // A lock that expired while the store refused the job's result has protected the command all the same.
+    let was_held = (was_held_to_the_end && !guard.is_held()) || release(&client, guard, options, reporter).await;
+    // The store may know why it has lost the lock, as SQLite does after its files were removed.
+    if !was_held
+        && let Some(Err(error)) = clock::timeout(EXPLANATION, client.info(&request.name)).await
+        && error.kind() == ErrorKind::Foreign
+    {
+        reporter.say(&Event::Lost { reason: error.to_string() });
+    }
     drop(sender);
     let _ = writer.join();
     end.map(|end| if was_held { end } else { End::Code(LOST) })
@@ -111,19 +127,20 @@ async fn guard(lock: &Lock, wait: Option<Duration>, least: Duration) -> tenure::
 }
 
 /// Runs the command as the slot's next attempt, unless another machine has dealt with the slot while we waited.
-async fn run_slot(
-    slot: &Slot<'_>,
+async fn run_slot<'a>(
+    slot: &'a Slot<'_>,
     guard: &Guard,
     store: &Choice,
     options: &Run,
     reporter: Reporter<'_>,
     signals: &mut Signals,
-) -> Result<End, Stop> {
-    let attempt = unless_signalled(signals, job::begin(slot, guard, reporter)).await??;
+) -> (Result<End, Stop>, Option<Attempt<'a>>) {
+    let attempt = match unless_signalled(signals, job::begin(slot, guard, reporter)).await {
+        Ok(Ok(attempt)) => attempt,
+        Ok(Err(stop)) | Err(stop) => return (Err(stop), None),
+    };
     let environment = vec![("TENURE_SLOT", job::name(slot)), ("TENURE_ATTEMPT", attempt.number().to_string())];
-    let end = run_command(guard, store, options, reporter, signals, environment).await;
-    job::end(attempt, &end, reporter).await;
-    Ok(end?)
+    (run_command(guard, store, options, reporter, signals, environment).await.map_err(Stop::from), Some(attempt))
 }
 
 /// Runs the command until it ends. It gets the variables of the lock besides `environment`.

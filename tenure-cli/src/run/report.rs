@@ -46,6 +46,8 @@ pub(crate) enum Event {
     Skipped { slot: String, reason: String },
     /// An attempt at the job's slot is ours.
     Began { slot: String, attempt: u32 },
+    /// The store has not taken the job's result yet.
+    Recording,
     /// The job's result could not be written.
     NotRecorded { error: String },
     /// Renewals fail, and the lock expires soon.
@@ -188,6 +190,7 @@ impl Event {
             Event::OtherSchedule { message } => message.clone(),
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
             Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
+            Event::Recording => format!("the store does not answer; still trying to record the result of {name}"),
             Event::NotRecorded { error } => {
                 format!("cannot record the result of {name}, so it counts as interrupted: {error}")
             }

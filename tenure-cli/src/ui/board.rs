@@ -51,8 +51,12 @@ pub(super) struct Hold {
 
 impl Board {
     pub(super) fn add(&mut self, sample: Sample<Lock>, client: Option<Client>) {
+        self.down = match (&sample.contents, &client) {
+            (Err(failure), _) => Some(failure.message.clone()),
+            (Ok(_), None) => Some("its file does not exist yet. Check the path, if somebody has used it".to_owned()),
+            (Ok(_), Some(_)) => None,
+        };
         self.client = client;
-        self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {
             locks.sort_by_key(|lock| Reverse((lock.blocked().len(), lock.info.unreadable.is_some())));

@@ -177,3 +177,50 @@ fn only_the_authority_of_ssl_cert_file_or_of_the_url_is_trusted() {
     assert!(is_trusted(&valid, "", &valid.ca()));
     assert!(!is_trusted(&expired, &format!("?ca={}", expired.ca().display()), &expired.ca()));
 }
+
+#[test]
+fn an_invisible_end_of_a_url_leads_to_no_other_locks() {
+    let store = Store::sqlite();
+    let (file, port) = (format!("sqlite:{}", store.path("locks.db").display()), testkit::free_port());
+    let etcd = format!("etcd://127.0.0.1:{port}?prefix=app");
+    for url in [format!("{file}\r"), format!("{file} "), format!("{etcd}\r"), format!("redis://127.0.0.1:{port}\n")] {
+        let output = store.output(&["--store", &url, "run", "-n", "x", "--", "true"]);
+        assert!(code(output.status) == 64 && text(&output.stderr).contains("line break"), "{url:?}: {output:?}");
+    }
+}
+
+#[test]
+fn a_password_from_a_pipe_or_with_a_byte_order_mark_serves_each_connection() {
+    let (store, redis) = (Store::sqlite(), testkit::Redis::start_with(&["--requirepass", "hunter2"]));
+    // The command cuts the connection, so the release needs the password again.
+    let cut = format!("redis-cli -p {} -a hunter2 client kill user default 2>/dev/null", redis.port());
+    for source in [r"<(echo hunter2)", r"<(printf '\xef\xbb\xbfhunter2\r\n')"] {
+        let script =
+            format!("'{TENURE}' --store {}?password_file={source} run -n x -- sh -c '{cut}; sleep 0.2'", redis.url());
+        let output = Command::new("bash").args(["-c", &script]).env("HOME", store.dir.path()).output().unwrap();
+        assert_eq!((code(output.status), text(&output.stdout), text(&output.stderr)), (0, "1\n".into(), "".into()));
+    }
+}
+
+#[test]
+fn long_input_is_cut_in_every_error() {
+    let (store, long) = (Store::sqlite(), "x".repeat(50_000));
+    let postgres = format!("postgres://127.0.0.1:{}/{long}", testkit::free_port());
+    for word in [
+        format!("--{long}"),
+        format!("--store={postgres}"),
+        format!("--store=unix://{}/{long}", store.dir.path().display()),
+    ] {
+        for args in [&["ls", &word][..], &["run", "-n", &word, "x", "--", "true"], &["--json", "ls", &word]] {
+            let output = store.output(args);
+            assert!(!output.status.success() && (1..5_000).contains(&output.stderr.len()), "{}", output.stderr.len());
+        }
+    }
+}
+
+#[test]
+fn a_run_that_lost_its_lock_to_a_cleaner_names_the_file() {
+    let store = Store::sqlite();
+    let output = store.line("run --ttl 3s x -- sh -c").arg("rm locks.db-wal; sleep 60").output().unwrap();
+    assert!(code(output.status) == 76 && text(&output.stderr).contains("locks.db-wal was removed"), "{output:?}");
+}

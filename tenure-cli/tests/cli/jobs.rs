@@ -2,6 +2,7 @@
 
 mod fleet;
 
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Output};
 
 use jiff::Timestamp;
@@ -131,4 +132,49 @@ fn the_crontab_of_the_page_on_jobs_runs_each_job_once() {
         let output = store.shell(&format!("export {clock}; {line} & {line}; wait; {line}"));
         assert_eq!(said(output), (0, "2025-06-01T23:30:00Z 1".to_owned()));
     }
+}
+
+#[test]
+fn a_job_that_is_always_too_late_becomes_overdue() {
+    let store = Store::sqlite();
+    for night in ["2025-06-01T03:30:00Z", "2025-06-02T03:30:00Z"] {
+        let late = Machine::at(night).run(&store, "--cron 30\t1\t*\t*\t* --tz UTC --late 10m", ECHO);
+        assert_eq!(late, (0, String::new()));
+    }
+    let job = job(&store);
+    assert!(job["overdue"] == true && job["last_run"].is_null(), "{job}");
+    assert_eq!(job["next_slot"], "2025-06-02T01:30:00.000Z");
+}
+
+/// Starts a job, and kills the store before its command ends with the exit code 3. Returns when the job has reported that.
+fn end_during_an_outage(store: &mut Store, ttl: &str) -> (Running, impl Iterator<Item = String> + use<>) {
+    let script =
+        format!("cd '{}'; touch began; until test -e end; do sleep 0.01; done; exit 3", store.path("").display());
+    let mut running = store.start(&["run", "--every=366d", "--tz=UTC", "--ttl", ttl, "x", "--", "sh", "-c", &script]);
+    wait_for_file(&store.path("began"));
+    store.kill();
+    std::fs::write(store.path("end"), "").unwrap();
+    let mut lines = BufReader::new(running.child().stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("still trying to record")));
+    (running, lines)
+}
+
+#[test]
+fn a_job_keeps_its_exit_code_if_its_lock_expires_while_the_result_is_recorded() {
+    let mut store = Store::durable_redis();
+    let (running, _lines) = end_during_an_outage(&mut store, "4s");
+    // Nothing shows the expiry while the store is down.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    store.restart();
+    assert_eq!((running.code(), &job(&store)["last_run"]["exit_code"]), (3, &3.into()));
+}
+
+#[test]
+fn a_signal_ends_the_wait_to_record_a_result() {
+    let mut store = Store::durable_redis();
+    let (running, mut lines) = end_during_an_outage(&mut store, "30s");
+    running.signal(Signal::TERM);
+    assert!(lines.any(|line| line.contains("a signal ended the wait")));
+    store.restart();
+    assert_eq!((running.code(), &job(&store)["last_run"]["result"]), (3, &"interrupted".into()));
 }

@@ -79,6 +79,9 @@ fn a_ticket_stays_secret() {
         let said = text(&output.stderr);
         assert!(code(output.status) == 64 && said.contains("TENURE_TICKET") && !said.contains(&id[..8]), "{output:?}");
     }
+    let owner = serde_json::from_str::<Value>(&ticket).unwrap()["owner"].as_str().unwrap().to_owned();
+    let listed = text(&store.output(&["ls"]).stdout);
+    assert!(listed.contains("tenure acquire") && !listed.contains(&owner), "{listed}");
     assert!(with(&store, "", "release --ticket-file ticket").status.success());
     assert_eq!(store.counts("x"), (0, 0));
 }

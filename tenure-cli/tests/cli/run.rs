@@ -294,7 +294,7 @@ fn a_setting_that_names_no_store_is_reported_despite_quiet() {
     let store = Store::sqlite();
     let said = |setup: &str| {
         let home = "unset TENURE_STORE; export XDG_CONFIG_HOME=$PWD XDG_STATE_HOME=$PWD; mkdir -p tenure";
-        text(&store.shell(&format!("{home}; {setup}; tenure run -q x -- true")).stderr)
+        text(&store.shell(&format!("{home}; {setup}; tenure run -q x -- true; tenure try -q x")).stderr)
     };
     assert_eq!(said("true"), "");
     for (setup, cause) in [
@@ -303,6 +303,9 @@ fn a_setting_that_names_no_store_is_reported_despite_quiet() {
         ("ln -sf nothing tenure/config.toml", "config.toml"),
     ] {
         let said = said(setup);
-        assert!(said.contains("only excludes your own processes") && said.contains(cause), "{setup}: {said}");
+        assert!(
+            said.matches("only excludes your own processes").count() == 2 && said.contains(cause),
+            "{setup}: {said}"
+        );
     }
 }

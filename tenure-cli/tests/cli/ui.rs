@@ -221,3 +221,12 @@ fn the_page_works_in_chromium() {
     node.env("TENURE", env!("CARGO_BIN_EXE_tenure")).env("TENURE_STORE", redis.url());
     assert!(node.env("REDIS_PID", redis.pid().to_string()).status().expect("Node is installed").success());
 }
+
+#[test]
+fn a_file_that_does_not_exist_is_no_healthy_store() {
+    let store = Store::sqlite();
+    let ui = Ui::start(&store, &[OFTEN]);
+    eventually("the page says so", || ui.state("")["down"].as_str().is_some_and(|why| why.contains("does not exist")));
+    assert_eq!(store.code(&["run", "x", "--", "true"]), 0);
+    eventually("the store is there", || ui.state("")["down"].is_null());
+}
