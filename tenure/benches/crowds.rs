@@ -188,7 +188,9 @@ async fn waiters(servers: &Servers) -> Line {
             let (lock, done) = (client.lock(format!("waiters {n}")).build().expect("it is a name"), done.clone());
             tasks.spawn(async move {
                 loop {
-                    lock.lock().await.expect("it is granted").release().await.expect("it is held");
+                    // A thousand clients that start at once can keep each other from their answers.
+                    let released = lock.lock().await.expect("it is granted").release().await;
+                    assert!(released.as_ref().err().is_none_or(tenure::Error::is_transient), "{released:?}");
                     done.fetch_add(1, Relaxed);
                 }
             });

@@ -54,6 +54,39 @@ async fn ten_times_the_waiting_clients_are_about_ten_times_the_work() {
     }
 }
 
+/// A burst of requests makes some clients miss an answer of the home, and they queue at the next node.
+#[test]
+fn clients_that_missed_the_home_return_to_its_queue() {
+    seeds(5, |seed| async move {
+        let (nodes, history) = (nodes(3), History::default());
+        let (peers, home): (Vec<_>, _) =
+            ((0..40).map(|n| Peer::of(&nodes, 100 * seed + n)).collect(), home(&nodes, "a"));
+        for peer in &peers {
+            warm_up(peer).await;
+            peer.delay(ms(1));
+        }
+        let held = try_lock(&peers[0], "a").await;
+        peers[20..].iter().for_each(|peer| peer.links[home].fault(Fault::Hang));
+        let all = join_all(peers.iter().map(async |peer| {
+            for _ in 0..3 {
+                release(history.lock(&peer.lock("a"), 1, secs(600)).await.unwrap()).await;
+            }
+        }));
+        let first = async {
+            sleep(secs(2)).await;
+            assert!(nodes.iter().filter(|node| node.crowd("a").1 >= 15).count() == 2, "there are two queues");
+            peers.iter().for_each(|peer| peer.links[home].fault(Fault::None));
+            sleep(secs(3)).await;
+            nodes.iter().for_each(|node| drop(node.take_done()));
+            held.release().await.unwrap();
+        };
+        tokio::join!(all, first);
+        let operations: usize = nodes.iter().map(|node| node.take_done().len()).sum();
+        // A grant takes six operations, and each of twenty clients moves once.
+        assert!(operations <= 8 * 3 * peers.len(), "{operations} operations");
+    });
+}
+
 #[test]
 fn readers_and_free_permits_are_never_refused_however_far_away_they_are() {
     seeds(4, |seed| async move {

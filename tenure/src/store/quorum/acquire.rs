@@ -83,11 +83,7 @@ impl Inner {
             Some(_) => self.give_up_now(key, op.id).await,
             None => {}
         }
-        if ballot.home.is_none() {
-            // While the members change, those who came before wait at the old ones.
-            let (old, new) = ballot.nodes.iter().partition(|node| ballot.voters.0[0].members.contains(node));
-            ballot.home = self.home(old).or_else(|| self.home(new));
-        }
+        ballot.home = ballot.home.or_else(|| self.best_home(&ballot));
         self.vote(&ballot, fence, granted.max(op.fence)).await
     }
 
@@ -156,10 +152,14 @@ impl Inner {
                 return Ok(busy);
             }
             // It is granted at its home. The holder before it is about to release the other nodes, or it has another home.
-            if lost_rounds >= ROUNDS_WITH_HOME {
+            // The fronts of two queues keep each other out, so a request moves to a better home as soon as that answers again.
+            let is_stray =
+                ballot.home.is_some_and(|home| self.node(home).is_well()) && self.best_home(ballot) != ballot.home;
+            if is_stray || lost_rounds >= ROUNDS_WITH_HOME {
                 self.give_up(ballot.key, ballot.op.id, None);
+                return Ok(busy);
             }
-            if round >= ROUNDS || lost_rounds >= ROUNDS_WITH_HOME {
+            if round >= ROUNDS {
                 return Ok(busy);
             }
             if round > 1 {
@@ -316,6 +316,12 @@ impl Inner {
         first.dedup();
         let others = nodes.into_iter().filter(|node| !first.contains(node)).collect();
         (first, others)
+    }
+
+    fn best_home(&self, ballot: &Ballot<'_>) -> Option<usize> {
+        // While the members change, those who came before wait at the old ones.
+        let (old, new) = ballot.nodes.iter().partition(|node| ballot.voters.0[0].members.contains(node));
+        self.home(old).or_else(|| self.home(new))
     }
 
     /// The node in whose queue clients wait, of those in order of preference: the same for all clients that see the same nodes
