@@ -13,8 +13,8 @@ use crate::base::error::Error;
 use crate::hold::hold::{Hold, SharedHold};
 
 /// How many tasks of [`Lane::Others`] ask the store at once: while the lock is busy, and at most. Each grant adds one, so that a
-/// crowd gets a free lock in a few round trips.
-const WIDTH: (u8, u8) = (8, 64);
+/// crowd gets a free lock in a few round trips. More waiters in the store make each of its operations dearer.
+const WIDTH: (u8, u8) = (4, 64);
 
 /// A lock has up to two local queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
