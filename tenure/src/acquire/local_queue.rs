@@ -227,7 +227,9 @@ impl LocalQueue {
 impl OnEnd for LocalQueue {
     fn ended(&self, hold: &SharedHold, now: Moment) {
         let is_another = |front: &Front| front.hold().is_none_or(|held| !std::ptr::eq(&**held, hold));
-        self.lock().change(Lane::Mutex, &hold.terms.key, now, &mut None, |queue| queue.front.retain(is_another));
+        self.lock().change(Lane::Mutex, &hold.terms.key, now, &mut None, |queue| {
+            queue.front.retain(|front| is_another(front))
+        });
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::OccupiedEntry;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::acquire::request::Request;
@@ -33,7 +34,7 @@ pub(super) struct Queue {
     width: u8,
     /// The request of its first task.
     pub(super) request: Arc<Request>,
-    pub(super) front: Vec<Front>,
+    pub(super) front: SmallVec<[Front; 1]>,
     /// By their numbers.
     pub(super) waiting: BTreeMap<u64, Waiter>,
     /// Since when the tasks of this process have had the lock without a pause.
@@ -80,7 +81,7 @@ pub(crate) struct Outage {
 impl Queue {
     pub(super) fn new(lane: Lane, request: Arc<Request>, now: Moment) -> Self {
         let width = if lane == Lane::Mutex { 1 } else { WIDTH.0 };
-        let (front, waiting) = (Vec::with_capacity(1), BTreeMap::new());
+        let (front, waiting) = (SmallVec::new(), BTreeMap::new());
         Self { lane, width, request, front, waiting, busy_since: now, free_until: Moment::default(), outage: None }
     }
 
