@@ -138,7 +138,7 @@ async fn a_storm_of_cancelled_waits_costs_the_store_little() {
     sleep(ms(10)).await;
     waiters.iter().for_each(|waiter| waiter.abort());
     sleep(ms(10)).await;
-    assert_eq!((store.take_ops().len(), crowd(&store, "a").await), (1 + 8 + 8, (1, 0)));
+    assert_eq!((store.take_ops().len(), crowd(&store, "a").await), (1 + 4 + 4, (1, 0)));
 }
 
 #[tokio::test(start_paused = true)]
