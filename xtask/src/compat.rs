@@ -8,8 +8,8 @@ use crate::run::{cargo, command, output, read, run};
 use crate::simulate::copy_tree;
 use crate::{Outcome, servers};
 
-const LATEST: &str = "b513435";
-const RELEASES: [&str; 2] = ["2261b23", LATEST];
+const LATEST: &str = "5b34e3f";
+const RELEASES: [&str; 3] = ["2261b23", "b513435", LATEST];
 const FOLDER: &str = "target/compat";
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
@@ -29,8 +29,9 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
             test("--test compat -- --ignored fleet::").map(|()| "old and new clients share their locks".to_owned())
         }
         _ => {
-            RELEASES.into_iter().try_for_each(build)?;
-            test("--test compat --test cli -- --ignored record_fixtures").map(|()| "wrote compat/fixtures".to_owned())
+            build(LATEST)?;
+            test("--test compat --test cli -- --ignored record_fixtures")
+                .map(|()| format!("wrote compat/fixtures/{LATEST}"))
         }
     };
     let outcomes: Vec<Outcome> = parts.iter().map(run_part).collect();

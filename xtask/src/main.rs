@@ -44,7 +44,7 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask compat [api] [fixtures] [fleet] [--record]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
-      from the git history. With --record they write compat/fixtures again.
+      from the git history. With --record the latest release writes its folder in compat/fixtures.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
   cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]

@@ -1,6 +1,6 @@
 //! The command still has the flags, exit codes, JSON fields, variables and metrics of each release.
 //!
-//! `compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the releases for them.
+//! `compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the latest release for them.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Running, Store, code, eventually, text};
 
-const RELEASES: [&str; 2] = ["2261b23", "b513435"];
+const LATEST: &str = "5b34e3f";
+const RELEASES: [&str; 3] = ["2261b23", "b513435", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[
@@ -28,6 +29,14 @@ const CALLS: &[&str] = &[
     "run -n --slots 2 held -- true",
     "run -q --max-hold 1s free -- sleep 60",
     "run --ttl never free -- true",
+    "run -v --every 366d yearly -- true",
+    "run -v --every 366d yearly -- true",
+    "jobs",
+    "jobs forget yearly",
+    "acquire --for 1m leased",
+    "acquire -n --for 1m held",
+    "extend",
+    "release",
     "try -v free",
     "try held",
     "doctor",
@@ -39,7 +48,7 @@ const CALLS: &[&str] = &[
     "break -y held",
 ];
 
-/// The two releases differ here, so only the later one can be kept. `docs/upgrading.md` lists these.
+/// The first two releases differ here, so only the later one can be kept. `docs/upgrading.md` lists these.
 const REPLACED: &[&str] = &[
     "broken holder: stderr told.event text",
     "broken holder: stderr told.name text",
@@ -70,12 +79,10 @@ fn the_command_does_what_scripts_for_each_release_expect() {
 #[ignore = "`cargo xtask compat --record` runs it"]
 fn record_fixtures() {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
-    for release in RELEASES {
-        let program = Path::new(&folder).join(release).join("bin/tenure");
-        let mut facts = behaviour(&program);
-        flags(&program, "", &mut facts);
-        std::fs::write(fixture(release), facts.into_iter().map(|fact| fact + "\n").collect::<String>()).unwrap();
-    }
+    let program = Path::new(&folder).join(LATEST).join("bin/tenure");
+    let mut facts = behaviour(&program);
+    flags(&program, "", &mut facts);
+    std::fs::write(fixture(LATEST), facts.into_iter().map(|fact| fact + "\n").collect::<String>()).unwrap();
 }
 
 /// Reads the flags of a subcommand, and of those below it, from the help.

@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{FIRST, LATEST, TODAY, Worker, tenure};
+use crate::version::{FIRST, LATEST, SECOND, TODAY, Worker, tenure};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -54,15 +54,21 @@ macro_rules! tests {
 
 tests!(LATEST, shares_with_the_latest_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
+tests!(SECOND, shares_with_the_second_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
 tests!(FIRST, takes_over_from_the_first_release: redis REDIS, sentinel SENTINEL, cluster CLUSTER, sqlite SQLITE);
 tests!(FIRST, replaces_the_first_release: quorum QUORUM, ring RING);
 
-fn fleet(url: &str) -> [Worker; 6] {
-    [LATEST, TODAY, LATEST, TODAY, LATEST, TODAY].map(|version| Worker::start(version, url))
+fn fleet(release: &'static str, url: &str) -> [Worker; 6] {
+    [release, TODAY, release, TODAY, release, TODAY].map(|version| Worker::start(version, url))
 }
 
 fn shares_with_the_latest_release(url: &str) {
-    share(&mut fleet(url));
+    share(&mut fleet(LATEST, url));
+}
+
+fn shares_with_the_second_release(url: &str) {
+    share(&mut fleet(SECOND, url));
 }
 
 #[test]
@@ -71,7 +77,7 @@ fn postgres_is_shared_before_and_after_a_migration() {
     let server = testkit::Postgres::start_fast();
     let url = &server.url();
     tenure(LATEST, url, &["migrate"]);
-    let mut workers = fleet(url);
+    let mut workers = fleet(LATEST, url);
     share(&mut workers);
     // An old machine may run its own `migrate` again, whenever it starts.
     for version in [TODAY, LATEST] {

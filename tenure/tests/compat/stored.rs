@@ -1,24 +1,32 @@
-//! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore.
+//! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From the third
+//! release on, the fixtures also have a crowd of readers and a job.
 //!
-//! `cargo xtask compat --record` writes the fixtures. The store's clock is a century ahead then, so that they do not expire.
+//! `cargo xtask compat --record` writes the fixtures of the latest release. The store's clock is a century ahead then, so that the
+//! locks do not expire.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use tenure::block_on;
+use tenure::job::RunResult;
 use testkit::{Clock, Etcd, Postgres, Redis};
 
 use crate::fleet::resume;
-use crate::version::{FIRST, LATEST, TODAY, Worker, tenure};
+use crate::version::{FIRST, LATEST, SECOND, TODAY, Worker, tenure};
 
 /// In microseconds.
 const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
 /// The bytes of a file in one row of its fixture. Rows of zeros are left out.
 const ROW: usize = 64;
 
+/// So many readers are a crowd, which Redis stores in another form.
+const CROWD: usize = 40;
+
 #[derive(Serialize, Deserialize)]
 struct Fixture {
+    #[serde(default)]
+    has_crowd_and_job: bool,
     ticket: String,
     fence: u64,
     /// Each store has a form of its own.
@@ -38,10 +46,14 @@ impl Fixture {
         for lock in ["read shared", "read shared", "permit semaphore", "permit semaphore", "write held"] {
             Worker::start(release, url).take(&format!("try {lock} 86400"));
         }
+        for _ in 0..CROWD {
+            Worker::start(release, url).take("try read crowd 86400");
+        }
         let worker = Worker::start(release, url);
         let (fence, ticket) = (worker.take("try lease leased 86400"), worker.ask("ticket"));
         drop(worker);
-        let text = serde_json::to_string_pretty(&Self { ticket, fence, rows: rows() }).unwrap();
+        let text =
+            serde_json::to_string_pretty(&Self { has_crowd_and_job: true, ticket, fence, rows: rows() }).unwrap();
         fs::write(path(release, store), text + "\n").unwrap();
     }
 
@@ -50,9 +62,17 @@ impl Fixture {
     }
 
     fn check(&self, url: &str) {
-        let locks = block_on(block_on(tenure::open(url)).unwrap().list()).unwrap();
+        let client = block_on(tenure::open(url)).unwrap();
+        let locks = block_on(client.list()).unwrap();
         let listed: Vec<_> = locks.iter().map(|lock| (&*lock.name, lock.holders.len(), lock.limit)).collect();
-        assert_eq!(listed, [("held", 1, None), ("leased", 1, None), ("semaphore", 2, Some(2)), ("shared", 2, None)]);
+        let mut stored = vec![("held", 1, None), ("leased", 1, None), ("semaphore", 2, Some(2)), ("shared", 2, None)];
+        if self.has_crowd_and_job {
+            stored.insert(0, ("crowd", CROWD, None));
+            let job = block_on(client.job("yearly").info()).unwrap().expect("the job is stored");
+            let run = job.last_run.expect("the job has run");
+            assert_eq!((&*job.schedule, run.result, run.attempt), ("every 366d in UTC", RunResult::Succeeded, 1));
+        }
+        assert_eq!(listed, stored);
         for holder in locks.iter().flat_map(|lock| &lock.holders) {
             assert_eq!((holder.host.as_deref(), holder.purpose.as_deref()), (Some("fleet"), Some("compat")));
         }
@@ -60,9 +80,20 @@ impl Fixture {
         for lock in ["read held", "write leased", "permit semaphore", "write shared"] {
             worker.expect(&format!("try {lock} 30"), "busy");
         }
+        if self.has_crowd_and_job {
+            worker.expect("try write crowd 30", "busy");
+            worker.take("try read crowd 30");
+            worker.expect("count crowd", &format!("{} 0", CROWD + 1));
+            worker.expect("release", "ok");
+        }
         resume(&worker, &self.ticket, self.fence);
         assert!(worker.take("try write leased 30") > self.fence);
     }
+}
+
+/// Call it before the store's clock is set ahead: a job refuses a clock that differs from the machine's.
+fn record_job(release: &str, url: &str) {
+    tenure(release, url, &["run", "--every", "366d", "--tz", "UTC", "yearly", "--", "true"]);
 }
 
 #[test]
@@ -70,7 +101,7 @@ fn the_redis_keys_of_each_release_open() {
     let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
                    (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
     let mut clock = Clock::new();
-    for release in [FIRST, LATEST] {
+    for release in [FIRST, SECOND, LATEST] {
         let fixture = Fixture::read(release, "redis");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
         // A fence is the time of its grant.
@@ -90,15 +121,16 @@ fn record_redis(release: &'static str) {
                 redis.call('DUMP', key):gsub('.', function(byte) return string.format('%02x', byte:byte()) end) \
                 end return rows";
     let mut clock = Clock::new();
-    clock.set(CENTURY, 1.0);
     let server = Redis::start_by_clock(&clock);
+    record_job(release, &server.url());
+    clock.set(CENTURY, 1.0);
     let rows = || server.command(&["EVAL", dump, "0"]).lines().skip(2).step_by(2).map(str::to_owned).collect();
     Fixture::record(release, "redis", &server.url(), rows);
 }
 
 #[test]
 fn the_sqlite_file_of_each_release_opens() {
-    for release in [FIRST, LATEST] {
+    for release in [FIRST, SECOND, LATEST] {
         let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
         for (offset, row) in fixture.pairs() {
             bytes.resize(offset.parse().unwrap(), 0);
@@ -114,11 +146,10 @@ fn record_sqlite(release: &'static str) {
     let folder = tempfile::tempdir().unwrap();
     let (file, url) = sqlite(folder.path());
     let execute = |sql: &str| rusqlite::Connection::open(&file).unwrap().execute_batch(sql).unwrap();
-    Worker::start(release, &url).expect("count held", "0 0");
+    record_job(release, &url);
     execute(&format!("UPDATE clock SET zero = zero + {CENTURY}, seen = seen + {CENTURY}"));
     Fixture::record(release, "sqlite", &url, || {
-        let column = if release == FIRST { "boot" } else { "name" };
-        execute(&format!("UPDATE clock SET {column} = 'an earlier boot', seen = seen + 60000000; VACUUM"));
+        execute("UPDATE clock SET name = 'an earlier boot', seen = seen + 60000000; VACUUM");
         let bytes = fs::read(&file).unwrap();
         let rows = (0..).step_by(ROW).zip(bytes.chunks(ROW));
         let rows = rows.filter(|(offset, row)| *row != [0; ROW] || offset + ROW == bytes.len());
@@ -131,10 +162,11 @@ fn sqlite(folder: &Path) -> (PathBuf, String) {
 }
 
 #[test]
-fn the_postgres_table_of_the_latest_release_opens_with_and_without_a_migration() {
-    let (fixture, server) = (Fixture::read(LATEST, "postgres"), Postgres::start_fast());
-    for migrates in [false, true] {
-        server.psql("DROP TABLE IF EXISTS tenure_lock CASCADE");
+fn the_postgres_tables_of_each_release_open_with_and_without_a_migration() {
+    let server = Postgres::start_fast();
+    for (release, migrates) in [(SECOND, false), (SECOND, true), (LATEST, false), (LATEST, true)] {
+        let fixture = Fixture::read(release, "postgres");
+        server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
         server.psql(&fixture.rows.join("\n"));
         if migrates {
             block_on(tenure::store::Postgres::migrate(&server.url())).unwrap();
@@ -146,28 +178,38 @@ fn the_postgres_table_of_the_latest_release_opens_with_and_without_a_migration()
 fn record_postgres(release: &'static str) {
     let server = Postgres::start_fast();
     let schema = tenure(release, &server.url(), &["migrate", "--print"]);
+    server.psql(&schema);
+    record_job(release, &server.url());
     server.psql(&schema.replace("clock_timestamp()", "clock_timestamp() + interval '100 years'"));
     Fixture::record(release, "postgres", &server.url(), || {
-        let dump = "SELECT format('INSERT INTO tenure_lock SELECT (%L::tenure_lock).*;', entry) FROM tenure_lock entry";
-        schema.lines().chain(server.psql(dump).lines()).map(str::to_owned).collect()
+        let dump = |table: &str| {
+            server.psql(&format!(
+                "SELECT format('INSERT INTO {table} SELECT (%L::{table}).*;', entry) FROM {table} entry"
+            ))
+        };
+        let rows = ["tenure_lock", "tenure_request", "tenure_note"].map(dump).join("\n");
+        schema.lines().chain(rows.lines()).map(str::to_owned).collect()
     });
 }
 
 #[test]
-fn the_etcd_keys_of_the_latest_release_open() {
-    let (fixture, server) = (Fixture::read(LATEST, "etcd"), Etcd::start());
-    let mut client = etcd(&server);
-    for (key, value) in fixture.pairs() {
-        // A request counts for as long as its key exists.
-        let lease = key.contains("/lock/").then(|| block_on(client.lease_grant(86_400, None)).unwrap().id());
-        let options = lease.map(|lease| etcd_client::PutOptions::new().with_lease(lease));
-        block_on(client.put(key, from_hex(value), options)).unwrap();
+fn the_etcd_keys_of_each_release_open() {
+    for release in [SECOND, LATEST] {
+        let (fixture, server) = (Fixture::read(release, "etcd"), Etcd::start());
+        let mut client = etcd(&server);
+        for (key, value) in fixture.pairs() {
+            // A request counts for as long as its key exists.
+            let lease = key.contains("/lock/").then(|| block_on(client.lease_grant(86_400, None)).unwrap().id());
+            let options = lease.map(|lease| etcd_client::PutOptions::new().with_lease(lease));
+            block_on(client.put(key, from_hex(value), options)).unwrap();
+        }
+        fixture.check(&server.url());
     }
-    fixture.check(&server.url());
 }
 
 fn record_etcd(release: &'static str) {
     let server = Etcd::start();
+    record_job(release, &server.url());
     Fixture::record(release, "etcd", &server.url(), || {
         let found = block_on(etcd(&server).get("tenure/", Some(etcd_client::GetOptions::new().with_prefix()))).unwrap();
         found.kvs().iter().map(|one| format!("{} {}", one.key_str().unwrap(), to_hex(one.value()))).collect()
@@ -181,10 +223,9 @@ fn etcd(server: &Etcd) -> etcd_client::Client {
 #[test]
 #[ignore = "`cargo xtask compat --record` runs it"]
 fn record_fixtures() {
-    for release in [FIRST, LATEST] {
-        record_redis(release);
-        record_sqlite(release);
-    }
+    fs::create_dir_all(path(LATEST, "redis").parent().unwrap()).unwrap();
+    record_redis(LATEST);
+    record_sqlite(LATEST);
     record_postgres(LATEST);
     record_etcd(LATEST);
 }

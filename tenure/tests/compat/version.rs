@@ -12,7 +12,8 @@ use std::time::Duration;
 mod worker;
 
 pub(crate) const FIRST: &str = "2261b23";
-pub(crate) const LATEST: &str = "b513435";
+pub(crate) const SECOND: &str = "b513435";
+pub(crate) const LATEST: &str = "5b34e3f";
 pub(crate) const TODAY: &str = "today";
 
 fn program(release: &str, name: &str) -> Command {
