@@ -1,6 +1,7 @@
 //! Guards that share one hold, without the store: an owner that enters again, and a crowd of readers.
 //!
-//! The last guard releases the hold. A request for more permits than the hold has, or with other options, asks the store.
+//! The last guard releases the hold. A request for other permits than the hold has, or with other options, asks the store. So an owner
+//! that writes and reads has two holds, and keeps only the smaller one when it ends its writing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -15,7 +16,7 @@ use crate::hold::hold::{Hold, HoldState};
 use crate::record::{Owner, Permits, Refusal};
 
 /// So many readers of a process get a hold and a fence of their own.
-const FEW_READERS: usize = 8;
+pub(super) const FEW_READERS: usize = 8;
 /// For how long after its grant further readers may share a hold, if that is a small part of its ttl. Then the next reader asks
 /// the store, because a writer may be waiting.
 const OPEN_TO_READERS: Duration = Duration::from_millis(100);
@@ -102,10 +103,8 @@ fn group_of(request: &Request) -> Option<(Key, Option<Owner>)> {
 
 impl Entry {
     fn enter(&mut self, request: &Request, now: Moment) -> Option<Hold> {
-        let (theirs, ours) = (self.request.terms.permits, request.terms.permits);
-        let is_covered = theirs.limit() == ours.limit() && theirs.count() >= ours.count();
-        let is_shared = self.request.is_like(request) && request.can_be_shared();
-        (is_covered && is_shared && self.hold.state(now) == HoldState::Held).then(|| {
+        let is_same = self.request.terms.permits == request.terms.permits && self.request.is_like(request);
+        (is_same && request.can_be_shared() && self.hold.state(now) == HoldState::Held).then(|| {
             self.guards += 1;
             self.hold.clone()
         })

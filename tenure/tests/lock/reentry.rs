@@ -38,13 +38,13 @@ async fn an_owner_shares_its_hold_between_locks_and_processes() {
     let guard = ours.owner("ann").lock("a").await.unwrap();
     store.take_ops();
     let again = ours.owner("ann").lock("a").try_lock().await.unwrap().expect("the same owner");
-    let reading = ours.owner("ann").read("a").try_lock().await.unwrap().expect("reads what it writes");
     assert_eq!(store.take_ops().len(), 0);
+    let reading = ours.owner("ann").read("a").try_lock().await.unwrap().expect("reads what it writes");
     assert!(ours.owner("bob").lock("a").try_lock().await.unwrap().is_none());
     assert!(ours.lock("a").try_lock().await.unwrap().is_none());
     let elsewhere = theirs.owner("ann").lock("a").try_lock().await.unwrap();
     assert_eq!(elsewhere.as_ref().expect("in any process").fence(), guard.fence());
-    assert_eq!(crowd(&store, "a").await, (2, 0), "a claim for each process");
+    assert_eq!(crowd(&store, "a").await, (3, 0), "a hold for each process, and one for the reader");
     drop((guard, again, reading));
     run_ready().await;
     assert_eq!(crowd(&store, "a").await, (1, 0));
