@@ -126,17 +126,17 @@ impl LocalQueue {
 
     /// A task holds the lock. Returns whether it stays at the front until it [passes the hold on](Self::pass_on). Otherwise it has
     /// to leave now.
-    pub(crate) fn holds(&self, place: &Place, hold: &Hold) -> bool {
+    pub(crate) fn holds(&self, request: &Request, place: &Place, hold: &Hold) -> bool {
         if let Some(queue) = self.lock().lane(place.lane).get_mut(hold.key()) {
-            queue.holds(place.number, hold);
+            queue.holds(place.number, request, hold);
         }
         place.lane == Lane::Mutex
     }
 
     /// A task at the front got no lock, and asks the store again at `then`.
-    pub(crate) fn asks_at(&self, request: &Request, place: &Place, then: Moment, outage: Option<&Arc<Outage>>) {
-        if let Some(queue) = self.lock().asks_at(request, place, then) {
-            queue.not_granted(outage.cloned());
+    pub(crate) fn asks_at(&self, asking: &StoreRequest, place: &Place, then: Moment, outage: Option<&Arc<Outage>>) {
+        if let Some(queue) = self.lock().asks_at(&asking.request, place, then) {
+            queue.not_granted(asking.is_queued(), outage.cloned());
         }
     }
 
@@ -213,6 +213,11 @@ impl LocalQueue {
         let queues = self.lock();
         let front = queues.mutexes.get(key)?.front.first()?;
         front.hold()?.current().is_held(now).then_some(!matches!(front, Front::Kept(_)))
+    }
+
+    /// Whether a task waits for another holder, and not only for the store's answers to the tasks before it.
+    pub(crate) fn is_busy(&self, key: &Key, place: &Place) -> bool {
+        self.lock().lane(place.lane).get(key).is_some_and(Queue::is_busy)
     }
 
     pub(crate) fn outage(&self, key: &Key, place: &Place) -> Option<Arc<Outage>> {

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-use tokio::sync::Notify;
+use std::time::Duration;
 
 use crate::acquire::admission::Admission;
+use crate::acquire::closing::Closing;
 use crate::acquire::local_queue::LocalQueue;
 use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
@@ -16,6 +16,7 @@ use crate::hold::renewal_task::RenewalTask;
 use crate::store::client_store::ClientStore;
 
 mod admission;
+mod closing;
 pub(crate) mod held_lock;
 pub(crate) mod local_queue;
 pub(crate) mod request;
@@ -23,6 +24,9 @@ pub(crate) mod sharing;
 mod store_request;
 mod unanswered;
 pub(crate) mod wait;
+
+/// How long `close` waits for the `on_event` callback, which may block for ever.
+const LAST_EVENTS: Duration = Duration::from_secs(5);
 
 /// What the locks and guards of one client share.
 #[derive(Debug)]
@@ -33,7 +37,7 @@ pub(crate) struct ClientCore {
     pub(crate) sharing: Sharing,
     admission: Admission,
     pub(crate) unanswered: UnansweredReleases,
-    closing: Notify,
+    pub(crate) closing: Closing,
 }
 
 impl ClientCore {
@@ -56,18 +60,20 @@ impl ClientCore {
 
     /// Completes when [`close`](Self::close) has been called.
     pub(crate) async fn closed(&self) {
-        let closing = self.closing.notified();
+        let closing = self.closing.begun.notified();
         if self.check_open().is_ok() {
             closing.await;
         }
     }
 
-    /// Acquires nothing more from now on, and waits until everything that was dropped is released.
+    /// Acquires nothing more from now on, and waits for all that the end of the process would cut off.
     pub(crate) async fn close(&self) {
         self.renewals.is_closed.store(true, Ordering::Release);
-        self.closing.notify_waiters();
+        self.closing.begun.notify_waiters();
         self.renewals.release_kept();
+        self.closing.until_finished(&self.store.env).await;
         self.renewals.all_released().await;
+        self.store.env.timeout(LAST_EVENTS, self.store.telemetry.until_events_are_handled()).await;
     }
 }
 

@@ -31,8 +31,9 @@ use crate::base::margin::certain_until;
 use crate::hold::hold::{Contact, Granted};
 use crate::hold::renewal_task::RenewalTask;
 use crate::hold::renewal_task::pending_release::PendingRelease;
-use crate::record::{Outcome, Reply, RequestId};
+use crate::record::{Op, Outcome, Reply, RequestId};
 use crate::store::Watch;
+use crate::store::client_store::ClientStore;
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
 const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -133,10 +134,16 @@ impl StoreRequest {
                 queue_ttl = self.queue_ttl();
             }
             let op = request.op(self.id, queue_ttl);
-            let reply = Box::pin(async move {
-                let _admitted = admitted;
-                store.apply(request.key(), &op, request.terms.op_timeout).await
-            });
+            let reply: BoxFuture<'_, _> = match self.renewals.releasing.answered(request.key()) {
+                None => Box::pin(async move {
+                    let _admitted = admitted;
+                    store.apply(request.key(), &op, request.terms.op_timeout).await
+                }),
+                Some(releases) => Box::pin(async move {
+                    let _admitted = admitted;
+                    apply_behind(releases, &store, &request, &op, if_busy).await
+                }),
+            };
             self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
         }
     }
@@ -165,6 +172,11 @@ impl StoreRequest {
 
     pub(crate) fn is_sent(&self) -> bool {
         matches!(self.state, State::Sent { .. })
+    }
+
+    /// Whether the store has put it into the queue.
+    pub(crate) fn is_queued(&self) -> bool {
+        self.ahead.is_some()
     }
 
     /// Whether the store may have something of it that another task can go on with.
@@ -229,14 +241,15 @@ impl StoreRequest {
 
     /// How long its entry in the store's queue is to last. Far back in a slow queue it lasts longer, so that the waiter can ask
     /// rarely. But if the waiter dies, others may have to wait for that time.
+    ///
+    /// It never lasts longer than the ttl, because a grant lasts as long as the entry would have, and nothing shortens a hold.
     fn queue_ttl(&self) -> Duration {
         let Request { queue_ttl, terms, .. } = &*self.request;
-        match self.ahead {
-            Some(FAR_BACK..) => {
-                (*queue_ttl + (self.sent - self.begun)).min(4 * *queue_ttl).min(terms.ttl).max(*queue_ttl)
-            }
+        let wanted = match self.ahead {
+            Some(FAR_BACK..) => (*queue_ttl + (self.sent - self.begun)).min(4 * *queue_ttl),
             _ => *queue_ttl,
-        }
+        };
+        wanted.min(terms.ttl)
     }
 
     /// The pause before a queued request is sent again. The first in the queue asks when somebody's time has passed, because then
@@ -255,6 +268,39 @@ impl StoreRequest {
     /// Whether an operation may still reach the store.
     fn is_late(&self) -> bool {
         self.is_ambiguous || self.is_sent()
+    }
+}
+
+/// Asks for a lock while `releases` of this client are on their way to it, which the request may overtake.
+///
+/// Usually it does not, or it is queued and granted a moment later. So it is sent at once, and sent again behind the releases only
+/// if the answer would end the acquisition. But an owner that may enter the lock again waits first: it would get the fence of its
+/// old hold. Releases get a third of the `op_timeout`, so that all of this fits into that time.
+async fn apply_behind(
+    releases: impl Future<Output = ()>,
+    store: &ClientStore,
+    request: &Request,
+    op: &Op,
+    if_busy: IfBusy,
+) -> Result<Reply> {
+    let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
+    let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
+    if request.owner.is_some() && request.reentry_limit > 1 {
+        env.timeout(limit / 3, releases).await;
+        return store.apply(key, op, end - env.now()).await;
+    }
+    let first = store.apply(key, op, limit).await?;
+    let is_final = match first.outcome {
+        Outcome::Busy { .. } => if_busy == IfBusy::Leave || request.retries.is_some(),
+        outcome => matches!(outcome, Outcome::Refused(_)),
+    };
+    if !is_final || env.now() >= wait_until || env.timeout(wait_until - env.now(), releases).await.is_none() {
+        return Ok(first);
+    }
+    match store.apply(key, op, end - env.now()).await {
+        // The store has done nothing, so the first answer stands.
+        Err(error) if !error.is_ambiguous() => Ok(first),
+        second => second,
     }
 }
 
@@ -278,6 +324,7 @@ impl Drop for StoreRequest {
             held: None,
             after: self.span.clone(),
             backoff: Backoff::default(),
+            first_attempt: None,
         });
     }
 }

@@ -45,6 +45,8 @@ pub(crate) struct Acquisition<'a> {
     asking: Option<Box<StoreRequest>>,
     /// How the store has failed it since its last answer.
     outage: Option<Arc<Outage>>,
+    /// The store has answered that the lock is busy.
+    was_busy: bool,
     reported: Reported,
     pub(crate) span: LockSpan,
 }
@@ -69,6 +71,7 @@ impl<'a> Acquisition<'a> {
             place: None,
             asking: None,
             outage: None,
+            was_busy: false,
             reported: Reported::Nothing,
             span,
         }
@@ -192,6 +195,7 @@ impl<'a> Acquisition<'a> {
             biased;
             turn = client.queue.turn(&client.renewals, request, place) => turn,
             () = client.store.env.sleep_until(latest.min(self.now + request.queue_ttl)) => None,
+            () = client.closed() => None,
         };
         self.now = client.store.env.now();
         match turn {
@@ -245,6 +249,7 @@ impl<'a> Acquisition<'a> {
         let (sent, is_sent) = (asking.sent, asking.is_sent());
         self.now = store.env.now();
         let answer = answer.transpose().map_err(|error| self.fail(error))?;
+        self.was_busy |= matches!(answer, Some(Answer::Busy { .. }));
         match &answer {
             Some(Answer::Granted(_) | Answer::Busy { .. }) => self.outage = None,
             Some(Answer::Failed(error)) => self.record_outage(sent, error.clone()),
@@ -264,8 +269,8 @@ impl<'a> Acquisition<'a> {
     async fn rest(&mut self, patience: Patience, retries: &mut RetryTimes) -> Result<()> {
         let client = self.client;
         let (env, ask_at) = (&client.store.env, self.asking().rests_until());
-        if let Some(place) = &self.place {
-            self.client.queue.asks_at(self.request, place, ask_at.unwrap_or(self.now), self.outage.as_ref());
+        if let (Some(place), Some(asking)) = (&self.place, &self.asking) {
+            self.client.queue.asks_at(asking, place, ask_at.unwrap_or(self.now), self.outage.as_ref());
         }
         self.check(patience)?;
         let Some(retry_at) = retries.next(self.now) else { return Err(self.give_up()) };
@@ -273,6 +278,7 @@ impl<'a> Acquisition<'a> {
             biased;
             () = self.asking().rest(retry_at) => {}
             () = env.sleep_until(patience.give_up), if patience.give_up < NEVER => {}
+            () = client.closed() => {}
         }
         self.now = env.now();
         self.check(patience)
@@ -307,7 +313,8 @@ impl<'a> Acquisition<'a> {
     fn won(&mut self, hold: Hold, notified: bool) -> HeldLock {
         self.end(EventKind::Acquired { fence: hold.fence, waited: self.now - self.begun, notified });
         hold.shared.begin_span(|| self.span.hold(self.request.key(), self.request.terms.permits, hold.fence));
-        let number = self.place.take_if(|place| self.client.queue.holds(place, &hold)).map(|place| place.number);
+        let number =
+            self.place.take_if(|place| self.client.queue.holds(self.request, place, &hold)).map(|place| place.number);
         HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, number)
     }
 
@@ -320,12 +327,19 @@ impl<'a> Acquisition<'a> {
         if is_over { Err(self.give_up()) } else { Ok(()) }
     }
 
-    /// Ends the wait: the lock was busy, or the store failed in the end.
+    /// Ends the wait: the lock was busy, the time was too short for an answer, or the store failed in the end.
     fn give_up(&mut self) -> Error {
         let whole_ms = |time: Duration| Duration::from_millis(time.as_millis() as u64);
         let key = self.request.key();
         let Some(Outage { since, error, .. }) = self.outage.as_deref() else {
-            let message = format!("the lock {key:?} was busy for all of {:?}", whole_ms(self.now - self.begun));
+            let waited = whole_ms(self.now - self.begun);
+            let message =
+                match self.was_busy || self.place.as_ref().is_some_and(|place| self.client.queue.is_busy(key, place)) {
+                    true => format!("the lock {key:?} was busy for all of {waited:?}"),
+                    false => format!(
+                        "the lock {key:?} may be free, but the store had not answered after {waited:?}. Allow more time"
+                    ),
+                };
             return self.fail(Error::new(ErrorKind::Timeout, message));
         };
         let lasted = whole_ms(self.now - *since);

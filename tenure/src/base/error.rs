@@ -7,7 +7,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The lock was busy until the timeout, or until the retries were used up.
+    /// The lock was busy until the timeout, or until the retries were used up. Or the timeout was too short for an answer of the store.
     Timeout,
     /// The lock is no longer held: it expired, somebody broke it, or the store lost its data.
     Lost,

@@ -322,7 +322,10 @@ impl Client {
     ///
     /// Call it at the end of `main`: otherwise the runtime may end before a lock is released, which others then have to wait
     /// for until it expires. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
-    /// locks, and release them when they are dropped. Leaders end their term, and jobs their schedule.
+    /// locks, and release them when they are dropped.
+    ///
+    /// Leaders end their term and jobs their schedule, also in other tasks. This waits for a leader's work during its grace, and for
+    /// a job's run for up to the job's ttl. At last it waits up to 5 s for [`on_event`](ClientBuilder::on_event) to get all events.
     ///
     /// While the store is down, this can take as long as the longest ttl.
     ///
@@ -391,7 +394,7 @@ impl ClientBuilder {
     ///
     /// The callback may block: that never delays a lock or a renewal. Up to 1,024 events wait for it.
     /// [`Metrics::events_dropped`](crate::Metrics::events_dropped) counts further ones. Events that
-    /// still wait when the process ends are lost.
+    /// still wait when the process ends are lost, so call [`Client::close`] before.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -96,7 +96,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// [`Timeout`](ErrorKind::Timeout) if the lock was busy until the timeout, or until the retries were used up.
+    /// [`Timeout`](ErrorKind::Timeout) if the lock was busy until the timeout, or until the retries were used up. Also if the timeout
+    /// was too short for the answer of a working store: the message then says so.
     /// [`Unavailable`](ErrorKind::Unavailable) if the store was failing then. Errors that waiting cannot help with come at once, as from
     /// [`try_lock`](Self::try_lock).
     ///
@@ -180,9 +181,13 @@ impl Lock {
         within("term", term, TTL)?;
         let (max_hold, renewal, keep_for) = (None, Renewal::Off, Duration::ZERO);
         let terms = Terms { ttl: term, max_hold, renewal, keep_for, ..(*self.request.terms).clone() };
-        let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
+        let (owner, reentry_limit) = match self.request.owner.clone() {
+            Some(owner) => (owner, self.request.reentry_limit),
+            None => (random_owner(&self.client), 1),
+        };
         let queueing = if self.request.queueing == Queueing::PassOn { Queueing::On } else { self.request.queueing };
-        let request = Request { terms: terms.into(), owner: Some(owner), queueing, ..(*self.request).clone() };
+        let request =
+            Request { terms: terms.into(), owner: Some(owner), reentry_limit, queueing, ..(*self.request).clone() };
         Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None })
     }
 
@@ -205,6 +210,9 @@ impl Lock {
         }
         if let Some(is_held) = self.client.queue.is_held(self.request.key(), now) {
             return Ok(is_held);
+        }
+        if let Some(releases) = self.client.renewals.releasing.answered(self.request.key()) {
+            self.client.store.env.timeout(self.request.terms.op_timeout, releases).await;
         }
         Ok(self.info().await?.is_locked())
     }

@@ -12,6 +12,7 @@
 
 mod passing;
 pub(crate) mod pending_release;
+mod releasing;
 pub(crate) mod renewal;
 mod schedule;
 
@@ -29,6 +30,7 @@ use tokio::runtime::Handle;
 use tracing::{Instrument, Span};
 
 use self::pending_release::PendingRelease;
+use self::releasing::Releasing;
 use self::renewal::batches;
 use self::schedule::{Schedule, Work};
 use crate::base::env::{self, Moment};
@@ -64,6 +66,7 @@ pub(crate) struct RenewalTask {
     pub(crate) is_closed: AtomicBool,
     /// Notifies those who wait until everything is released.
     pub(crate) all_released: Notify,
+    pub(crate) releasing: Arc<Releasing>,
     on_end: Arc<dyn OnEnd>,
 }
 
@@ -78,8 +81,8 @@ impl RenewalTask {
             let notifies_holders = store.inner.listen(task.clone());
             let (schedule, wake, all_released) = (Mutex::default(), Notify::new(), Notify::new());
             let wanted_early = Mutex::new(None);
-            let is_closed = AtomicBool::new(false);
-            Self { store, schedule, wake, notifies_holders, wanted_early, is_closed, all_released, on_end }
+            let (is_closed, releasing) = (AtomicBool::new(false), Arc::default());
+            Self { store, schedule, wake, notifies_holders, wanted_early, is_closed, all_released, releasing, on_end }
         })
     }
 
@@ -220,8 +223,9 @@ impl RenewalTask {
 
     /// Releases in the background, until that is certain or everything has expired by itself.
     ///
-    /// It is sent before this returns, unless many are under way. So the process's next request for the lock finds it free.
-    pub(crate) fn release(self: &Arc<Self>, release: PendingRelease) {
+    /// It is sent before this returns, unless many are under way. So the lock is free also if the caller then blocks its thread.
+    pub(crate) fn release(self: &Arc<Self>, mut release: PendingRelease) {
+        release.first_attempt = Some(self.releasing.begin(&release.terms.key));
         let mut schedule = self.schedule();
         let now = self.store.env.now();
         schedule.pending_releases += 1;

@@ -209,12 +209,15 @@ impl Job {
     {
         let (plan, lock) = self.build()?;
         let (mut scheduler, mut shutdown) = (Scheduler::new(&plan, lock), pin!(shutdown.map(drop).fuse()));
+        let closing = &self.client.client.closing;
+        let _schedule = closing.wait_for(self.client.options.op_timeout);
         while !shutdown.is_terminated() {
             let (slot, guard) = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 due = scheduler.next() => due?,
             };
+            let _run = closing.wait_for(self.ttl);
             let give_up = shutdown.as_mut().then(|()| plan.env().sleep(LAST_RECORD));
             match attempt(&slot, guard, &mut work, give_up).await {
                 Ok(Outcome::Succeeded | Outcome::Skipped(_)) => scheduler.finished(&slot),
@@ -254,6 +257,7 @@ impl Job {
             Ok(Some(guard)) => guard,
             _ => lock.lock().timeout(give_up - env.now()).await?,
         };
+        let _run = self.client.client.closing.wait_for(self.ttl);
         attempt(&slot, guard, work, pending()).await
     }
 

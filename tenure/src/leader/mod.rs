@@ -140,12 +140,15 @@ impl Election {
         within("grace", grace, (Duration::ZERO, self.ttl / 2))?;
         let (env, mut shutdown) = (&self.client.client.store.env, pin!(shutdown.map(drop).fuse()));
         let (mut pause, mut failures) = (Duration::ZERO, 0_u32);
+        let (closing, op_timeout) = (&self.client.client.closing, self.client.options.op_timeout);
+        let _campaign = closing.wait_for(op_timeout);
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 guard = self.campaign(&lock, pause) => Arc::new(guard?),
             };
+            let _term = closing.wait_for(grace + op_timeout);
             let end = self.lead(&guard, grace, shutdown.as_mut(), &mut work).await;
             if end != TermEnd::Failed || guard.held_for() > pause_after(u32::MAX) {
                 failures = 0;

@@ -17,8 +17,7 @@ pub(crate) fn exclusive(client: &Client, name: &Arc<str>, ttl: Duration, max_hol
     let options = Options {
         ttl,
         max_hold,
-        // A dead waiter must not delay the others longer than a dead holder.
-        queue_ttl: client.options.queue_ttl.min(ttl),
+        queue_ttl: client.options.queue_ttl,
         op_timeout: client.options.op_timeout,
         purpose: client.options.purpose.clone(),
         // Observers must find each holder's own fence and metadata in the store.

@@ -66,7 +66,7 @@ fn held(world: &World) -> HeldLock {
     let (client, hold) = (world.client(), world.hold(world.request()));
     let place = client.queue.join(world.request(), world.now());
     assert!(place.is_at_front());
-    client.queue.holds(&place, &hold);
+    client.queue.holds(world.request(), &place, &hold);
     HeldLock::new(client.clone(), None, hold, Some(place.number))
 }
 

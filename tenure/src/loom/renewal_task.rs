@@ -23,6 +23,7 @@ fn pending_release(world: &World) -> PendingRelease {
         held: None,
         after: tracing::Span::none(),
         backoff: Backoff::default(),
+        first_attempt: None,
     }
 }
 

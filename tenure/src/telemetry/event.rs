@@ -2,12 +2,14 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tenure_fence::Fence;
 use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::sync::watch;
 use tracing::Span;
 
 use crate::base::env;
@@ -260,7 +262,15 @@ pub(crate) type Callback = Arc<dyn Fn(&Event) + Send + Sync>;
 pub(super) struct Listeners {
     /// Exists from the first reader on.
     readers: OnceLock<broadcast::Sender<Event>>,
-    callback: Option<SyncSender<Event>>,
+    callback: Option<CallbackQueue>,
+}
+
+/// The events on their way to the callback's thread.
+struct CallbackQueue {
+    sender: SyncSender<Event>,
+    /// How many events were queued, and for how many of them the callback has returned.
+    queued: AtomicU64,
+    handled: watch::Receiver<u64>,
 }
 
 impl Listeners {
@@ -269,14 +279,17 @@ impl Listeners {
     pub(super) fn new(callback: Option<Callback>) -> Result<Self> {
         let start = |callback: Callback| {
             let (sender, events) = sync_channel::<Event>(QUEUE);
+            let (count, handled) = watch::channel(0);
             let call_for_each = move || {
                 for event in events {
                     if catch_unwind(AssertUnwindSafe(|| callback(&event))).is_err() {
                         tracing::warn!(target: "tenure", "the on_event callback panicked at: {event}");
                     }
+                    count.send_modify(|count| *count += 1);
                 }
             };
-            env::spawn_thread("tenure-events", call_for_each).map(|()| sender).map_err(|error| {
+            let queue = CallbackQueue { sender, queued: AtomicU64::new(0), handled };
+            env::spawn_thread("tenure-events", call_for_each).map(|()| queue).map_err(|error| {
                 let message = format!("the thread for on_event cannot be started: {error}");
                 Error::with_source(ErrorKind::Unavailable, message, error)
             })
@@ -303,7 +316,17 @@ impl Listeners {
         if let Some(readers) = readers {
             let _ = readers.send(event.clone());
         }
-        self.callback.as_ref().is_none_or(|queue| queue.try_send(event).is_ok())
+        let Some(queue) = &self.callback else { return true };
+        let is_queued = queue.sender.try_send(event).is_ok();
+        queue.queued.fetch_add(is_queued.into(), Relaxed);
+        is_queued
+    }
+
+    pub(super) async fn until_handled(&self) {
+        if let Some(queue) = &self.callback {
+            let queued = queue.queued.load(Relaxed);
+            let _ = queue.handled.clone().wait_for(|handled| *handled >= queued).await;
+        }
     }
 }
 

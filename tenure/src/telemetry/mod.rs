@@ -127,6 +127,11 @@ impl Telemetry {
         self.listeners.subscribe()
     }
 
+    /// Completes when the `on_event` callback has returned for all events so far.
+    pub(crate) async fn until_events_are_handled(&self) {
+        self.listeners.until_handled().await;
+    }
+
     pub(crate) fn metrics(&self) -> Metrics {
         self.lock_metrics().snapshot()
     }

@@ -224,3 +224,14 @@ async fn a_candidate_outlasts_the_rotation_of_a_password_and_a_closed_client_han
     link.set(Fault::Deny);
     assert_eq!(timeout(secs(90), waiting).await.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Denied);
 }
+
+#[tokio::test(start_paused = true)]
+async fn close_waits_for_a_leader_that_nobody_polls_for_its_grace_and_one_reply_at_most() {
+    let client = World::new(1).client();
+    let election = election(&client).grace(secs(3));
+    let mut leader = pin!(election.run(|_| pending()));
+    assert!(timeout(MOMENT, &mut leader).await.is_err());
+    let mut close = pin!(client.close());
+    assert!(timeout(secs(3), &mut close).await.is_err(), "it waits during the grace");
+    timeout(secs(2) + MOMENT, close).await.unwrap();
+}

@@ -8,14 +8,19 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::acquire::request::Request;
+use crate::acquire::sharing::FEW_READERS;
 use crate::acquire::store_request::StoreRequest;
 use crate::base::env::Moment;
 use crate::base::error::Error;
 use crate::hold::hold::{Hold, SharedHold};
+use crate::record::Permits;
 
-/// How many tasks of [`Lane::Others`] ask the store at once: while the lock is busy, and at most. Each grant adds one, so that a
-/// crowd gets a free lock in a few round trips. More waiters in the store make each of its operations dearer.
-const WIDTH: (u8, u8) = (4, 64);
+/// How many tasks of [`Lane::Others`] ask the store at once while the lock is busy. More waiters in the store make each of its
+/// operations dearer.
+const NARROW: u32 = 4;
+/// After a grant with nobody queued in the store, as many tasks ask as the lock has room for, up to this number. So a crowd gets a
+/// free lock in a few round trips.
+const OPEN: u32 = 256;
 
 /// A lock has up to two local queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +36,9 @@ pub(super) enum Lane {
 pub(super) struct Queue {
     lane: Lane,
     /// How many tasks may be at the front.
-    width: u8,
+    width: u32,
+    /// The store has queued a request, and not granted one since that found the queue empty.
+    was_busy: bool,
     /// The request of its first task.
     pub(super) request: Arc<Request>,
     pub(super) front: SmallVec<[Front; 1]>,
@@ -80,13 +87,14 @@ pub(crate) struct Outage {
 
 impl Queue {
     pub(super) fn new(lane: Lane, request: Arc<Request>, now: Moment) -> Self {
-        let width = if lane == Lane::Mutex { 1 } else { WIDTH.0 };
+        let width = if lane == Lane::Mutex { 1 } else { NARROW };
         let (front, waiting) = (SmallVec::new(), BTreeMap::new());
-        Self { lane, width, request, front, waiting, busy_since: now, free_until: Moment::default(), outage: None }
+        let free_until = Moment::default();
+        Self { lane, width, was_busy: false, request, front, waiting, busy_since: now, free_until, outage: None }
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.front.len() < self.width.into()
+        self.front.len() < self.width as usize
     }
 
     pub(super) fn is_at_front(&self, number: u64) -> bool {
@@ -98,18 +106,27 @@ impl Queue {
     }
 
     /// A task got the lock.
-    pub(super) fn holds(&mut self, number: u64, hold: &Hold) {
+    pub(super) fn holds(&mut self, number: u64, request: &Request, hold: &Hold) {
         self.outage = None;
         match (self.lane, self.front_of(number)) {
             (Lane::Mutex, Some(front)) => *front = Front::Holds { number, hold: hold.shared.clone() },
-            (Lane::Others, Some(_)) => self.width = WIDTH.1.min(self.width + 1),
-            (_, None) => {}
+            (Lane::Others, Some(_)) if !hold.shared.lock_state().is_wanted => {
+                (self.width, self.was_busy) = (open_width(request), false);
+            }
+            _ => {}
         }
     }
 
-    /// A task did not get the lock: it is busy, or the store has that outage.
-    pub(super) fn not_granted(&mut self, outage: Option<Arc<Outage>>) {
-        (self.width, self.outage) = (self.width.min(WIDTH.0), outage);
+    /// A task did not get the lock: the store has queued its request, or has that outage, or has not answered in time.
+    pub(super) fn not_granted(&mut self, is_queued: bool, outage: Option<Arc<Outage>>) {
+        self.width = self.width.min(NARROW);
+        self.was_busy |= is_queued;
+        self.outage = outage;
+    }
+
+    /// Whether its tasks wait for another holder, and not only for the store's answers.
+    pub(super) fn is_busy(&self) -> bool {
+        self.was_busy || self.front.iter().any(|front| front.hold().is_some())
     }
 
     pub(super) fn remove(&mut self, number: u64) {
@@ -137,6 +154,14 @@ impl Queue {
             }
         }
     }
+}
+
+fn open_width(request: &Request) -> u32 {
+    let permits = request.terms.permits;
+    // Further readers share the holds of the first ones.
+    let share_holds = permits == Permits::SHARED && request.owner.is_none() && request.can_be_shared();
+    let room = if share_holds { FEW_READERS as u32 } else { permits.limit() / permits.count() };
+    room.clamp(NARROW, OPEN)
 }
 
 impl Front {

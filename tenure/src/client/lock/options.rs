@@ -103,7 +103,8 @@ macro_rules! option_setters {
             self
         }
 
-        /// How long a waiter stays queued without refreshing its entry: 3 s by default, 10 ms to 1 h.
+        /// How long a waiter stays queued without refreshing its entry: 3 s by default, 10 ms to 1 h. If the
+        /// [`ttl`](Self::ttl) is shorter, that counts.
         ///
         /// Waiters refresh their entry after a third of this time. If one dies at the head of the queue, the others wait this long at
         /// most. One that was paused for longer is queued again at the back.
@@ -205,7 +206,7 @@ macro_rules! option_setters {
         /// Allows the owner of the lock to acquire it again, up to `max` times at once.
         ///
         /// The owner is the one of [`Client::owner`](crate::Client::owner), and otherwise the built [`Lock`](crate::Lock) with its
-        /// clones. If this client already holds the lock for the owner with the same options, it is acquired again without asking
+        /// clones. If this client already holds the lock for the owner with the same permits and options, it is acquired again without asking
         /// the store: the guards share one hold.
         ///
         /// Two counts are limited, and a request fails as [`ReentryLimit`](crate::ErrorKind::ReentryLimit) if one of them is at

@@ -12,6 +12,7 @@ use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::hold::{Hold, Terms};
 use crate::hold::renewal_task::RenewalTask;
+use crate::hold::renewal_task::releasing::FirstAttempt;
 use crate::record::{Op, Outcome, Release, Reply, RequestId, Role};
 use crate::telemetry::event::EventKind;
 use tenure_fence::Fence;
@@ -34,6 +35,8 @@ pub(crate) struct PendingRelease {
     /// The span that it follows from.
     pub(crate) after: Span,
     pub(crate) backoff: Backoff,
+    /// While this is set, the client's requests for the same lock wait for the release.
+    pub(crate) first_attempt: Option<FirstAttempt>,
 }
 
 impl Hold {
@@ -68,6 +71,7 @@ impl RenewalTask {
             held,
             after,
             backoff: Backoff::default(),
+            first_attempt: None,
         });
     }
 
@@ -83,6 +87,7 @@ impl RenewalTask {
 
     pub(crate) fn released(&self, mut release: PendingRelease, reply: Result<Reply>) {
         let now = self.store.env.now();
+        release.first_attempt = None;
         // A missing right may be given back.
         let may_succeed = |error: &Error| error.is_transient() || error.kind() == ErrorKind::Denied;
         if reply.as_ref().is_err_and(may_succeed) && now < release.give_up {

@@ -1,0 +1,56 @@
+//! What `close` wakes, and the leaders and jobs that it waits for.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::base::env::Env;
+
+#[derive(Debug, Default)]
+pub(crate) struct Closing {
+    pub(super) begun: Notify,
+    /// For each piece of unfinished work, how long `close` waits for it at most.
+    limits: Mutex<Vec<Duration>>,
+    finished: Notify,
+}
+
+/// `close` waits until this is dropped.
+pub(crate) struct Unfinished<'a> {
+    closing: &'a Closing,
+    limit: Duration,
+}
+
+impl Closing {
+    /// Makes `close` wait for some work, but for no longer than `limit`: the work might never be polled again, or call `close` itself.
+    pub(crate) fn wait_for(&self, limit: Duration) -> Unfinished<'_> {
+        self.limits().push(limit);
+        Unfinished { closing: self, limit }
+    }
+
+    pub(super) async fn until_finished(&self, env: &Env) {
+        let begun = env.now();
+        loop {
+            let finished = self.finished.notified();
+            let left = (begun + self.limits().iter().copied().max().unwrap_or_default()) - env.now();
+            if left.is_zero() {
+                return;
+            }
+            env.timeout(left, finished).await;
+        }
+    }
+
+    fn limits(&self) -> MutexGuard<'_, Vec<Duration>> {
+        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        let mut limits = self.closing.limits();
+        if let Some(at) = limits.iter().position(|limit| *limit == self.limit) {
+            limits.swap_remove(at);
+        }
+        self.closing.finished.notify_waiters();
+    }
+}
