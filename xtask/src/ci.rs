@@ -22,6 +22,7 @@ const STEPS: &[Step] = &[
 
 /// The steps that only run if they are named: before a release, and after a change of what they check.
 const NAMED_STEPS: &[Step] = &[
+    ("long", long),
     ("msrv", msrv),
     ("crates", crates),
     ("servers", versions::main),
@@ -150,6 +151,11 @@ fn page() -> Outcome {
     }
     run(&mut cargo("test --workspace --all-features --test cli -- --ignored the_page_works_in_chromium"))?;
     Ok(String::new())
+}
+
+/// The tests that take too long for each change: above all, each promise on each store after each incident.
+fn long() -> Outcome {
+    test::main(&["--", "--ignored", "long_"])
 }
 
 /// Checks the libraries with the oldest compiler that `Cargo.toml` promises, if rustup can install it.

@@ -40,7 +40,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       with sudo) without starting their services; with --no-install it only says what is missing.
   cargo xtask ci [STEP…]
       Runs all checks that a change must pass, or only some steps. These run only if they are named, before a release:
-      msrv crates servers deb simulate compat.
+      long msrv crates servers deb simulate compat.
   cargo xtask compat [api] [fixtures] [fleet] [--record]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases

@@ -1,28 +1,33 @@
-//! One round: nine tasks of three clients use one lock, while their networks fail. Then the networks heal, and each client must get
-//! the lock.
+//! One round: nine tasks of three clients use one lock, while their networks fail. Then the networks heal. Each client must get the
+//! lock, the lock must be free when they have closed, and no lease that has ended may come back.
 //!
 //! A round has only some actions and faults, because a rare order of a few hardly ever comes up among all. And tasks start the
 //! faults themselves, between their steps, because a fault at a random time seldom hits a request.
 
+use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tenure::{Guard, LockBuilder, Wait};
-use tokio::time::{sleep, timeout};
+use tenure::store::Postgres;
+use tenure::{Client, Guard, LockBuilder, Wait};
+use testkit::Link;
+use tokio::time::{sleep, sleep_until, timeout};
 
-use self::Action::{Hold, Lease, Outstay, Try, Verify};
+use self::Action::{Abandon, Downgrade, HandOver, Hold, Lease, Outstay, Relock, Try, Verify};
 use self::Fault::{LateRequest, LostReply, Outage};
-use crate::judge::{Holder, Judge, Verdict};
-use crate::servers::{Machine, Servers};
+use super::judge::{Holder, Judge};
+use crate::deployment::Kind;
+use crate::world::{World, is_free, patiently};
 
 /// Far longer than any fault, so all holds with this ttl are healthy.
 const TTL: Duration = Duration::from_secs(60);
 /// Shorter than the ttl, so a hold that was left behind in the store is found.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
+const PATIENCE: Duration = Duration::from_secs(40);
 const SHORT_TTL: Duration = Duration::from_millis(200);
 const LONGEST_FAULT: Duration = Duration::from_millis(400);
 /// The actions of each task.
@@ -37,6 +42,14 @@ enum Action {
     Lease,
     /// Keeps a guard beyond its ttl, without renewals.
     Outstay,
+    /// Drops a guard of an owner, and takes the lock again at once.
+    Relock,
+    /// An owner takes all permits, then one, and releases the first guard.
+    Downgrade,
+    /// Takes a lease, which another client resumes and releases.
+    HandOver,
+    /// Takes a short lease, and leaves it to expire.
+    Abandon,
     /// Verifies a transaction, which may outlast the guard. Only Postgres has that.
     Verify,
 }
@@ -51,7 +64,7 @@ enum Fault {
 }
 
 /// What the tasks of a round choose from.
-struct Mix {
+pub(super) struct Mix {
     /// The last number is the limit of the lock.
     permits: &'static [u32],
     actions: &'static [Action],
@@ -64,7 +77,7 @@ struct Mix {
 
 const ALL: Mix = Mix {
     permits: &[1, WRITER],
-    actions: &[Hold, Hold, Try, Lease, Outstay, Verify],
+    actions: &[Hold, Hold, Try, Lease, Outstay, Verify, HandOver, Downgrade],
     faults: &[LostReply, LateRequest, LateRequest, Outage],
     patience_ms: &[3, 30, 300, 300, 1_000],
     networks: [(0, 0.0), (1, 0.5), (5, 0.3)],
@@ -72,7 +85,7 @@ const ALL: Mix = Mix {
 const FRAIL: [(u64, f64); 3] = [(0, 0.8); 3];
 
 /// The seeds take these in turn.
-const MIXES: [Mix; 6] = [
+pub(super) const MIXES: [Mix; 7] = [
     ALL,
     Mix {
         permits: &[WRITER],
@@ -82,6 +95,7 @@ const MIXES: [Mix; 6] = [
         networks: FRAIL,
     },
     Mix { permits: &[1, 1, 2, 3], ..ALL },
+    Mix { actions: &[Relock, Downgrade, HandOver, HandOver, Abandon], patience_ms: &[2_000], ..ALL },
     Mix { permits: &[WRITER], actions: &[Verify], faults: &[Outage], patience_ms: &[700], networks: FRAIL },
     Mix { permits: &[1, 1, 1, WRITER], actions: &[Hold, Try, Lease], ..ALL },
     Mix {
@@ -93,9 +107,20 @@ const MIXES: [Mix; 6] = [
     },
 ];
 
+/// A client, and its link to each server.
+struct Machine {
+    client: Client,
+    links: Vec<Link>,
+    /// No further fault begins before, so that the client gets some work done.
+    calm_until: Cell<Instant>,
+}
+
 struct Round<'a> {
-    servers: &'a Servers,
-    name: String,
+    world: &'a World,
+    machines: &'a [Machine],
+    /// A client whose network never fails.
+    observer: Client,
+    name: Arc<str>,
     mix: &'a Mix,
     limit: u32,
     judge: Judge,
@@ -109,12 +134,14 @@ struct Task<'a> {
     random: StdRng,
 }
 
-pub(crate) async fn play(servers: &Servers, seed: u64) -> Verdict {
+/// Returns the broken promises.
+pub(super) async fn play(world: &World, seed: u64) -> Vec<String> {
     let mut random = StdRng::seed_from_u64(seed);
-    let machines = join_all([seed.is_multiple_of(4), false, false].map(|polls| servers.connect(polls))).await;
+    let machines = join_all([seed.is_multiple_of(4), false, false].map(|polls| connect(world, polls))).await;
     let mix = &MIXES[seed as usize % MIXES.len()];
     let limit = mix.permits[mix.permits.len() - 1];
-    let round = Round { servers, name: format!("round-{seed}"), mix, limit, judge: Judge::new(seed, limit) };
+    let (observer, judge) = (world.client().await, Judge::new(seed, limit));
+    let round = Round { world, machines: &machines, observer, name: world.name(), mix, limit, judge };
     let mut tasks = Vec::new();
     for (machine, (millis, faults)) in machines.iter().zip(mix.networks) {
         machine.links.iter().for_each(|link| link.delay(Duration::from_millis(millis)));
@@ -126,14 +153,29 @@ pub(crate) async fn play(servers: &Servers, seed: u64) -> Verdict {
     if timeout(2 * PATIENCE, join_all(tasks)).await.is_err() {
         round.judge.blame("progress", "a task hangs".to_owned());
     }
-    machines.iter().flat_map(|machine| &machine.links).for_each(testkit::Link::heal);
+    machines.iter().flat_map(|machine| &machine.links).for_each(Link::heal);
     join_all(machines.iter().map(|machine| round.finish(machine))).await;
     join_all(machines.iter().map(|machine| machine.client.close())).await;
+    round.check_the_end().await;
     round.judge.verdict()
 }
 
+/// With `polls`, a client of Postgres uses a pool without notifications.
+async fn connect(world: &World, polls: bool) -> Machine {
+    let (deployment, links) = (&world.deployment, world.deployment.links());
+    let open = async || match deployment.kind {
+        Kind::Postgres if polls => {
+            let pool = sqlx_postgres::PgPool::connect_lazy(&deployment.server_url(links[0].port())).unwrap();
+            Ok(Arc::new(Postgres::over(pool).open().await?) as _)
+        }
+        _ => deployment.open_through(&links).await,
+    };
+    let client = Client::builder(patiently(open).await.unwrap()).build().unwrap();
+    Machine { client, links, calm_until: Cell::new(Instant::now()) }
+}
+
 impl Round<'_> {
-    fn lock(&self, Machine { client, .. }: &Machine, permits: u32) -> LockBuilder {
+    fn lock(&self, client: &Client, permits: u32) -> LockBuilder {
         let lock = match (permits, self.limit) {
             (WRITER, _) => client.lock(&*self.name),
             (_, WRITER) => client.read(&*self.name),
@@ -147,10 +189,30 @@ impl Round<'_> {
     }
 
     async fn finish(&self, machine: &Machine) {
-        match self.lock(machine, self.limit).timeout(PATIENCE).await {
+        match self.lock(&machine.client, self.limit).timeout(PATIENCE).await {
             Ok(guard) => _ = self.count(&guard, self.limit, TTL),
             Err(error) => self.judge.blame("progress", format!("{error}: {:?}", machine.client.info(&self.name).await)),
         }
+    }
+
+    /// All clients have closed, so each guard that was dropped is released.
+    async fn check_the_end(&self) {
+        sleep_until(self.judge.expired_at().into()).await;
+        for ticket in self.judge.ended_leases() {
+            self.judge.resumed_after_its_end(self.observer.resume(ticket).await);
+        }
+        let is_free = patiently(async || is_free(&self.observer, &self.name).await).await;
+        if !matches!(is_free, Ok(true)) {
+            let info = self.observer.info(&self.name).await;
+            self.judge.blame("a lock is free on time", format!("at the end: {is_free:?}, {info:?}"));
+        }
+    }
+
+    /// When the store must have dropped a hold with a short ttl that was granted now. A late request may have renewed it.
+    fn short_hold_is_gone_at(&self) -> Instant {
+        let time = self.world.gone_at(Instant::now() + 2 * LONGEST_FAULT + SHORT_TTL);
+        self.judge.expires_by(time);
+        time
     }
 }
 
@@ -165,11 +227,11 @@ impl Task<'_> {
 
     /// `None` if the task did not get the lock.
     async fn act(&mut self, action: Action, permits: u32) -> Option<()> {
-        let (round, lock) = (self.round, self.round.lock(self.machine, permits));
-        match (action, round.servers) {
-            (Verify, Servers::Postgres(server)) => {
+        let (round, lock) = (self.round, self.round.lock(&self.machine.client, permits));
+        match (action, round.world.deployment.kind) {
+            (Verify, Kind::Postgres) => {
                 let guard = self.wait(lock.build().unwrap().lock()).await?;
-                self.verify(guard, permits, &server.url()).await;
+                self.verify(guard, permits, &round.world.deployment.url()).await;
             }
             (Hold | Verify, _) => {
                 let guard = self.wait(lock.build().unwrap().lock()).await?;
@@ -188,6 +250,18 @@ impl Task<'_> {
                 let guard = self.wait(lock.ttl(SHORT_TTL).watchdog(false).build().unwrap().lock()).await?;
                 let _holder = round.count(&guard, permits, SHORT_TTL);
                 sleep(2 * SHORT_TTL).await;
+            }
+            (Relock, _) => self.relock(permits).await?,
+            (Downgrade, _) => self.downgrade().await?,
+            (HandOver, _) => {
+                let lease = self.wait(lock.build().unwrap().lease(TTL)).await?;
+                self.hand_over(lease, permits).await;
+            }
+            (Abandon, _) => {
+                let lease = self.wait(lock.build().unwrap().lease(SHORT_TTL)).await?;
+                let _holder = round.judge.grant(permits, lease.fence(), SHORT_TTL, || lease.remaining());
+                sleep_until(round.short_hold_is_gone_at().into()).await;
+                self.has_ended(lease.ticket().clone()).await;
             }
         }
         Some(())
@@ -229,7 +303,7 @@ impl Task<'_> {
         drop(holder);
         self.disturb();
         if judge.step("release of a lease", lease.release().await).is_some() {
-            return;
+            return self.has_ended(lease.ticket().clone()).await;
         }
         // The holder changes its mind. The lease may be over, but if it says that it is held, that must be true.
         while lease.refresh().await.is_err_and(|error| error.is_transient()) && self.random.random_bool(0.8) {
@@ -243,6 +317,67 @@ impl Task<'_> {
         while lease.release().await.is_err_and(|error| error.is_transient()) {
             self.pause(80).await;
         }
+    }
+
+    async fn hand_over(&mut self, lease: tenure::Lease, permits: u32) {
+        let (judge, other) = (&self.round.judge, &self.round.machines.choose(&mut self.random).unwrap().client);
+        let first = judge.grant(permits, lease.fence(), TTL, || lease.remaining());
+        self.disturb();
+        let Some(mut resumed) =
+            judge.step("resume", patiently(async || other.resume(lease.ticket().clone()).await).await)
+        else {
+            return;
+        };
+        drop(first);
+        let second = judge.enter("a resumed lease".to_owned(), permits, || resumed.remaining());
+        judge.step("refresh of a resumed lease", resumed.refresh().await);
+        self.pause(20).await;
+        drop(second);
+        self.disturb();
+        if judge.step("release of a resumed lease", patiently(async || resumed.release().await).await).is_some() {
+            self.has_ended(lease.ticket().clone()).await;
+        }
+    }
+
+    /// Tries to bring a lease back, now and at the end of the round.
+    async fn has_ended(&mut self, ticket: tenure::Ticket) {
+        let other = &self.round.machines.choose(&mut self.random).unwrap().client;
+        self.round.judge.resumed_after_its_end(other.resume(ticket.clone()).await);
+        self.round.judge.has_ended(ticket);
+    }
+
+    fn owner(&mut self) -> Client {
+        self.machine.client.owner(format!("owner-{}", self.random.random::<u64>()))
+    }
+
+    async fn relock(&mut self, permits: u32) -> Option<()> {
+        let owner = self.owner();
+        let lock = self.round.lock(&owner, permits).build().unwrap();
+        let guard = self.wait(lock.lock()).await?;
+        drop((self.round.count(&guard, permits, TTL), guard));
+        // If the release fails, the owner may enter its old hold again, and gets the old fence.
+        if self.faults == 0.0 {
+            let guard = self.wait(lock.lock()).await?;
+            self.hold(guard, permits).await;
+        }
+        Some(())
+    }
+
+    async fn downgrade(&mut self) -> Option<()> {
+        let (round, owner) = (self.round, self.owner());
+        let all = self.wait(round.lock(&owner, round.limit).build().unwrap().lock()).await?;
+        let first = round.count(&all, round.limit, TTL);
+        let one = self.wait(round.lock(&owner, 1).build().unwrap().lock()).await?;
+        drop(first);
+        let _holder = round.judge.enter("a downgraded hold".to_owned(), 1, || one.remaining());
+        self.disturb();
+        round.judge.step("release before a downgrade", all.release().await)?;
+        let info = round.judge.step("info", round.observer.info(&round.name).await)?;
+        if info.holders.iter().any(|holder| holder.owner.as_deref() == one.owner() && holder.permits > 1) {
+            round.judge.blame("a lock is free on time", format!("after a downgrade: {info:?}"));
+        }
+        self.pause(50).await;
+        Some(())
     }
 
     async fn verify(&mut self, guard: Guard, permits: u32, url: &str) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
-use tenure::{Error, Fence};
+use tenure::{Error, Fence, Lease, Ticket};
 
 pub(crate) struct Judge {
     seed: u64,
@@ -15,6 +15,10 @@ pub(crate) struct Judge {
     /// The highest fence so far, by the number of its holder's permits.
     fences: RefCell<BTreeMap<u32, Fence>>,
     grants: Cell<u64>,
+    /// The leases that must not come back.
+    ended: RefCell<Vec<Ticket>>,
+    /// By then the store has dropped all holds that were left to expire.
+    expired_at: Cell<Instant>,
     /// The first case of each broken promise.
     broken: RefCell<BTreeMap<&'static str, String>>,
 }
@@ -28,15 +32,10 @@ pub(crate) struct Holder {
     pub(crate) until: Cell<Option<Instant>>,
 }
 
-pub(crate) struct Verdict {
-    pub(crate) grants: u64,
-    pub(crate) broken: Vec<String>,
-}
-
 impl Judge {
     pub(crate) fn new(seed: u64, limit: u32) -> Self {
-        let (holders, fences, grants, broken) = Default::default();
-        Self { seed, limit, begun: Instant::now(), holders, fences, grants, broken }
+        let (begun, (holders, fences, grants, ended, broken)) = (Instant::now(), Default::default());
+        Self { seed, limit, begun, holders, fences, grants, ended, expired_at: Cell::new(begun), broken }
     }
 
     /// Checks a new hold.
@@ -82,6 +81,31 @@ impl Judge {
         holder
     }
 
+    /// A hold is left to expire, and the store must have dropped it by then.
+    pub(crate) fn expires_by(&self, time: Instant) {
+        self.expired_at.set(self.expired_at.get().max(time));
+    }
+
+    pub(crate) fn expired_at(&self) -> Instant {
+        self.expired_at.get()
+    }
+
+    /// A lease was released, or its time has certainly passed.
+    pub(crate) fn has_ended(&self, ticket: Ticket) {
+        self.ended.borrow_mut().push(ticket);
+    }
+
+    pub(crate) fn ended_leases(&self) -> Vec<Ticket> {
+        self.ended.borrow().clone()
+    }
+
+    /// Checks the result of resuming a lease that has ended.
+    pub(crate) fn resumed_after_its_end(&self, result: Result<Lease, Error>) {
+        if let Ok(lease) = result {
+            self.blame("what has ended stays ended", format!("{lease:?} was resumed"));
+        }
+    }
+
     /// Checks the result of a step that must not lose a lock. Only the network and other holders may make it fail.
     pub(crate) fn step<T>(&self, step: &str, result: Result<T, Error>) -> Option<T> {
         match result {
@@ -98,7 +122,11 @@ impl Judge {
         self.broken.borrow_mut().entry(promise).or_insert(line);
     }
 
-    pub(crate) fn verdict(self) -> Verdict {
-        Verdict { grants: self.grants.get(), broken: self.broken.into_inner().into_values().collect() }
+    /// The broken promises.
+    pub(crate) fn verdict(self) -> Vec<String> {
+        if self.grants.get() == 0 {
+            self.blame("progress", "nobody got the lock".to_owned());
+        }
+        self.broken.into_inner().into_values().collect()
     }
 }

@@ -1,0 +1,272 @@
+//! The promises, and the exceptions that stores have. `docs/guarantees.md` shows both as they stand here.
+
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::checks::{closing, holds, jobs, leaders, leases, locks, outages, owners, sharing, transactions, waiting};
+use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
+use crate::deployment::Kind::{Cluster, Redis, Sentinel};
+use crate::incident::Incident;
+use crate::world::World;
+
+pub(crate) struct Promise {
+    pub(crate) name: &'static str,
+    pub(crate) text: &'static str,
+    pub(crate) check: fn(&World) -> LocalBoxFuture<'_, tenure::Result<()>>,
+    pub(crate) exceptions: &'static [&'static Exception],
+}
+
+#[derive(PartialEq)]
+pub(crate) struct Exception {
+    /// How the table of promises refers to it.
+    pub(crate) label: &'static str,
+    stores: &'static [Kind],
+    /// It only applies after this incident.
+    during: Option<Incident>,
+    pub(crate) effect: Effect,
+    pub(crate) text: &'static str,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// The check must end with that kind of error.
+    Unsupported,
+    /// The check is not run.
+    NotKept,
+    /// The check allows for a hold to expire so much later.
+    Late(Duration),
+}
+
+pub(crate) const ETCD_IS_LATE: &Exception = &Exception {
+    label: "etcd is late",
+    stores: &[Etcd],
+    during: None,
+    effect: Effect::Late(Duration::from_secs(3)),
+    text: "etcd counts whole seconds, and two at least. So a hold or a waiter expires up to 3 s later there.",
+};
+const NO_NETWORK: &Exception = &Exception {
+    label: "no network",
+    stores: &[Memory, Sqlite],
+    during: None,
+    effect: Effect::NotKept,
+    text: "Memory and SQLite have no network that could be slow or fail, so this is not checked there.",
+};
+const SEMAPHORE_NEEDS_VOTES: &Exception = &Exception {
+    label: "more votes",
+    stores: &[RedisQuorum, PostgresQuorum],
+    during: Some(Incident::MinorityDown),
+    effect: Effect::NotKept,
+    text: "On a quorum, a semaphore needs [more votes than a majority](stores/quorum.md#guarantees). With three servers, none may be down.",
+};
+const RING_LISTS_ALL: &Exception = &Exception {
+    label: "whole ring",
+    stores: &[Ring],
+    during: Some(Incident::MinorityDown),
+    effect: Effect::NotKept,
+    text: "A ring cannot make a list while a server is down. The locks and jobs of that server are unavailable, too.",
+};
+const FORGETTING_NEEDS_ALL: &Exception = &Exception {
+    label: "whole quorum",
+    stores: &[RedisQuorum, PostgresQuorum],
+    during: Some(Incident::MinorityDown),
+    effect: Effect::NotKept,
+    text: "A quorum needs all of its servers to forget a job.",
+};
+const ONLY_REDIS: &Exception = &Exception {
+    label: "only Redis",
+    stores: &[Memory, Sqlite, Postgres, Etcd, RedisQuorum, PostgresQuorum, Ring],
+    during: None,
+    effect: Effect::Unsupported,
+    text: "Only one Redis, Sentinel and Cluster have [commits](commits.md). The other stores answer `Unsupported`.",
+};
+const ONLY_POSTGRES: &Exception = &Exception {
+    label: "only Postgres",
+    stores: &[Memory, Sqlite, Etcd, Redis, Sentinel, Cluster, RedisQuorum, PostgresQuorum, Ring],
+    during: None,
+    effect: Effect::Unsupported,
+    text: "Only one Postgres has `verify`. The other stores answer `Unsupported`.",
+};
+
+impl Exception {
+    pub(crate) fn effect_on(&self, kind: Kind, incident: Option<Incident>) -> Option<Effect> {
+        (self.stores.contains(&kind) && (self.during.is_none() || self.during == incident)).then_some(self.effect)
+    }
+}
+
+impl Promise {
+    pub(crate) fn effect_on(&self, kind: Kind, incident: Option<Incident>) -> Option<Effect> {
+        self.exceptions.iter().find_map(|exception| exception.effect_on(kind, incident))
+    }
+}
+
+pub(crate) fn promises() -> impl Iterator<Item = &'static Promise> {
+    TOPICS.iter().flat_map(|(_, promises)| *promises)
+}
+
+macro_rules! promises {
+    ($($module:ident::$name:ident: $text:literal $(, except $exception:ident)*;)*) => {
+        &[$(Promise {
+            name: stringify!($name),
+            text: $text,
+            check: |world| Box::pin($module::$name(world)),
+            exceptions: &[$($exception),*],
+        }),*]
+    };
+}
+
+pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
+    (
+        "Locks",
+        promises! {
+            locks::a_lock_has_one_holder_and_each_grant_a_higher_fence:
+                "A lock has one holder at a time, and each grant has a higher fence.";
+            locks::any_text_is_the_name_of_a_lock_of_its_own:
+                "Any text of up to 256 bytes names a lock of its own.";
+            locks::several_locks_are_taken_all_or_none:
+                "`lock_all` takes all locks or none, and opposite orders do not deadlock.";
+            locks::a_broken_lock_stops_its_holder_and_goes_on_with_a_higher_fence:
+                "`break_lock` stops the holder's protected work, and the next holder has a higher fence.";
+            locks::others_see_who_holds_a_lock_and_who_waits:
+                "`info` shows the holder and the waiters, with owner, fence and purpose.";
+            locks::a_list_has_the_locks_that_are_in_use:
+                "`list` has the locks that are in use.", except RING_LISTS_ALL;
+            locks::events_and_metrics_show_each_grant_and_release:
+                "Events and metrics show each grant and each release.";
+        },
+    ),
+    (
+        "Waiting",
+        promises! {
+            waiting::a_request_that_gives_up_leaves_nothing_behind:
+                "A request that does not wait, times out, uses up its retries or is cancelled leaves nothing behind.";
+            waiting::waiters_are_served_in_the_order_of_their_requests:
+                "Waiting processes get the lock in the order of their requests.";
+            waiting::a_release_wakes_a_waiter_also_of_a_new_client:
+                "A release wakes the next waiter, also if its client was opened a moment before.";
+            waiting::a_guard_starts_with_its_whole_ttl_also_after_a_wait:
+                "A guard starts with its whole ttl, also after a wait.";
+            waiting::the_tasks_of_one_process_do_not_starve_another:
+                "The tasks of one process do not starve another process.";
+            waiting::a_kept_lock_goes_to_the_next_process_that_asks:
+                "A lock that is only kept (`keep_for`) goes to the next process that asks for it.";
+            waiting::a_dead_waiter_delays_the_others_by_its_queue_ttl_at_most:
+                "A dead waiter delays the others by its `queue_ttl` at most.", except ETCD_IS_LATE;
+            waiting::a_free_lock_is_never_reported_as_busy:
+                "A timeout does not call a free lock busy, however slow the network is.", except SEMAPHORE_NEEDS_VOTES;
+        },
+    ),
+    (
+        "Holding",
+        promises! {
+            holds::the_watchdog_keeps_a_lock_beyond_its_ttl:
+                "The watchdog keeps a lock beyond its ttl.";
+            holds::a_refresh_gives_a_hold_its_whole_ttl_again:
+                "`refresh` gives a hold its whole ttl again.";
+            holds::a_hold_that_is_not_renewed_ends_before_the_next_grant:
+                "A hold that is not renewed is reported as lost before anybody else gets the lock, and stays lost.";
+            holds::the_lock_of_a_dead_holder_is_free_after_its_ttl:
+                "The lock of a dead holder is free after its ttl.", except ETCD_IS_LATE;
+            holds::max_hold_ends_a_hold_and_frees_the_lock:
+                "`max_hold` ends a hold and frees the lock.";
+            holds::a_task_that_drops_its_guard_can_take_the_lock_again_at_once:
+                "A task that drops its guard can take the lock again at once, with a higher fence.";
+            holds::a_dropped_guard_frees_its_lock_while_the_task_computes:
+                "A dropped guard frees its lock although the task then blocks its thread. A connection or pool of your own cannot promise that.";
+            holds::hundreds_of_holders_of_one_semaphore_keep_their_permits:
+                "Hundreds of holders of one semaphore keep their permits, and do not disturb other locks.", except SEMAPHORE_NEEDS_VOTES;
+        },
+    ),
+    (
+        "Readers, semaphores and owners",
+        promises! {
+            sharing::readers_share_a_lock_and_exclude_writers:
+                "Readers share a lock, and exclude writers.";
+            sharing::new_readers_do_not_overtake_a_waiting_writer:
+                "New readers do not overtake a waiting writer.";
+            sharing::a_far_reader_is_not_refused_beside_near_ones:
+                "A reader with a slow network is not refused beside faster ones.", except NO_NETWORK;
+            sharing::a_semaphore_grants_all_of_its_permits_and_no_more:
+                "A semaphore grants all of its permits and no more, and refuses another limit.", except SEMAPHORE_NEEDS_VOTES;
+            owners::an_owner_enters_its_lock_again_up_to_its_limit:
+                "An owner enters its lock again with the same fence, also from another process, up to its limit.";
+            owners::a_reader_can_upgrade_and_two_upgrades_are_refused:
+                "An owner that reads can go on to write. A second one gets `Deadlock`.";
+            owners::a_writer_that_downgrades_lets_other_readers_in:
+                "An owner that writes, begins to read and ends its writing lets other readers in.";
+            owners::an_owner_keeps_only_the_permits_of_its_remaining_guards:
+                "An owner keeps only the permits that its remaining guards need.", except SEMAPHORE_NEEDS_VOTES;
+        },
+    ),
+    (
+        "Leases and pipelines",
+        promises! {
+            leases::a_lease_outlives_its_client_and_another_one_resumes_it:
+                "A lease outlives its process. Another process resumes, refreshes and releases it with the ticket.";
+            leases::an_extension_lasts_for_its_term:
+                "An extension lasts for its term.";
+            leases::neither_a_resume_nor_a_short_extension_changes_the_end_of_a_lease:
+                "Neither `resume` nor a shorter extension changes the end of a lease.", except ETCD_IS_LATE;
+            leases::a_short_lease_ends_with_its_term_also_after_a_wait:
+                "A short lease ends with its term, also after a wait.", except ETCD_IS_LATE;
+            leases::an_ended_lease_stays_ended_and_disturbs_no_later_holder:
+                "A lease that has expired, was released or was broken stays ended. Its ticket disturbs no later holder.", except ETCD_IS_LATE;
+            leases::a_released_lease_stays_released_if_a_server_misses_the_release:
+                "That is also true if one server has missed the release.", except NO_NETWORK;
+            leases::a_lease_becomes_a_guard_that_is_renewed_and_released:
+                "A lease can become a guard, which is renewed and released.";
+        },
+    ),
+    (
+        "Outages",
+        promises! {
+            outages::a_holder_that_is_cut_off_stops_before_the_next_grant:
+                "A holder that is cut off stops before anybody else gets the lock. Its late renewals change nothing.", except NO_NETWORK;
+            outages::a_hold_and_its_release_outlast_a_short_outage:
+                "A hold outlasts a short outage, and a release that failed is repeated.", except NO_NETWORK;
+            outages::a_wait_outlasts_an_outage_and_a_timeout_names_it:
+                "A wait outlasts an outage. With a timeout it fails as `Unavailable`.", except NO_NETWORK;
+            outages::a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock:
+                "The fallback handler is called for an outage, and not for a busy lock.", except NO_NETWORK;
+        },
+    ),
+    (
+        "Leaders and jobs",
+        promises! {
+            leaders::one_candidate_leads_at_a_time_and_hands_over_at_its_shutdown:
+                "One candidate leads at a time. At a shutdown its work ends first, and then the next one leads.";
+            leaders::observers_see_the_leader_and_its_successor:
+                "Observers see the leader, and its successor after `step_down`.";
+            jobs::each_slot_of_a_job_is_run_by_one_machine:
+                "Each slot of a job is run by one machine.";
+            leaders::one_client_serves_a_lock_a_job_and_a_leader_together:
+                "One client with the default options serves a lock, a job and a leader together.";
+            jobs::a_slot_is_started_as_often_as_its_attempts_allow:
+                "A slot that fails is started as often as `attempts` allows, and the failure is recorded.";
+            jobs::a_job_is_listed_until_it_is_forgotten:
+                "A job is listed, and its slot counts as done, until the job is forgotten.", except RING_LISTS_ALL, except FORGETTING_NEEDS_ALL;
+        },
+    ),
+    (
+        "Closing a client",
+        promises! {
+            closing::close_waits_for_dropped_guards_and_their_events:
+                "`close` waits until dropped guards are released, and until `on_event` has got the events.";
+            closing::close_ends_the_waits_of_its_client:
+                "`close` ends the waits of its client.";
+            closing::close_waits_until_a_leader_has_handed_over:
+                "`close` waits until a leader has handed over, and a candidate has left the queue.";
+            closing::close_lets_a_job_finish_a_short_run:
+                "`close` lets a job finish and record a run that takes no longer than the ttl.";
+        },
+    ),
+    (
+        "Transactions",
+        promises! {
+            transactions::a_commit_writes_everything_or_nothing_and_only_for_the_holder:
+                "A commit writes everything or nothing, and only while the lock is held.", except ONLY_REDIS;
+            transactions::a_verified_transaction_keeps_the_lock_until_it_ends:
+                "A transaction that has verified the lock keeps it until it ends.", except ONLY_POSTGRES;
+        },
+    ),
+];

@@ -1,0 +1,86 @@
+//! `Client::close` at the end of `main`: whatever it does not wait for is lost with the process.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use futures_util::future::try_join_all;
+use tenure::job::RunResult;
+use tenure::{ErrorKind, EventKind, Result};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::world::{World, ended, eventually, is_free, kind_of, ms, queued, soon};
+
+pub(crate) async fn close_waits_for_dropped_guards_and_their_events(world: &World) -> Result<()> {
+    let releases = Arc::new(AtomicUsize::new(0));
+    let counter = releases.clone();
+    let count = move |event: &tenure::Event| {
+        std::thread::sleep(ms(20));
+        counter.fetch_add(matches!(event.kind, EventKind::Released { .. }).into(), SeqCst);
+    };
+    let (ours, theirs) = (world.builder().await.on_event(count).build()?, world.client().await);
+    let names = [world.name(), world.name(), world.name()];
+    drop(try_join_all(names.iter().map(|name| ours.lock(&**name).into_future())).await?);
+    ours.close().await;
+    assert_eq!(releases.load(SeqCst), names.len());
+    for name in &names {
+        assert!(is_free(&theirs, name).await?);
+    }
+    Ok(())
+}
+
+pub(crate) async fn close_ends_the_waits_of_its_client(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let _guard = theirs.lock(&*name).await?;
+    let (in_store, behind_it) = (queued(&ours, ours.lock(&*name)).await, queued(&ours, ours.lock(&*name)).await);
+    ours.close().await;
+    for waiter in [in_store, behind_it] {
+        assert_eq!(kind_of(ended("the wait ends", waiter).await), ErrorKind::Closed);
+    }
+    assert_eq!(kind_of(ours.lock(world.name()).await), ErrorKind::Closed);
+    Ok(())
+}
+
+pub(crate) async fn close_waits_until_a_leader_has_handed_over(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let (standby, observed) = (world.client().await, theirs.leader(&*name));
+    let campaign = |client: &tenure::Client| {
+        let election = client.leader(&*name);
+        let work = async |term: tenure::leader::Term| {
+            term.ending().await;
+            sleep(ms(300)).await;
+            Ok(())
+        };
+        async move { election.run(work).await }
+    };
+    let leader = tokio::spawn(campaign(&ours));
+    eventually("it leads", async || Ok(observed.current().await?.is_some())).await?;
+    let candidate = queued(&standby, campaign(&standby)).await;
+    standby.close().await;
+    ours.close().await;
+    assert!(leader.is_finished() && candidate.is_finished());
+    assert!(is_free(&theirs, &name).await?);
+    assert_eq!(kind_of(leader.await.unwrap()), ErrorKind::Closed);
+    Ok(())
+}
+
+pub(crate) async fn close_lets_a_job_finish_a_short_run(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let (job, began) = (ours.job(&*name).every(ms(1_000)), Arc::new(Notify::new()));
+    let begins = began.clone();
+    let work = move |_| {
+        begins.notify_one();
+        async {
+            sleep(ms(500)).await;
+            Ok(())
+        }
+    };
+    let scheduler = tokio::spawn(async move { job.run(work).await });
+    soon("a run begins", began.notified()).await;
+    ours.close().await;
+    assert!(scheduler.is_finished());
+    let run = theirs.job(&*name).info().await?.and_then(|job| job.last_run);
+    assert_eq!(run.map(|run| run.result), Some(RunResult::Succeeded));
+    assert!(is_free(&theirs, &name).await?);
+    Ok(())
+}

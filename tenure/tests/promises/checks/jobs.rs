@@ -1,0 +1,71 @@
+//! Jobs and their state.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use tenure::job::{Job, Outcome, RunResult, Skip};
+use tenure::{Client, Result};
+use tokio::sync::Notify;
+
+use crate::world::{World, ms, soon};
+
+/// A job whose slot does not change during a check, in all but one of about a million runs.
+pub(crate) fn rare_job(client: &Client, name: &str) -> Job {
+    client.job(name).every(Duration::from_secs(8_783 * 3_600))
+}
+
+pub(crate) async fn each_slot_of_a_job_is_run_by_one_machine(world: &World) -> Result<()> {
+    let (clients, name) = (join_all((0..3).map(|_| world.client())).await, world.name());
+    let (slots, is_enough) = (RefCell::new(Vec::new()), Notify::new());
+    let machines = clients.iter().map(async |client| {
+        let work = |run: tenure::job::Run| {
+            slots.borrow_mut().push((run.slot(), run.fence()));
+            if slots.borrow().len() == 4 {
+                is_enough.notify_waiters();
+            }
+            async { Ok(()) }
+        };
+        client.job(&*name).every(ms(500)).run_until(is_enough.notified(), work).await
+    });
+    soon("four slots are run", try_join_all(machines)).await?;
+    let slots = slots.into_inner();
+    assert!(slots.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1), "{slots:?}");
+    Ok(())
+}
+
+pub(crate) async fn a_slot_is_started_as_often_as_its_attempts_allow(world: &World) -> Result<()> {
+    let (clients, name) = (join_all((0..4).map(|_| world.client())).await, world.name());
+    let attempts = RefCell::new(Vec::new());
+    let machines = clients.iter().map(async |client| {
+        let work = |run: tenure::job::Run| {
+            attempts.borrow_mut().push(run.attempt());
+            async { Err("disk full".into()) }
+        };
+        rare_job(client, &name).attempts(2).run_once(work).await
+    });
+    let outcomes = soon("all machines end", try_join_all(machines)).await?;
+    let skipped = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Skipped(Skip::NoAttemptsLeft)));
+    assert_eq!((attempts.into_inner(), skipped.count()), (vec![1, 2], 2));
+    let job = clients[0].job(&*name).info().await?.expect("the job is stored");
+    let run = job.last_run.expect("it has run");
+    assert_eq!((run.result, run.attempt, run.error.as_deref()), (RunResult::Failed, 2, Some("disk full")));
+    Ok(())
+}
+
+pub(crate) async fn a_job_is_listed_until_it_is_forgotten(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let runs = Cell::new(0);
+    let run = async |client| {
+        let work = |_| {
+            runs.set(runs.get() + 1);
+            async { Ok(()) }
+        };
+        rare_job(client, &name).run_once(work).await.map(|_| runs.get())
+    };
+    let is_listed = async || Result::Ok(theirs.jobs().await?.iter().any(|job| *job.name == *name));
+    assert_eq!((run(&ours).await?, run(&theirs).await?, is_listed().await?), (1, 1, true));
+    ours.job(&*name).forget().await?;
+    assert_eq!((is_listed().await?, run(&theirs).await?), (false, 2));
+    Ok(())
+}

@@ -1,0 +1,13 @@
+//! One function for each promise of the catalog. It panics, or returns the store's error, if the promise is broken.
+
+pub(crate) mod closing;
+pub(crate) mod holds;
+pub(crate) mod jobs;
+pub(crate) mod leaders;
+pub(crate) mod leases;
+pub(crate) mod locks;
+pub(crate) mod outages;
+pub(crate) mod owners;
+pub(crate) mod sharing;
+pub(crate) mod transactions;
+pub(crate) mod waiting;

@@ -1,0 +1,114 @@
+//! Each promise to a user, written once over the public API, and checked on every store.
+//!
+//! | file | has |
+//! | --- | --- |
+//! | `catalog.rs` | the promises, and the exceptions that stores have |
+//! | `checks/` | one function for each promise |
+//! | `world.rs` | what a check gets: clients, and names that nobody has used |
+//! | `deployment.rs`, `incident.rs` | the servers of each store, and what happens to them |
+//! | `survival.rs` | what has to survive an incident while others contend |
+//! | `workload/` | random use of one lock over failing networks |
+//! | `table.rs` | writes the catalog into `docs/guarantees.md` |
+//!
+//! A test is named `store::promise`. Those named `long_incident::store::promise` check each promise again after an incident. All
+//! tests that begin with `long_` are ignored, and `cargo xtask ci long` runs them.
+//!
+//! A slow machine must not make a check fail. So a check never demands that something is quick. It asks the store after a time has
+//! certainly passed, or it sets the alternative to a notification far beyond its patience.
+
+#![allow(missing_docs, clippy::disallowed_methods, reason = "tests live in real time")]
+
+mod catalog;
+mod checks;
+mod deployment;
+mod incident;
+mod survival;
+mod table;
+mod workload;
+mod world;
+
+use std::process::ExitCode;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use libtest_mimic::{Arguments, Trial};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tenure::ErrorKind;
+
+use crate::catalog::{Effect, Promise, promises};
+use crate::deployment::{Deployment, Kind, LONGEST_TTL};
+use crate::incident::Incident;
+use crate::world::World;
+
+/// A check that takes longer hangs.
+const HANGS: Duration = Duration::from_secs(180);
+
+fn main() -> ExitCode {
+    // Each connection through a link takes seven files.
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+
+    let mut trials = vec![trial("the_table_of_guarantees_is_current".to_owned(), table::check)];
+    for kind in Kind::ALL {
+        trials.extend(promise_trials(kind, None));
+        trials.push(trial(format!("{}::workload", kind.name()), move || run(workload::play(kind))));
+        for incident in Incident::ALL.into_iter().filter(|incident| incident.can_happen_to(kind)) {
+            trials.push(survival_trial(kind, incident));
+            if incident != Incident::WrongClock {
+                trials.extend(promise_trials(kind, Some(incident)).map(|trial| trial.with_ignored_flag(true)));
+            }
+        }
+    }
+    let mut arguments = Arguments::from_args();
+    // The checks wait more than they work.
+    arguments.test_threads = arguments.test_threads.or(Some(10));
+    libtest_mimic::run(&arguments, trials).exit_code()
+}
+
+/// Each change runs those in which the client itself has to deal with several servers, and one for each other topology.
+fn survival_trial(kind: Kind, incident: Incident) -> Trial {
+    let is_usual = match kind {
+        Kind::RedisQuorum | Kind::Ring => true,
+        Kind::Etcd | Kind::Sentinel | Kind::Cluster => incident == Incident::MinorityDown,
+        _ => false,
+    };
+    let prefix = if is_usual { "" } else { "long_" };
+    let name = format!("{prefix}{}::everything_survives_{}", kind.name(), incident.name());
+    trial(name, move || run(survival::check(kind, incident))).with_ignored_flag(!is_usual)
+}
+
+/// All promises on one set of servers, which starts with the first check and ends with the last.
+fn promise_trials(kind: Kind, incident: Option<Incident>) -> impl Iterator<Item = Trial> {
+    let start = move || {
+        let deployment = Deployment::start(kind, incident, LONGEST_TTL);
+        incident.inspect(|incident| incident.begin(&deployment));
+        Arc::new(deployment)
+    };
+    let deployment = Arc::new(LazyLock::new(start));
+    let prefix = incident.map(|incident| format!("long_{}::", incident.name())).unwrap_or_default();
+    promises().filter_map(move |promise| {
+        let (deployment, effect) = (deployment.clone(), promise.effect_on(kind, incident));
+        let name = format!("{prefix}{}::{}", kind.name(), promise.name);
+        (effect != Some(Effect::NotKept)).then(|| trial(name, move || check(promise, Arc::clone(&deployment), effect)))
+    })
+}
+
+fn check(promise: &Promise, deployment: Arc<Deployment>, effect: Option<Effect>) {
+    let world = World::new(deployment, effect);
+    let result = run(async { tokio::time::timeout(HANGS, (promise.check)(&world)).await }).expect("the check hangs");
+    match effect {
+        Some(Effect::Unsupported) => assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Unsupported)),
+        _ => result.unwrap(),
+    }
+}
+
+fn trial(name: String, check: impl FnOnce() + Send + 'static) -> Trial {
+    Trial::test(name, move || {
+        check();
+        Ok(())
+    })
+}
+
+fn run<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}

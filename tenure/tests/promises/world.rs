@@ -1,0 +1,163 @@
+//! What a check gets: clients of one store, names that nobody has used, and ways to wait.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use tenure::store::{Quorum, Store};
+use tenure::{Client, ClientBuilder, EventKind, Key, Result};
+use testkit::Link;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, sleep_until};
+
+use crate::catalog::Effect;
+use crate::deployment::{Deployment, Kind};
+use crate::incident::Incident;
+
+/// How long a check waits for something that must happen.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(15);
+/// As a ttl, it outlasts a check. As a `queue_ttl`, it makes a waiter ask again only after [`PATIENCE`] has run out.
+pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// For clocks that count in milliseconds, and for a server of a quorum that answers later than the majority.
+const CLOCK_ERROR: Duration = Duration::from_millis(250);
+
+pub(crate) const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+pub(crate) struct World {
+    pub(crate) deployment: Arc<Deployment>,
+    /// The exception that the catalog declares for this promise on this store.
+    effect: Option<Effect>,
+}
+
+/// A client, and its link to each server.
+pub(crate) struct FarClient {
+    pub(crate) client: Client,
+    pub(crate) links: Vec<Link>,
+}
+
+impl World {
+    pub(crate) fn new(deployment: Arc<Deployment>, effect: Option<Effect>) -> Self {
+        Self { deployment, effect }
+    }
+
+    /// A client as in another process. Its locks have a [`LONG`] ttl and `queue_ttl`, so nothing heals by expiry.
+    pub(crate) async fn client(&self) -> Client {
+        self.builder().await.build().unwrap()
+    }
+
+    pub(crate) async fn builder(&self) -> ClientBuilder {
+        builder(patiently(async || self.deployment.open().await).await.unwrap())
+    }
+
+    pub(crate) async fn far_client(&self) -> FarClient {
+        let links = self.deployment.links();
+        let store = patiently(async || self.deployment.open_through(&links).await).await.unwrap();
+        FarClient { client: builder(store).build().unwrap(), links }
+    }
+
+    /// Two clients, and a name.
+    pub(crate) async fn pair(&self) -> (Client, Client, Arc<str>) {
+        (self.client().await, self.client().await, self.name())
+    }
+
+    /// A name that nobody has used.
+    pub(crate) fn name(&self) -> Arc<str> {
+        self.name_with(|unique| format!("lock-{unique}"))
+    }
+
+    /// The same in a form of the caller's choice. A ring only keeps its promises for locks whose server is up.
+    pub(crate) fn name_with(&self, form: impl Fn(u64) -> String) -> Arc<str> {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let mut names = std::iter::repeat_with(|| form(NEXT.fetch_add(1, Relaxed)));
+        names.find(|name| !self.is_on_a_dead_server(name)).unwrap().into()
+    }
+
+    fn is_on_a_dead_server(&self, name: &str) -> bool {
+        let deployment = &self.deployment;
+        if (deployment.kind, deployment.incident) != (Kind::Ring, Some(Incident::MinorityDown)) {
+            return false;
+        }
+        // Only the names of the members decide where a lock is.
+        let member = |ring: tenure::store::QuorumBuilder, n| {
+            ring.node(deployment.member_name(n), Arc::new(tenure::store::Memory::new()))
+        };
+        let ring = (0..3).fold(Quorum::ring(), member).build().unwrap();
+        ring.nodes_of(&Key::new(name).unwrap()) == [deployment.member_name(0)]
+    }
+
+    /// Sleeps until a hold that ends at `end` must be gone from the store.
+    pub(crate) async fn until_expired(&self, end: Instant) {
+        sleep_until(self.gone_at(end).into()).await;
+    }
+
+    pub(crate) fn gone_at(&self, end: Instant) -> Instant {
+        match self.effect {
+            Some(Effect::Late(delay)) => end + delay + CLOCK_ERROR,
+            _ => end + CLOCK_ERROR,
+        }
+    }
+}
+
+fn builder(store: Arc<dyn Store>) -> ClientBuilder {
+    Client::builder(store).ttl(LONG).queue_ttl(LONG).op_timeout(PATIENCE)
+}
+
+/// Tries again while the store fails.
+pub(crate) async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let begun = Instant::now();
+    loop {
+        match attempt().await {
+            Err(error) if error.is_transient() && begun.elapsed() < PATIENCE => sleep(ms(50)).await,
+            result => return result,
+        }
+    }
+}
+
+/// Waits for something that must happen.
+pub(crate) async fn soon<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("not within {PATIENCE:?}: {what}"))
+}
+
+pub(crate) async fn eventually(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+    soon(what, async {
+        while !is_so().await? {
+            sleep(ms(20)).await;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Starts a wait of `client` in a task, and returns when the client reports that it waits.
+pub(crate) async fn queued<T: Send + 'static>(
+    client: &Client,
+    wait: impl IntoFuture<Output = T, IntoFuture: Send + 'static>,
+) -> JoinHandle<T> {
+    let mut events = client.events();
+    let task = tokio::spawn(wait.into_future());
+    let waits = pin!(async { while !matches!(events.recv().await.unwrap().kind, EventKind::Waiting { .. }) {} });
+    soon("the request is queued", waits).await;
+    task
+}
+
+/// The result of a task that must end.
+pub(crate) async fn ended<T>(what: &str, task: JoinHandle<T>) -> T {
+    soon(what, task).await.unwrap()
+}
+
+/// Whether this client gets the whole lock at once. It releases the lock again.
+pub(crate) async fn is_free(client: &Client, name: &str) -> Result<bool> {
+    match client.lock(name).try_lock().await? {
+        Some(guard) => guard.release().await.map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// The kind of the error that a call must end with.
+#[track_caller]
+pub(crate) fn kind_of<T: std::fmt::Debug>(result: Result<T>) -> tenure::ErrorKind {
+    result.expect_err("it must fail").kind()
+}
