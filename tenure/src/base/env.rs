@@ -258,11 +258,21 @@ static BLOCKING: OnceLock<Runtime> = OnceLock::new();
 ///
 /// In async code, whose thread it would block, and if the operating system refuses to start the thread.
 pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
+    blocking().block_on(future.into_future())
+}
+
+/// Spawns a task on the runtime of [`block_on`], so that it also runs while the caller blocks its own thread.
+#[cfg(feature = "postgres")]
+pub(crate) fn spawn_apart(future: impl Future<Output = ()> + Send + 'static) {
+    blocking().spawn(future);
+}
+
+fn blocking() -> &'static Runtime {
     let start = || {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("tenure").enable_all().build();
         runtime.expect("the operating system refused to start a thread")
     };
-    BLOCKING.get_or_init(start).block_on(future.into_future())
+    BLOCKING.get_or_init(start)
 }
 
 /// Spawns a thread, for blocking work.
