@@ -21,7 +21,7 @@ pub use cluster::Cluster;
 pub use etcd::Etcd;
 pub use fake::Fake;
 pub use link::{Carried, Link};
-pub use postgres::{PgBouncer, Postgres, postgres_bin, watch};
+pub use postgres::{PgBouncer, Postgres, Standby, postgres_bin, watch};
 pub use proxy::Proxy;
 pub use redis::{Redis, redis_server};
 pub use sentinel::{Sentinel, SentinelGroup};

@@ -20,10 +20,12 @@ use crate::{TIMEOUT, eventually, free_port};
 
 mod bouncer;
 mod program;
+mod standby;
 
 pub use bouncer::PgBouncer;
 pub(crate) use program::give;
 pub use program::postgres_bin;
+pub use standby::Standby;
 
 /// A Postgres server of one's own, on a free loopback port, with its files in a folder that goes with it.
 ///
@@ -141,15 +143,23 @@ impl Postgres {
     ///
     /// When a statement fails.
     pub fn psql(&self, statements: &str) -> String {
-        let psql = Command::new(postgres_bin().join("psql"))
-            .args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-c", statements, "-h", "127.0.0.1", "-U", "postgres"])
-            .args(["-p", &self.port.to_string()])
-            .env("PGPASSWORD", self.password())
-            .stdin(Stdio::null())
-            .output()
-            .expect("psql can be started");
+        let psql = self.client("psql").args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-c", statements]).output();
+        let psql = psql.expect("psql can be started");
         assert!(psql.status.success(), "{statements}: {}", String::from_utf8_lossy(&psql.stderr));
         String::from_utf8_lossy(&psql.stdout).trim_end().to_owned()
+    }
+
+    /// A program of Postgres that connects to this server.
+    fn client(&self, name: &str) -> Command {
+        let mut command = Command::new(postgres_bin().join(name));
+        command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &self.port.to_string()]);
+        command.env("PGPASSWORD", self.password()).stdin(Stdio::null());
+        command
+    }
+
+    /// Gives it a synchronous standby, and waits until commits depend on that.
+    pub fn add_standby(&self) -> Standby {
+        Standby::start(self)
     }
 
     /// The password of the user `postgres`.
