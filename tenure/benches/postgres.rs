@@ -3,15 +3,18 @@
 //! * to acquire and release a free lock, with an `INSERT` and a `DELETE` of a row;
 //! * to hand a lock over to the next of 32 clients, with an `UPDATE` and a `NOTIFY` to the next of 32 sessions.
 //!
+//! It also compares a renewal among 10,000 holders of a lock with one among 10.
+//!
 //! The server writes to a disk, with `synchronous_commit = on`. A release turns that off for itself.
 
 #![allow(clippy::disallowed_methods, reason = "benchmarks live in real time")]
 
 use std::future::poll_fn;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use tenure::Client;
-use tenure::store::Postgres;
+use tenure::record::{Acquire, Op, Outcome, Permits, Record, Renew, RequestId};
+use tenure::store::{Postgres, Store};
+use tenure::{Client, Key};
 use testkit::bench::{Limit, figure, median};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -81,6 +84,35 @@ async fn compare() {
     let hand_over = median(hand_overs);
     let name = "hand-over of a lock in Postgres to the next of 32 clients, against an UPDATE and a NOTIFY";
     figure(name, hand_over / chain, Limit::AtMost(2.0), &format!("{hand_over:.0} against {chain:.0} µs"));
+
+    drop(clients);
+    let store = Postgres::connect(&server.url()).await.expect("it is up");
+    let (few, many) = (renewal(&store, 10).await, renewal(&store, Record::MAX_REQUESTS).await);
+    let name = "renewal in Postgres among 10,000 holders, p50, against one among 10";
+    figure(name, many / few, Limit::AtMost(3.0), &format!("{many:.0} against {few:.0} µs"));
+}
+
+/// The time of one renewal while a semaphore has so many holders, which renew in turn.
+async fn renewal(store: &Postgres, holders: usize) -> f64 {
+    let (key, ttl) = (Key::new(format!("{holders} holders")).expect("a name"), Duration::from_secs(600));
+    let ids = (1..=holders as u128).map(RequestId::new);
+    let apply = async |op| {
+        let start = Instant::now();
+        assert!(matches!(store.apply(&key, &op).await.expect("it is up").outcome, Outcome::Held { .. }));
+        start.elapsed().as_secs_f64() * 1e6
+    };
+    for id in ids.clone() {
+        let (permits, none) = (Permits::new(1, 10_000).expect("it fits"), Duration::ZERO);
+        let meta = vec![b'x'; 100].into();
+        let request =
+            Acquire { id, permits, ttl, queue_ttl: none, owner: None, owner_limit: 1, retention: none, meta, fence: 0 };
+        apply(Op::Acquire(request)).await;
+    }
+    let mut times = Vec::new();
+    for id in ids.cycle().take(RUNS * PAIRS) {
+        times.push(apply(Op::Renew(Renew { id, ttl, fence: 0 })).await);
+    }
+    median(times)
 }
 
 /// The time in which one of as many sessions changes a row and notifies the next one. As the clients do, each has a second session

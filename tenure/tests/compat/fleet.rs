@@ -83,6 +83,8 @@ fn postgres_is_shared_before_and_after_a_migration() {
     for version in [TODAY, LATEST] {
         let [old, new, waiter, ..] = &workers;
         let fence = old.take("wait read lock 20").max(new.take("wait read lock 20"));
+        let leased = waiter.take("wait lease leased 600");
+        let ticket = waiter.ask("ticket");
         waiter.send("wait write lock 20");
         eventually("the writer waits", || new.ask("count lock") == "2 1");
         match version {
@@ -95,9 +97,56 @@ fn postgres_is_shared_before_and_after_a_migration() {
         }
         assert!(waiter.fence() > fence);
         waiter.expect("release", "ok");
+        resume(old, &ticket, leased);
         // Some clients are from before the migration, and some from after it.
         (workers[0], workers[1]) = (Worker::start(LATEST, url), Worker::start(TODAY, url));
         share(&mut workers);
+    }
+}
+
+/// Clients of the second release apply the rule themselves, which a migration ends.
+#[test]
+#[ignore = "`cargo xtask compat` runs it"]
+fn postgres_refuses_the_second_release_after_a_migration() {
+    for migrators in [&[SECOND][..], &[SECOND, LATEST]] {
+        let server = testkit::Postgres::start_fast();
+        let url = &server.url();
+        migrators.iter().for_each(|release| drop(tenure(release, url, &["migrate"])));
+        let mut workers = [SECOND, TODAY, LATEST, TODAY, SECOND, TODAY].map(|version| Worker::start(version, url));
+        share(&mut workers);
+        let [old, new, latest, waiter, idle, other] = &workers;
+        let leased = idle.take("wait lease leased 600");
+        let ticket = idle.ask("ticket");
+        let fence = latest.take("wait read lock 60").max(new.take("wait read lock 60"));
+        let fence = fence.max(old.take("wait read lock 10"));
+        waiter.send("wait write lock 60");
+        eventually("the writer waits", || new.ask("count lock") == "3 1");
+
+        tenure::block_on(tenure::store::Postgres::migrate(url)).unwrap();
+        let lines = ["try write free 20", "wait write lock 20", "try read lock 20", "try lease free 20", "count lock"];
+        for answer in lines.map(|line| idle.ask(line)).into_iter().chain([old.ask("refresh")]) {
+            assert!(answer.starts_with("error") && answer.contains("Update tenure"), "{answer}");
+        }
+        for reader in [latest, new] {
+            reader.expect("refresh", "ok");
+            reader.expect("release", "ok");
+        }
+        assert!(waiter.fence() > fence);
+        assert!(old.ask("refresh").contains("kind: Lost"), "two holders");
+        waiter.expect("release", "ok");
+        resume(other, &ticket, leased);
+        take_turns(latest, new);
+
+        // Its own `migrate` brings its functions back, but it cannot read a lock with several holders.
+        new.take("wait permit semaphore 60");
+        other.take("wait permit semaphore 60");
+        tenure(SECOND, url, &["migrate"]);
+        assert!(idle.ask("try permit semaphore 20").contains("of another version"));
+        new.expect("refresh", "ok");
+        new.expect("release", "ok");
+        idle.take("try permit semaphore 60");
+        new.expect("try permit semaphore 20", "busy");
+        other.expect("refresh", "ok");
     }
 }
 

@@ -171,3 +171,26 @@ fn each_form_names_its_database() {
         assert_eq!(tenure::internals::PostgresServer::new(url).unwrap().location(), format!("postgres://{location}"));
     }
 }
+
+/// The task that dropped the guard blocks its thread. So it also keeps the tasks that it has woken from running.
+#[test]
+fn a_dropped_guard_is_released_while_its_task_blocks_the_thread() {
+    use tokio::runtime::Builder;
+    let server = Arc::new(server());
+    let builders = [Builder::new_current_thread, Builder::new_multi_thread];
+    for (builder, is_connected) in builders.into_iter().flat_map(|builder| [(builder, true), (builder, false)]) {
+        let (server, runtime) = (server.clone(), builder().enable_all().build().unwrap());
+        let task = async move {
+            let idle_timeout = if is_connected { "60s" } else { "1s" };
+            let client = Client::new(store(&format!("{}?idle_timeout={idle_timeout}", server.url())).await);
+            let guard = client.lock("a").ttl(secs(600)).await.unwrap();
+            let idle = format!("SELECT count(*) {OURS} AND query NOT LIKE 'LISTEN%'");
+            while !is_connected && server.psql(&idle) != "0" {
+                tokio::time::sleep(ms(200)).await;
+            }
+            drop(guard);
+            testkit::eventually("it is free", || server.psql("SELECT until FROM tenure_lock WHERE name = 'a'") == "0");
+        };
+        runtime.block_on(within(runtime.spawn(task))).unwrap();
+    }
+}

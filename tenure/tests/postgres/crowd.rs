@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use futures_util::future::join_all;
-use tenure::record::Outcome;
+use tenure::record::{Outcome, Owner, Record};
 use tenure::store::{PostgresClient, PostgresError, Store};
 
 use super::*;
@@ -56,7 +56,7 @@ async fn each_operation_of_a_distant_client_is_one_round_trip() {
 
 #[tokio::test]
 async fn a_distant_client_that_applies_the_rule_itself_gets_its_turn() {
-    let server = server();
+    let server = server_with(&LATEST);
     add_user(&server, "old", "ALL");
     let ((far, trips), _near) = (far(&server, "old").await, near_readers(&server).await);
     for _ in 0..5 {
@@ -94,18 +94,35 @@ async fn impatient_tasks_get_a_semaphore() {
     within(join_all(clients.iter().cycle().take(12).map(task))).await;
 }
 
+/// The bytes of log that `work` writes on that connection, and the requests that it reads.
+async fn cost(connection: &tokio_postgres::Client, work: impl Future) -> [i64; 2] {
+    let both = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint, seq_tup_read + idx_tup_fetch \
+                FROM pg_stat_xact_user_tables WHERE relname = 'tenure_request'";
+    connection.batch_execute("BEGIN").await.unwrap();
+    let before = connection.query_one(both, &[]).await.unwrap();
+    work.await;
+    let after = connection.query_one(both, &[]).await.unwrap();
+    connection.batch_execute("COMMIT").await.unwrap();
+    [0, 1].map(|n| after.get::<_, i64>(n) - before.get::<_, i64>(n))
+}
+
+/// Adds readers to those of a lock, faster than operations would. Without the mark at its end, the lock's row has no valid counts.
+fn add_readers(server: &testkit::Postgres, name: &str, count: usize) {
+    server.psql(&format!(
+        "INSERT INTO tenure_request
+         SELECT id || '{name}', '{name}', id, 'holder', tenure_now() + 600000000, false, n, NULL, 1, {all}, 1, 1, '', ''
+         FROM generate_series(2, {count} + 1) n, lpad(to_hex(1000 + n), 32, '0') id;
+         UPDATE tenure_lock SET data = set_byte(data, length(data) - 1, 0) WHERE name = '{name}'",
+        all = Permits::ALL
+    ));
+}
+
 #[tokio::test]
 async fn a_hand_over_reads_and_writes_no_more_with_a_long_queue() {
     let server = testkit::Postgres::start_with(&["fsync=off", "autovacuum=off", "full_page_writes=off"]);
     server.psql(Postgres::MIGRATION);
     let connection = Arc::new(database(&server).await);
     let store = Postgres::over(connection.clone()).open().await.unwrap();
-    let spent = async || {
-        let both = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint, seq_tup_read + idx_tup_fetch \
-                    FROM pg_stat_xact_user_tables WHERE relname = 'tenure_request'";
-        let row = connection.query_one(both, &[]).await.unwrap();
-        [row.get::<_, i64>(0), row.get(1)]
-    };
     let mut costs = Vec::new();
     for (name, waiters) in [("few", 10), ("many", 2_000)] {
         hold(&store, name, 1).await;
@@ -114,14 +131,13 @@ async fn a_hand_over_reads_and_writes_no_more_with_a_long_queue() {
         // The cheapest of three, because the store may clean up during one of them.
         let mut least = [i64::MAX; 2];
         for (holder, next) in [(1, 1_001), (1_001, 1_002), (1_002, 1_003)] {
-            connection.batch_execute("BEGIN").await.unwrap();
-            let before = spent().await;
-            done(&store, name, release(holder)).await;
-            hold(&store, name, next).await;
-            done(&store, name, acquire(holder)).await;
-            let after = spent().await;
-            connection.batch_execute("COMMIT").await.unwrap();
-            least = [0, 1].map(|n| least[n].min(after[n] - before[n]));
+            let hand_over = async {
+                done(&store, name, release(holder)).await;
+                hold(&store, name, next).await;
+                done(&store, name, acquire(holder)).await;
+            };
+            let cost = cost(&connection, hand_over).await;
+            least = [0, 1].map(|n| least[n].min(cost[n]));
         }
         costs.push(least);
     }
@@ -152,4 +168,78 @@ async fn the_requests_of_an_abandoned_lock_are_deleted() {
     server.psql("UPDATE tenure_request SET until = 5");
     done(&store(&server.url()).await, "a", read(1)).await;
     until("they are gone", async || server.psql("SELECT name FROM tenure_request") == "a").await;
+}
+
+#[tokio::test]
+async fn an_operation_reads_and_writes_no_more_among_ten_thousand_holders() {
+    let server = testkit::Postgres::start_with(&["fsync=off", "autovacuum=off", "full_page_writes=off"]);
+    server.psql(Postgres::MIGRATION);
+    let connection = Arc::new(database(&server).await);
+    let store = Postgres::over(connection.clone()).open().await.unwrap();
+    let owned = |id| Op::Acquire(Acquire { owner: Some(Owner::new("ann")), permits: Permits::SHARED, ..request(id) });
+    let brief = |id| Op::Acquire(Acquire { ttl: ms(0), permits: Permits::SHARED, ..request(id) });
+    let mut costs = Vec::new();
+    for (name, holders) in [("few", 10), ("many", Record::MAX_REQUESTS - 10)] {
+        // The server makes its plans while the table is nearly empty.
+        done(&store, name, read(1)).await;
+        add_readers(&server, name, holders);
+        done(&store, name, renew(1)).await;
+        // The operation after a brief hold has to remove that hold.
+        let ops = [renew(1), read(2), release(2), owned(2), release(2), brief(2), renew(1), acquire(2), release(2)];
+        // The cheapest of three, because the store may clean up during one of them.
+        let mut least = [[i64::MAX; 2]; 9];
+        for (op, n) in ops.iter().zip(0..).cycle().take(27) {
+            let cost = cost(&connection, done(&store, name, op.clone())).await;
+            least[n] = [0, 1].map(|kind| least[n][kind].min(cost[kind]));
+        }
+        assert_eq!(super::holders(&store, name).await.len(), holders + 1);
+        costs.push(least.concat());
+    }
+    let is_alike = costs[0].iter().zip(&costs[1]).all(|(few, many)| *many <= 2 * few);
+    assert!(is_alike, "bytes of log and rows read: {costs:?}");
+}
+
+#[tokio::test]
+async fn a_crowd_on_one_lock_does_not_delay_another_lock_of_the_client() {
+    let server = server();
+    let borrowed = Postgres::over(Arc::new(database(&server).await)).pool_size(2).open().await.unwrap();
+    for store in [store(&format!("{}?pool_size=2", server.url())).await, borrowed] {
+        for op in [read, release] {
+            let finished = AtomicUsize::new(0);
+            let apply = async |name, id| {
+                done(&store, name, op(id)).await;
+                finished.fetch_add(1, SeqCst)
+            };
+            let crowd = (1..=200).map(|id| ("crowded", id));
+            let places = join_all(crowd.chain([("other", 1)]).map(|(name, id)| apply(name, id))).await;
+            assert!(places[200] < 100, "it came after {} operations of the crowd", places[200]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: cargo xtask ci long"]
+async fn long_ten_thousand_holders_get_keep_and_release_their_permits() {
+    let server = server();
+    let (client, ttl) = (client(&server).await, secs(60));
+    let other = client.lock("other").ttl(secs(5)).await.unwrap();
+    let permit = |_| client.semaphore("a", 10_000).ttl(ttl).into_future();
+    let guards = futures_util::future::try_join_all((0..10_000).map(permit)).await.unwrap();
+    tokio::time::sleep(ttl).await;
+    assert_eq!(client.info("a").await.unwrap().holders.len(), 10_000);
+    futures_util::future::try_join_all(guards.into_iter().map(|guard| guard.release().into_future())).await.unwrap();
+    assert!(client.info("a").await.unwrap().holders.is_empty());
+    other.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_lock_whose_holders_were_deleted_by_hand_becomes_free() {
+    let server = server();
+    let store = store(&server.url()).await;
+    for id in [1, 2] {
+        done(&store, "a", read(id)).await;
+    }
+    done(&store, "a", acquire(3)).await;
+    server.psql("DELETE FROM tenure_request WHERE role = 'holder'");
+    until("the waiter has the lock", async || is_held(done(&store, "a", acquire(3)).await)).await;
 }

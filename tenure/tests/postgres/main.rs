@@ -8,19 +8,27 @@ mod common;
 mod connections;
 mod crowd;
 mod migration;
+mod standby;
 mod store;
 mod twins;
 mod verify;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use common::requests::*;
 use tenure::record::{Acquire, Op, Permits};
 use tenure::store::Postgres;
 use tenure::{Client, ErrorKind};
 
-/// The migration of the previous release.
+/// The migration of the release whose clients apply the rule themselves.
 const EARLIER: &str = include_str!("b513435.sql");
+/// The migration of the first release with the rule in the server.
+static LATEST: LazyLock<String> = LazyLock::new(|| {
+    let fixture: serde_json::Value =
+        serde_json::from_str(include_str!("../../../compat/fixtures/5b34e3f/postgres.json")).unwrap();
+    let lines = fixture["rows"].as_array().unwrap().iter().flat_map(|line| line.as_str());
+    lines.filter(|line| !line.starts_with("INSERT INTO")).collect::<Vec<_>>().join("\n")
+});
 
 /// A server with the table for locks.
 fn server() -> testkit::Postgres {
@@ -53,7 +61,7 @@ async fn assert_refused(url: &str, kind: ErrorKind, words: &str) {
     assert!(error.kind() == kind && error.to_string().contains(words), "{error:?}");
 }
 
-/// Returns the URL of a user with rights on `tenure_lock` alone. Its clients apply the rule themselves, as earlier versions do.
+/// Returns the URL of a user with rights on `tenure_lock` alone. Before this version's migration, its clients apply the rule themselves.
 fn add_user(server: &testkit::Postgres, name: &str, rights: &str) -> String {
     server.psql(&format!("CREATE USER {name} PASSWORD '{name}'; GRANT {rights} ON tenure_lock TO {name}"));
     format!("postgres://{name}:{name}@127.0.0.1:{}/postgres", server.port())

@@ -131,3 +131,68 @@ async fn a_note_only_rises_and_survives_a_crash() {
     notes.remove(&name).await.unwrap();
     assert_eq!(notes.get(&name).await.unwrap(), None);
 }
+
+#[tokio::test]
+async fn the_roles_of_the_api_of_supabase_get_no_rights() {
+    let server = server_with(
+        "CREATE ROLE supabase_admin; CREATE ROLE anon; CREATE ROLE authenticated; CREATE ROLE service_role;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, authenticated, service_role",
+    );
+    let grantees =
+        "SELECT DISTINCT grantee FROM information_schema.role_table_grants WHERE table_name LIKE 'tenure%' ORDER BY 1";
+    server.psql(Postgres::MIGRATION);
+    assert_eq!(server.psql(grantees), "postgres\nservice_role");
+}
+
+/// One store has opened before the migration, and notices it only later.
+#[tokio::test]
+async fn a_migration_keeps_holders_waiters_and_tombstones() {
+    use tenure::record::{Refusal, Release};
+    for migration in [EARLIER, &LATEST] {
+        let server = server_with(migration);
+        let before = store(&server.url()).await;
+        let broken = Op::Release(Release { id: RequestId::new(9), tombstone: secs(600), fence: 0 });
+        for op in [read(1), read(2), acquire(3), acquire(4), broken] {
+            done(&before, "a", op).await;
+        }
+        let stored = before.read(&key("a")).await.unwrap().record;
+        server.psql(Postgres::MIGRATION);
+        let after = store(&server.url()).await;
+        assert_eq!(done(&after, "a", read(9)).await, Outcome::Refused(Refusal::AlreadyReleased));
+        let converted = after.read(&key("a")).await.unwrap().record;
+        assert_eq!((converted.holders, converted.queue), (stored.holders, stored.queue));
+        assert!(is_held(done(&before, "a", renew(1)).await));
+        assert!(matches!(done(&before, "a", read(5)).await, Outcome::Busy { ahead: 2, .. }));
+        for id in [1, 2] {
+            done(&before, "a", release(id)).await;
+        }
+        assert!(matches!(done(&after, "a", acquire(3)).await, Outcome::Held { fence, .. } if fence > stored.fence));
+    }
+}
+
+#[tokio::test]
+async fn a_user_who_lacks_the_rights_on_the_requests_is_told_what_to_do() {
+    let server = server();
+    let (url, admin) = (add_user(&server, "app", "ALL"), store(&server.url()).await);
+    for id in [1, 2] {
+        done(&admin, "a", read(id)).await;
+    }
+    let app = store(&url).await;
+    let error = app.apply(&key("a"), &read(3)).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Denied && error.to_string().contains("tenure_request"), "{error}");
+    let error = app.read(&key("a")).await.unwrap_err();
+    assert!(error.to_string().contains("`tenure migrate`"), "{error}");
+    server.psql(Postgres::MIGRATION);
+    assert!(is_held(done(&app, "a", read(3)).await));
+}
+
+#[tokio::test]
+async fn the_owner_can_migrate_after_a_superuser_has() {
+    let server = server_with("CREATE USER app PASSWORD 'app'; GRANT CREATE ON SCHEMA public TO app");
+    server.psql(&format!("SET ROLE app; {}", *LATEST));
+    server.psql(Postgres::MIGRATION);
+    for migration in [Postgres::MIGRATION, &LATEST, Postgres::MIGRATION] {
+        server.psql(&format!("SET ROLE app; {migration}"));
+    }
+    assert_eq!(server.psql("SELECT DISTINCT proowner::regrole FROM pg_proc WHERE proname LIKE 'tenure%'"), "app");
+}

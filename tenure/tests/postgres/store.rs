@@ -1,10 +1,11 @@
 //! The store itself: notifications, connections, migration, rights, and rows that nobody uses any more.
 
+use tenure::EventKind;
 use tenure::internals::PostgresServer;
-use tenure::store::{Postgres, Store};
-use tenure::{Client, ErrorKind, EventKind};
+use tenure::record::{Outcome, RequestId};
+use tenure::store::Store;
 
-use super::{acquire, client, database, hold, holders, key, ms, renew, secs, server, within};
+use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_waiter_is_notified_of_its_grant() {
@@ -261,4 +262,40 @@ async fn operations_wait_if_the_server_accepts_no_further_connection() {
     let store = within(Postgres::connect(&url)).await.unwrap();
     let read = async || store.read(&key("a")).await;
     within(futures_util::future::try_join_all((0..50).map(|_| read()))).await.unwrap();
+}
+
+/// A quorum counts in such a record, to give fences to readers.
+#[tokio::test]
+async fn a_small_fence_can_be_proposed_after_rows_were_deleted() {
+    let server = server_with(&format!(
+        "{} INSERT INTO tenure_lock VALUES ('old', 1, tenure_now() - 120000000, 0); SELECT * FROM tenure_clean('')",
+        Postgres::MIGRATION
+    ));
+    let store = super::store(&server.url()).await;
+    let deleted: u64 = server.psql("SELECT fence FROM tenure_lock WHERE name = ''").parse().unwrap();
+    for (name, proposed, granted) in [("count", deleted / 32, deleted / 32), ("time", deleted - 5, deleted + 1)] {
+        let outcome = done(&store, name, Op::Acquire(Acquire { fence: proposed, ..request(1) })).await;
+        assert!(matches!(outcome, Outcome::Held { fence, .. } if fence == granted), "{name}: {outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_hears_of_its_grant_right_after_opening_and_across_a_reconnect() {
+    let server = server();
+    let (holder, proxy) = (super::store(&server.url()).await, testkit::Proxy::raw_to(server.port()));
+    hold(&holder, "a", 1).await;
+    hold(&holder, "b", 1).await;
+    let waiter = super::store(&server.url_through(proxy.port())).await;
+    let mut watch = waiter.watch(&key("a"), RequestId::new(2));
+    done(&waiter, "a", acquire(2)).await;
+    done(&holder, "a", release(1)).await;
+    granted(&mut watch).await;
+
+    let mut watch = waiter.watch(&key("b"), RequestId::new(3));
+    done(&waiter, "b", acquire(3)).await;
+    proxy.refuse(true);
+    proxy.cut();
+    done(&holder, "b", release(1)).await;
+    proxy.refuse(false);
+    within(watch.next()).await;
 }

@@ -183,7 +183,6 @@ async fn no_update_is_lost_wherever_a_task_pauses() {
 async fn a_transaction_keeps_only_its_own_permit_and_is_shown_as_its_holder() {
     let server = server();
     let (holder, other, mut database) = (client(&server).await, client(&server).await, database(&server).await);
-    let old = Client::new(super::store(&super::add_user(&server, "old", "ALL")).await);
     let pid: i32 = database.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
     for name in ["released", "expired"] {
         let permit = async |client: &Client| client.semaphore(name, 2).try_lock().await.unwrap();
@@ -199,7 +198,7 @@ async fn a_transaction_keeps_only_its_own_permit_and_is_shown_as_its_holder() {
         until("it is shown", async || other.info(name).await.unwrap().holders.iter().any(is_named)).await;
         assert!(other.store().scan().await.unwrap().contains(&super::key(name)));
         let _second = permit(&other).await.expect("the other permit is still free");
-        assert!(permit(&other).await.is_none() && permit(&old).await.is_none(), "{name}");
+        assert!(permit(&other).await.is_none(), "{name}");
         transaction.commit().await.unwrap();
         assert!(permit(&other).await.is_some(), "{name}");
     }
@@ -228,9 +227,13 @@ async fn a_permit_stays_verified_after_the_migration_of_an_earlier_version() {
     let server = server();
     let (client, mut database) = (client(&server).await, database(&server).await);
     let permit = async || client.semaphore("a", 2).local_queue(false).try_lock().await.unwrap();
-    let (guard, _other) = (permit().await.unwrap(), permit().await.unwrap());
+    let (guard, other) = (permit().await.unwrap(), permit().await.unwrap());
     server.psql(super::EARLIER);
     let mut transaction = database.transaction().await.unwrap();
+    // That version's function does not find several holders.
+    let error = guard.verify(&mut transaction).await.unwrap_err();
+    assert!(error.to_string().contains("`tenure migrate`"), "{error}");
+    other.release().await.unwrap();
     guard.verify(&mut transaction).await.unwrap();
     guard.release().await.unwrap();
     assert!(permit().await.is_none());

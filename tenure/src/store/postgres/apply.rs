@@ -6,9 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use super::database::priority;
 use super::error::{damaged, unexpected};
-use super::pool::Priority;
+use super::gate::Priority;
 use super::row::{self, Answer, encode, to_hex};
 use super::{Inner, swap};
 use crate::base::env::Env;
@@ -17,10 +16,11 @@ use crate::base::key::Key;
 use crate::record::{Op, Outcome, Refusal, Reply, Role, micros};
 
 const APPLY: &str = "SELECT @tenure_apply($1::json)";
-/// The pauses, in milliseconds, for which an operation lets a client of an earlier version go first.
+/// The pauses, in milliseconds, after the reply `later`. With it, the functions of a new migration send us to the rule, and the rule
+/// of an earlier migration lets a client go first that applies the rule itself.
 const YIELDS: [u64; 7] = [2, 4, 8, 16, 32, 64, 128];
 
-/// The type `tenure_op`.
+/// The type `tenure_operation`.
 #[derive(Serialize)]
 struct Request<'a> {
     verb: &'static str,
@@ -99,15 +99,15 @@ pub(super) async fn one(store: &Arc<Inner>, key: &Key, op: &Op) -> Result<Reply>
         )),
         _ => None,
     };
-    let (database, priority, whole) = (&store.database, priority(op), json(&request));
+    let (database, priority, whole) = (&store.database, Priority::of(key, op), json(&request));
     let answer = match fast {
         Some((call, last)) => {
             let parameters = [&*request.name, &request.id, &request.ttl.to_string(), &last, &whole];
             database
-                .query_one(priority, &statement(call, "$5", has_rule), &parameters[..4 + usize::from(has_rule)])
+                .write_one(priority, &statement(call, "$5", has_rule), &parameters[..4 + usize::from(has_rule)])
                 .await?
         }
-        None if has_rule => database.query_one(priority, APPLY, &[&whole]).await?,
+        None if has_rule => database.write_one(priority, APPLY, &[&whole]).await?,
         None => database.query_one(priority, swap::READ, &[&request.name]).await?,
     };
     finish(store, key, op, answer).await
@@ -142,7 +142,7 @@ pub(super) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Re
 async fn extend(store: &Inner, requests: &str) -> Result<Vec<String>> {
     let call = "json_array_elements($1::json) one, json_to_record(one) op (verb text, name text, id text, ttl bigint, fence bigint), \
                 @tenure_renew_or_release(name, id, CASE verb WHEN 'renew' THEN ttl ELSE -1 END, fence)";
-    store.database.query(Priority::Holder, &statement(call, "one", store.upkeep.has_rule()?), &[requests]).await
+    store.database.write(Priority::HOLDER, &statement(call, "one", store.upkeep.has_rule()?), &[requests]).await
 }
 
 /// The reply, from the answer of a fast function or of the rule.
@@ -162,7 +162,7 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
     {
         Env::system().sleep(Duration::from_millis(pause)).await;
         let request = Request { may_yield: pauses.len() > 0, ..Request::new(key, op, &store.inbox) };
-        answer = store.database.query_one(priority(op), APPLY, &[&json(&request)]).await?;
+        answer = store.database.write_one(Priority::of(key, op), APPLY, &[&json(&request)]).await?;
     }
     parse(&answer).ok_or_else(|| if answer == "damaged" { damaged(key) } else { unexpected(&answer) })
 }

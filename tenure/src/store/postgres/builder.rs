@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-
 use super::connect::{MAX_POOL_SIZE, Options};
 use super::database::{Connect, Connections, Database};
+use super::gate::Gate;
 use super::listener::Listener;
 use super::pool::Pool;
 use super::swap::Turns;
@@ -69,8 +68,8 @@ impl PostgresBuilder {
         Self { schemas: vec![name.into()], ..self }
     }
 
-    /// The most statements at once, from 1 to 1,000: by default 8. Over the program's own client it is 32, and renewals and
-    /// releases do not count.
+    /// The most statements at once, from 1 to 1,000: by default 8. Over the program's own client it is 32, and as many
+    /// again for renewals and releases.
     pub fn pool_size(self, pool_size: usize) -> Self {
         Self { pool_size, ..self }
     }
@@ -95,12 +94,14 @@ impl PostgresBuilder {
         }
         let connections = match &self.source {
             Source::Url(options) => Connections::Own(Pool::new(self.complete(options), String::new())),
-            Source::Client(connect) => Connections::Borrowed(connect.clone(), Semaphore::new(self.pool_size).into()),
+            Source::Client(connect) => {
+                Connections::Borrowed(connect.clone(), [self.pool_size; 2].map(Gate::new).into())
+            }
         };
         let mut database = Database { connections, schema: None };
         let (table, others) = schema::find(&database, &self.schemas).await?;
         database.schema = (!table.is_default(&others)).then(|| table.schema.clone());
-        if table.may_lock && !table.has_rule() {
+        if table.may_lock && !table.is_current {
             tracing::info!(
                 server = database.location(),
                 "busy locks are slow until the table's owner runs `tenure migrate`"

@@ -60,10 +60,13 @@ impl PostgresError {
                 Self::NoReply(format!("{code} {message}").into()).explain(location)
             }
             Self::Refused { code, message } => refused(location, &code, &message),
-            Self::NoReply(error) => {
-                let message = format!("{location} sent no reply: {error}. The statement may have been carried out");
-                Error::with_source(ErrorKind::NoReply, message, error)
-            }
+            Self::NoReply(error) => match error.downcast_ref::<Error>() {
+                Some(ours) if ours.kind() == ErrorKind::NoReply => ours.clone(),
+                _ => {
+                    let message = format!("{location} sent no reply: {error}. The statement may have been carried out");
+                    Error::with_source(ErrorKind::NoReply, message, error)
+                }
+            },
         }
     }
 }
@@ -101,7 +104,7 @@ impl PostgresClient for tokio_postgres::Transaction<'_> {
 }
 
 /// With their types, a statement needs no round trip to be prepared, and passes any connection pooler.
-fn typed<'a>(parameters: &'a [&'a str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
+pub(super) fn typed<'a>(parameters: &'a [&'a str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
     parameters.iter().map(|parameter| (parameter as _, Type::TEXT)).collect()
 }
 

@@ -1,16 +1,16 @@
 //! Runs the store's statements: over our pool or the program's client, and in the schema that has the tables.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use super::client::{PostgresClient, PostgresError, literal};
 use super::error::unexpected;
-use super::pool::{Pool, Priority};
+use super::gate::{Gate, Priority};
+use super::pool::Pool;
+use super::standby;
 use crate::base::env::start;
 use crate::base::error::Result;
-use crate::record::Op;
 
 /// Clones the program's client.
 pub(super) type Connect = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
@@ -20,8 +20,8 @@ const RETRIES: u32 = 100;
 
 pub(super) enum Connections {
     Own(Arc<Pool>),
-    /// The program's pool serves in the order of arrival. So only few new requests may be in it, ahead of a renewal.
-    Borrowed(Connect, Arc<Semaphore>),
+    /// The program's pool serves in the order of arrival, so only few statements may be in it. Holders have the second gate.
+    Borrowed(Connect, Arc<[Gate; 2]>),
 }
 
 pub(super) struct Database {
@@ -41,9 +41,26 @@ impl Database {
 
     /// Runs a statement that returns rows. It has an `@` before the names of our tables and functions.
     pub(super) async fn query(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        let (statement, mut retries) = (self.in_schema(statement), 0..RETRIES);
+        self.run(priority, &self.complete(statement, false), parameters).await
+    }
+
+    pub(super) async fn query_one(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<String> {
+        self.query(priority, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
+    }
+
+    /// Runs a statement whose writes the synchronous standbys must have, unless it turns `synchronous_commit` off.
+    pub(super) async fn write(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        standby::confirm(self, self.run(priority, &self.complete(statement, true), parameters).await?).await
+    }
+
+    pub(super) async fn write_one(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<String> {
+        self.write(priority, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
+    }
+
+    async fn run(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        let mut retries = 0..RETRIES;
         loop {
-            match self.send(priority, &statement, parameters).await {
+            match self.send(priority, statement, parameters).await {
                 // Somebody else changed the row first. With READ COMMITTED, the statement would have seen the new row.
                 Err(PostgresError::Refused { code, .. }) if code == "40001" && retries.next().is_some() => {}
                 rows => return rows.map_err(|error| error.explain(self.location())),
@@ -51,23 +68,20 @@ impl Database {
         }
     }
 
-    pub(super) async fn query_one(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<String> {
-        self.query(priority, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
-    }
-
-    /// The functions find the tables by the search path. A pooler keeps no setting of a session, so each statement sets it: Postgres
-    /// checks a condition without columns before it reads any row.
-    fn in_schema<'a>(&self, statement: &'a str) -> Cow<'a, str> {
-        match self.schema.as_deref().map(quoted) {
-            _ if !statement.contains('@') => statement.into(),
-            None => statement.replace('@', "").into(),
-            Some(schema) => format!(
-                "WITH result AS MATERIALIZED ({}) SELECT * FROM result WHERE (SELECT set_config('search_path', {}, true)) <> ''",
-                statement.replace('@', &format!("{schema}.")),
-                literal(&schema),
-            )
-            .into(),
+    /// Adds the settings that a statement needs: the search path by which the functions find the tables, and those for standbys. A
+    /// pooler keeps no setting of a session, so each statement sets them: Postgres checks a condition without columns before it
+    /// reads any row.
+    fn complete(&self, statement: &str, is_write: bool) -> String {
+        let schema = self.schema.as_deref().filter(|_| statement.contains('@')).map(quoted);
+        let statement = statement.replace('@', &schema.as_ref().map_or(String::new(), |schema| format!("{schema}.")));
+        let path = schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
+        let settings: Vec<&str> = path.as_deref().into_iter().chain(is_write.then_some(standby::WAIT)).collect();
+        if settings.is_empty() {
+            return statement;
         }
+        let mark = if is_write && matches!(self.connections, Connections::Borrowed(..)) { standby::MARK } else { "" };
+        let settings = settings.join(" AND ");
+        format!("WITH result (answer) AS MATERIALIZED ({statement}) SELECT answer{mark} FROM result WHERE {settings}")
     }
 
     async fn send(
@@ -76,17 +90,14 @@ impl Database {
         statement: &str,
         parameters: &[&str],
     ) -> Result<Vec<String>, PostgresError> {
-        let (mut client, others) = match &self.connections {
+        let (mut client, gates) = match &self.connections {
             Connections::Own(pool) => return pool.query(priority, statement, parameters).await,
-            Connections::Borrowed(connect, _) if priority == Priority::Holder => {
-                return connect().query(statement, parameters).await;
-            }
-            Connections::Borrowed(connect, others) => (connect(), others.clone()),
+            Connections::Borrowed(connect, gates) => (connect(), gates.clone()),
         };
         let (statement, parameters): (_, Vec<_>) =
             (statement.to_owned(), parameters.iter().map(ToString::to_string).collect());
         let rows = in_task(async move {
-            let _permit = others.acquire().await;
+            let _permit = gates[usize::from(priority.is_holder)].enter(priority.lock).await;
             client.query(&statement, &parameters.iter().map(String::as_str).collect::<Vec<_>>()).await
         });
         rows.await.unwrap_or_else(|| Err(PostgresError::NoReply("the async runtime has ended".into())))
@@ -109,8 +120,4 @@ pub(super) async fn in_task<T: Send + 'static>(work: impl Future<Output = T> + S
 /// A name as an identifier in SQL.
 pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-pub(super) fn priority(op: &Op) -> Priority {
-    if matches!(op, Op::Acquire(_)) { Priority::Other } else { Priority::Holder }
 }

@@ -92,6 +92,13 @@ pub(super) fn damaged(key: &Key) -> Error {
     Error::new(ErrorKind::Corrupt, format!("lock {key:?}: {what}"))
 }
 
+/// The row of a lock with several holders came as it is, and not through the functions of this version.
+pub(super) fn holders_elsewhere(key: &Key) -> Error {
+    let what = "its holders are in the table tenure_request, and this user lacks the rights or the functions to read them. \
+                Run `tenure migrate` of this version as the owner of the tables";
+    Error::new(ErrorKind::Missing, format!("lock {key:?}: {what}"))
+}
+
 pub(super) fn unexpected(answer: &str) -> Error {
     Error::new(ErrorKind::Corrupt, format!("unexpected answer of Postgres: {:?}. Run `tenure migrate`", short(answer)))
 }

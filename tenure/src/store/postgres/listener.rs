@@ -9,7 +9,7 @@ use super::client::PostgresClient;
 use super::connect::{Connector, Options, Session};
 use super::database::Database;
 use super::error::{explain, unexpected};
-use super::pool::Priority;
+use super::gate::Priority;
 use crate::base::env::{Env, spawn};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::{Inbox, RequestId};
@@ -67,7 +67,7 @@ impl Drop for Listener {
 ///
 /// Such a pooler moves a client between the server's processes, or gives one process to two clients.
 async fn session_of_its_own(connector: &Connector, database: &Database) -> Result<Option<Session>> {
-    let [theirs, _, before] = backend(database.query(Priority::Other, BACKEND, &[]).await?)?;
+    let [theirs, _, before] = backend(database.query(Priority::OTHER, BACKEND, &[]).await?)?;
     let mut session = connector.connect().await?;
     let [ours, began, _] = backend_of(&mut session, connector).await?;
     if ours == theirs {
@@ -76,7 +76,7 @@ async fn session_of_its_own(connector: &Connector, database: &Database) -> Resul
     // An older process is a pooler's, in session mode or not. A busy one may pass a round by chance.
     for round in 0..if began > before { 1 } else { 12 } {
         for _ in 0..2 - round % 2 {
-            if backend(database.query(Priority::Other, BACKEND, &[]).await?)?[0] == ours {
+            if backend(database.query(Priority::OTHER, BACKEND, &[]).await?)?[0] == ours {
                 return Ok(None);
             }
         }
@@ -133,5 +133,5 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first: Op
 }
 
 pub(super) async fn send(database: &Database, inbox: &str, text: &str) -> Result<()> {
-    database.query(Priority::Other, "SELECT pg_notify($1, $2)::text", &[inbox, text]).await.map(drop)
+    database.query(Priority::OTHER, "SELECT pg_notify($1, $2)::text", &[inbox, text]).await.map(drop)
 }

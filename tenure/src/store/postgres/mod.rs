@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   apply.rs ──▶ a lone exclusive holder: sql/row.sql ──▶ everything else: sql/rule.sql, in the same statement
-//!                                                     └─▶ swap.rs, if an earlier version has migrated the database
+//!                                                     └─▶ swap.rs, if the database lacks the rule
 //!   watch ◀── Hub ◀── listener.rs, on one connection ◀── NOTIFY, if somebody waits
-//!   all statements ──▶ database.rs ──▶ pool.rs ──▶ connect/, or the program's client: client.rs, sqlx.rs
+//!   all statements ──▶ database.rs ──▶ gate.rs ──▶ pool.rs ──▶ connect/, or the program's client: client.rs, sqlx.rs
 //! ```
 //!
 //! No connection is held while a lock is held, and no transaction waits for the client.
@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 
-use self::pool::Priority;
+use self::gate::Priority;
 use self::server::PostgresServer;
 use super::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
 #[cfg(doc)]
@@ -29,6 +29,7 @@ mod client;
 mod connect;
 mod database;
 mod error;
+mod gate;
 mod listener;
 mod notes;
 mod pool;
@@ -38,6 +39,7 @@ mod schema;
 pub(crate) mod server;
 #[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
 mod sqlx;
+mod standby;
 mod swap;
 mod upkeep;
 mod verify;
@@ -74,8 +76,9 @@ pub(crate) use verify::verify;
 /// # Durability
 ///
 /// A grant is on the disk before it is acknowledged, also with `synchronous_commit = off`. A crash may undo a release of the last moment,
-/// and then the lock is free after its ttl. A standby that takes over may lack the last grants, unless the server waits for it
-/// (`synchronous_standby_names`).
+/// and then the lock is free after its ttl. A standby that takes over may lack the last grants, unless it is one of the
+/// `synchronous_standby_names`. The store waits for those also with `synchronous_commit = local`, and fails if the wait is cancelled.
+/// [Over the program's own client](Self::over), the user needs the role `pg_read_all_stats` to notice that.
 #[derive(Clone)]
 pub struct Postgres(Arc<Inner>);
 
@@ -193,7 +196,7 @@ impl Store for Postgres {
     }
 
     async fn ping(&self) -> Result<()> {
-        self.0.database.query(Priority::Other, "SELECT ''", &[]).await.map(drop)
+        self.0.database.query(Priority::OTHER, "SELECT ''", &[]).await.map(drop)
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {

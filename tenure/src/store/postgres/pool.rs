@@ -6,14 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use futures_util::future::join;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio_postgres::error::SqlState;
 
 use super::client::{PostgresClient, PostgresError, first_column};
-use super::connect::{Connector, Options, SILENCE, Session};
+use super::connect::{Connector, Driver, Options, SILENCE, Session};
 use super::error::explain;
-use crate::base::env::{Env, Moment, spawn, start};
+use super::gate::{Gate, Priority};
+use super::standby::unconfirmed;
+use crate::base::env::{Env, Moment, spawn, spawn_apart, start};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A connection that has not replied for so long may be dead.
@@ -22,14 +25,7 @@ const SUSPECT: Duration = Duration::from_millis(500);
 const RARE_WAITS: u32 = 4;
 
 type Rows = Result<Vec<String>, PostgresError>;
-
-/// Who goes first if all connections are busy.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Priority {
-    /// Renewals and releases.
-    Holder,
-    Other,
-}
+pub(super) type Permits = [Option<OwnedSemaphorePermit>; 2];
 
 pub(super) struct Pool {
     pub(super) connector: Connector,
@@ -38,9 +34,9 @@ pub(super) struct Pool {
     /// No connection pooler is between us and the server. It would give prepared statements to other programs.
     is_direct: AtomicBool,
     /// One for each running statement.
-    running: Semaphore,
+    running: Gate,
     /// Other statements than the holders' queue here first. It has one permit less.
-    others: Semaphore,
+    others: Gate,
     /// One for each connection, also if it still waits for the reply to a statement that was given up.
     open: Arc<Semaphore>,
     state: Mutex<State>,
@@ -67,8 +63,8 @@ impl Pool {
             connector: Connector::new(options),
             settings,
             is_direct: false.into(),
-            running: Semaphore::new(size),
-            others: Semaphore::new((size - 1).max(1)),
+            running: Gate::new(size),
+            others: Gate::new((size - 1).max(1)),
             open: Semaphore::new(2 * size).into(),
             state: Mutex::default(),
             returned: Notify::new(),
@@ -87,9 +83,12 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) async fn permits(&self, priority: Priority) -> [Option<SemaphorePermit<'_>>; 2] {
-        let other = if priority == Priority::Other { self.others.acquire().await.ok() } else { None };
-        [self.running.acquire().await.ok(), other]
+    pub(super) async fn permits(&self, priority: Priority) -> Permits {
+        if priority.is_holder {
+            return [self.running.enter(priority.lock).await, None];
+        }
+        let other = self.others.enter(priority.lock).await;
+        [self.running.enter(None).await, other]
     }
 
     /// An idle connection, or a new one.
@@ -122,9 +121,7 @@ impl Pool {
             (*waits, *since) = (0, now);
         }
         *waits += 1;
-        *waits <= RARE_WAITS
-            && self.open.available_permits() + 1 == 2 * size
-            && self.running.available_permits() + 1 < size
+        *waits <= RARE_WAITS && self.open.available_permits() + 1 == 2 * size && self.running.available() + 1 < size
     }
 
     fn take_idle(&self) -> Option<Pooled> {
@@ -174,35 +171,51 @@ impl Pool {
     ///
     /// A task of its own keeps the connection until the reply has come. So a caller that nobody polls any more keeps none, and
     /// statements that hang do not open more and more of them.
+    ///
+    /// A release does not depend on the caller's thread after the first poll. By then it is sent, or it runs on another thread.
     pub(super) async fn query(self: &Arc<Self>, priority: Priority, statement: &str, parameters: &[&str]) -> Rows {
         let (reply_to, reply) = oneshot::channel();
         let parameters = parameters.iter().map(ToString::to_string).collect();
-        start(self.clone().serve(priority, statement.to_owned(), parameters, reply_to));
+        let at_once = || Some(([Some(self.running.try_enter()?), None], self.take_idle()?));
+        let ready = if priority.is_release { at_once() } else { None };
+        let is_apart = priority.is_release && ready.is_none();
+        let serve = self.clone().serve(priority, ready, statement.to_owned(), parameters, reply_to);
+        if is_apart {
+            spawn_apart(serve)
+        } else {
+            start(serve)
+        }
         reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the async runtime has ended".into())))
     }
 
     async fn serve(
         self: Arc<Self>,
         priority: Priority,
+        ready: Option<(Permits, Pooled)>,
         statement: String,
         parameters: Vec<String>,
         mut reply_to: oneshot::Sender<Rows>,
     ) {
-        let permits = tokio::select! {
-            biased;
-            () = reply_to.closed() => return,
-            permits = self.permits(priority) => permits,
-        };
-        // Connecting goes on if nobody waits any more. Otherwise impatient callers would never get a connection.
-        let pooled = match self.take().await {
-            Ok(pooled) if reply_to.is_closed() => return self.put_back(pooled),
-            Ok(pooled) => pooled,
-            Err(error) => return drop(reply_to.send(Err(PostgresError::NotSent(error.into())))),
+        let (permits, pooled) = match ready {
+            Some(ready) => ready,
+            None => {
+                let permits = tokio::select! {
+                    biased;
+                    () = reply_to.closed() => return,
+                    permits = self.permits(priority) => permits,
+                };
+                // Connecting goes on if nobody waits any more. Otherwise impatient callers would never get a connection.
+                match self.take().await {
+                    Ok(pooled) if reply_to.is_closed() => return self.put_back(pooled),
+                    Ok(pooled) => (permits, pooled),
+                    Err(error) => return drop(reply_to.send(Err(PostgresError::NotSent(error.into())))),
+                }
+            }
         };
         let (env, sent) = (Env::system(), Env::system().now());
         let (token, tls, task) =
             (pooled.session.client.cancel_token(), pooled.session.tls.clone(), pooled.task.clone());
-        let mut run = pin!(self.run(pooled, &statement, &parameters));
+        let mut run = pin!(self.run(pooled, priority, &statement, &parameters));
         let is_given_up = async {
             env.sleep(SUSPECT).await;
             // A NAT that has forgotten this connection has forgotten the idle ones too. A retry needs a new one.
@@ -221,13 +234,18 @@ impl Pool {
         }
     }
 
-    async fn run(&self, mut pooled: Pooled, statement: &str, parameters: &[String]) -> Rows {
+    async fn run(&self, mut pooled: Pooled, priority: Priority, statement: &str, parameters: &[String]) -> Rows {
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
         let (session, is_direct) = (&mut pooled.session, self.is_direct.load(Relaxed));
-        let rows = match is_direct {
-            true => first_column(session.query_prepared(statement, &parameters).await),
-            false => PostgresClient::query(&mut session.client, statement, &parameters).await,
+        let driver = priority.is_release.then(|| session.driver.clone());
+        let query = async {
+            match is_direct {
+                true => first_column(session.query_prepared(statement, &parameters).await),
+                false => PostgresClient::query(&mut session.client, statement, &parameters).await,
+            }
         };
+        // The first poll of the query only passes it to the task of the connection.
+        let (rows, ()) = join(query, async { driver.iter().for_each(Driver::step) }).await;
         let is_usable = match &rows {
             // On a stricter level, a statement fails where it should wait for its turn.
             Err(PostgresError::Refused { code, .. }) if code == "40001" && is_direct => {
@@ -238,10 +256,11 @@ impl Pool {
             // After another error it may still be busy.
             rows => rows.is_ok(),
         };
+        let is_unconfirmed = session.take_unconfirmed();
         if is_usable {
             self.put_back(pooled);
         }
-        rows
+        if is_unconfirmed { Err(PostgresError::NoReply(unconfirmed(self.location()).into())) } else { rows }
     }
 }
 

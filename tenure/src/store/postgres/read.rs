@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::Inner;
 use super::error::{damaged, unexpected};
-use super::pool::Priority;
+use super::gate::Priority;
 use super::row::{Answer, encode, from_hex, sorted_keys};
 use super::verify::transaction_as_holder;
 use crate::base::error::Result;
@@ -24,14 +24,14 @@ const NAMES: &str = "SELECT name FROM @tenure_lock WHERE until > (SELECT (extrac
                      OR hashtext(tableoid || name) IN (SELECT classid::int FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2)";
 
 pub(super) async fn names(store: &Inner) -> Result<Vec<Key>> {
-    sorted_keys(&store.database.query(Priority::Other, NAMES, &[]).await?)
+    sorted_keys(&store.database.query(Priority::OTHER, NAMES, &[]).await?)
 }
 
 /// One result for each key, in one round trip.
 pub(super) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
     let statement = if store.upkeep.has_rule()? { "SELECT @tenure_show($1::json)" } else { ROWS };
     let names = serde_json::Value::from_iter(keys.iter().map(encode)).to_string();
-    let mut rows = store.database.query(Priority::Other, statement, &[&names]).await?.into_iter();
+    let mut rows = store.database.query(Priority::OTHER, statement, &[&names]).await?.into_iter();
     Ok(keys.iter().map(|key| snapshot(key, &rows.next().unwrap_or_default())).collect())
 }
 

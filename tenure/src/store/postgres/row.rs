@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::{damaged, unexpected};
+use super::error::{damaged, holders_elsewhere, unexpected};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Inbox, Micros, Op, Permits, Record, RequestId};
@@ -57,6 +57,10 @@ impl Answer {
         }
         let data = from_hex(&self.data).unwrap_or_default();
         let record = match &*self.holder {
+            // See `tenure_save` in `sql/record.sql`.
+            "-" if data.starts_with(&[0x02, 0xdc]) && data.get(40) == Some(&0xc1) => {
+                return Err(holders_elsewhere(key));
+            }
             "-" => Record::from_bytes(&data),
             holder => RequestId::parse(holder).map(|id| self.held(id, data)),
         };

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::database::{Database, quoted};
 use super::error::{refused, unexpected};
-use super::pool::Priority;
+use super::gate::Priority;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A table `tenure_lock`, as this user sees it.
@@ -25,6 +25,8 @@ pub struct LockTable {
     pub may_lock: bool,
     /// The last migration was this version's.
     pub is_current: bool,
+    /// The server has the rule, of this version or of an earlier one.
+    has_apply: bool,
     /// The user has the same rights on `tenure_request` and its functions.
     pub has_all_rights: bool,
 }
@@ -38,6 +40,7 @@ const TABLES: &str = "
         'may_read', has_any_column_privilege(locks.oid, 'SELECT'),
         'may_lock', may_write AND may_call IS TRUE,
         'is_current', is_current IS TRUE AND requests IS NOT NULL,
+        'has_apply', has_apply IS TRUE AND requests IS NOT NULL,
         'has_all_rights', (has_same AND may_call AND has_table_privilege(requests, 'SELECT')) IS TRUE)::text
     FROM pg_class locks JOIN pg_namespace space ON space.oid = relnamespace,
     LATERAL (SELECT max(oid) AS requests FROM pg_class WHERE relname = 'tenure_request' AND relnamespace = space.oid) tables,
@@ -45,14 +48,15 @@ const TABLES: &str = "
                     bool_and(has_table_privilege(requests, one) OR NOT has_table_privilege(locks.oid, 'UPDATE')) AS has_same
              FROM unnest('{INSERT,UPDATE,DELETE}'::text[]) one) rights,
     LATERAL (SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_call,
-                    bool_or(CASE proname WHEN 'tenure_verify' THEN prosrc LIKE '%tenure_request%' END) AS is_current
+                    bool_or(proname = 'tenure_apply') AS has_apply,
+                    bool_or(CASE proname WHEN 'tenure_acquire' THEN prosrc LIKE '%tenure_refuse%' END) AS is_current
              FROM pg_proc WHERE proname IN ('tenure_verify', 'tenure_acquire', 'tenure_apply') AND pronamespace = space.oid) functions
     WHERE relname = 'tenure_lock'";
 
 impl LockTable {
     /// Whether the server can carry out the rule for this user.
     pub(super) fn has_rule(&self) -> bool {
-        self.is_current && self.has_all_rights
+        self.has_apply && self.has_all_rights
     }
 
     /// Whether the search path leads to this table, and to none of the others.
@@ -63,7 +67,7 @@ impl LockTable {
 
 /// The table in the first of the named schemas that has one, or in the search path. And all other tables.
 pub(super) async fn find(database: &Database, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
-    let rows = database.query(Priority::Other, TABLES, &[]).await?;
+    let rows = database.query(Priority::OTHER, TABLES, &[]).await?;
     let tables = rows.iter().map(|row| serde_json::from_str(row).map_err(|_| unexpected(row)));
     let mut others = tables.collect::<Result<Vec<LockTable>>>()?;
     let rank = |table: &LockTable| {

@@ -9,19 +9,20 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tokio::sync::SemaphorePermit;
 use tokio_postgres::{Client, Error as Failure, Transaction};
 
 use super::client::{PostgresClient, PostgresError};
 use super::connect::Options;
 use super::database::{Connections, Database};
 use super::error::{explain, is_away};
-use super::pool::{Pool, Pooled, Priority};
+use super::gate::Priority;
+use super::pool::{Permits, Pool, Pooled};
 use super::schema::{self, LockTable, set_search_path};
+use super::standby::unconfirmed;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// A commit is durable before it is acknowledged, and nobody waits forever for a row.
-const SETTINGS: &str = "SET synchronous_commit = on; SET lock_timeout = '3s'; \
+/// A commit is durable before it is acknowledged, or it warns that a standby lacks it. Nobody waits forever for a row.
+const SETTINGS: &str = "SET synchronous_commit = on; SET client_min_messages = warning; SET lock_timeout = '3s'; \
                         SET idle_in_transaction_session_timeout = '30s';";
 
 /// A Postgres server. Clones share its connections.
@@ -88,7 +89,8 @@ impl PostgresServer {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoReply`] if the commit was not answered. After any other error, nothing has changed.
+    /// [`ErrorKind::NoReply`] if the commit was not answered, or not confirmed by a synchronous standby. After any other error,
+    /// nothing has changed.
     ///
     /// # Cancel safety
     ///
@@ -107,8 +109,7 @@ impl PostgresServer {
                 value
             }
         };
-        self.0.put_back(pooled);
-        Ok(value)
+        self.finish_write(pooled).map(|()| value)
     }
 
     /// Runs statements that change nothing, or whose effect does not matter when the reply is lost.
@@ -119,6 +120,7 @@ impl PostgresServer {
     pub async fn read<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
         let (_permit, pooled) = self.take().await?;
         let value = work(&pooled.session.client).await.map_err(|error| self.explain(error))?;
+        pooled.session.take_unconfirmed();
         self.0.put_back(pooled);
         Ok(value)
     }
@@ -127,7 +129,8 @@ impl PostgresServer {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoReply`] if it was not answered. After any other error, nothing has changed.
+    /// [`ErrorKind::NoReply`] if it was not answered, or not confirmed by a synchronous standby. After any other error, nothing
+    /// has changed.
     ///
     /// # Cancel safety
     ///
@@ -135,8 +138,7 @@ impl PostgresServer {
     pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
         let (_permit, pooled) = self.take().await?;
         let value = work(&pooled.session.client).await.map_err(|error| self.explain_write(error))?;
-        self.0.put_back(pooled);
-        Ok(value)
+        self.finish_write(pooled).map(|()| value)
     }
 
     /// Checks that the server writes to disk before it answers.
@@ -164,8 +166,14 @@ impl PostgresServer {
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
-    async fn take(&self) -> Result<([Option<SemaphorePermit<'_>>; 2], Pooled)> {
-        Ok((self.0.permits(Priority::Holder).await, self.0.take().await?))
+    async fn take(&self) -> Result<(Permits, Pooled)> {
+        Ok((self.0.permits(Priority::HOLDER).await, self.0.take().await?))
+    }
+
+    fn finish_write(&self, pooled: Pooled) -> Result<()> {
+        let is_unconfirmed = pooled.session.take_unconfirmed();
+        self.0.put_back(pooled);
+        if is_unconfirmed { Err(unconfirmed(self.location())) } else { Ok(()) }
     }
 
     /// Explains an error after which nothing has changed.
@@ -187,7 +195,7 @@ impl PostgresServer {
 #[async_trait]
 impl PostgresClient for PostgresServer {
     async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-        self.0.query(Priority::Holder, statement, parameters).await
+        self.0.query(Priority::HOLDER, statement, parameters).await
     }
 }
 

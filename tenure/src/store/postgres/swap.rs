@@ -1,20 +1,23 @@
 //! The way for a database whose migration lacks the rule: the client applies it, and replaces the row if that is still the same.
 //!
-//! It is safe beside all other clients, but a distant client may have to try many times.
+//! It is safe beside all other clients of such a database, but a distant client may have to try many times.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::database::{in_task, priority};
+use super::database::in_task;
+use super::gate::Priority;
 use super::row::{Answer, Row, encode};
 use super::verify::{TRANSACTION, transaction_as_holder};
 use super::{Inner, listener};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Entry, Micros, Op, Record, Reply, RequestId};
+use crate::record::{Entry, Micros, Op, Outcome, Record, Reply, RequestId};
 
-pub(super) const READ: &str = "SELECT @tenure_read($1)";
+/// In this form, the function of a later migration answers `later`. In the other one, it fails until the store has noticed the migration.
+pub(super) const READ: &str = "SELECT fast FROM @tenure_read($1) fast";
+const READ_AGAIN: &str = "SELECT @tenure_read($1)";
 const REPLACE: &str = "SELECT @tenure_replace($1, $2::bigint, $3::bigint, $4::bigint, nullif($5, ''), nullif($6, '')::bytea, \
                        $7::boolean, $8::json)";
 
@@ -46,7 +49,8 @@ pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answe
         let mut _turn = turn.try_lock().ok();
         if _turn.is_none() {
             _turn = Env::system().timeout(LONGEST_TURN, turn.lock()).await;
-            row = Answer::parse(&store.database.query_one(priority(&op), READ, &[&encode(&key)]).await?)?;
+            row =
+                Answer::parse(&store.database.query_one(Priority::of(&key, &op), READ_AGAIN, &[&encode(&key)]).await?)?;
         }
         replace(&store, &key, &op, row).await
     });
@@ -72,7 +76,10 @@ async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<R
         let next = record.queue.first().filter(|next| is_verified && next.id != op.id());
         messages.extend(next.map(|next| vec![next.inbox.to_string(), format!("wake {}", next.id)]));
         messages.retain(|message| !message[0].is_empty());
-        if is_unchanged(&before, &record, op.id(), reply.now, store.inbox.is_empty()) {
+        // A hold that the row has already may be missing on the standby. Only a write waits for that.
+        if !matches!(reply.outcome, Outcome::Held { .. })
+            && is_unchanged(&before, &record, op.id(), reply.now, store.inbox.is_empty())
+        {
             // The holder knows already that a waiter in the queue wants the lock.
             if before.queue.iter().all(|entry| entry.id != op.id()) {
                 for message in messages {
@@ -89,7 +96,7 @@ async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<R
         let Row { fence, until, holder, data } = Row::of(&record);
         let (version, fence, until) = (row.version.to_string(), fence.to_string(), until.to_string());
         let parameters = [&*encode(key), &version, &fence, &until, &holder, &data, &has_new_holder, &messages];
-        let answer = Answer::parse(&store.database.query_one(priority(op), REPLACE, &parameters).await?)?;
+        let answer = Answer::parse(&store.database.write_one(Priority::of(key, op), REPLACE, &parameters).await?)?;
         if answer.done {
             return Ok(reply);
         }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Inner;
-use super::pool::Priority;
+use super::gate::Priority;
 use super::schema::{self, LockTable};
 use crate::base::env::{Env, Moment, spawn};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -89,9 +89,9 @@ async fn check(Inner { database, upkeep, .. }: &Inner) {
 
 async fn clean(Inner { database, upkeep, .. }: &Inner) {
     let after = upkeep.state().after.clone();
-    let last = database.query_one(Priority::Other, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
+    let last = database.query_one(Priority::OTHER, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
     if after.is_empty() && upkeep.has_rule().unwrap_or(false) {
-        let _ = database.query(Priority::Other, ORPHANS, &[]).await;
+        let _ = database.query(Priority::OTHER, ORPHANS, &[]).await;
     }
     let mut state = upkeep.state();
     // Thousands of names may come and go each second.

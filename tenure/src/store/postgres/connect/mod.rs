@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::error::Error as _;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use futures_util::future::poll_fn;
+use futures_util::future::{join, poll_fn};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::SslMode;
@@ -16,15 +17,19 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Error as Failure, Row, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+pub(super) use self::driver::Driver;
 use self::options::{Host, Target};
 pub(super) use self::options::{MAX_POOL_SIZE, Options, SILENCE};
+use super::client::typed;
 use super::error::explain;
-use crate::base::env::{Env, spawn};
+use super::standby::is_cancelled_wait;
+use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::store::net::dial;
 use crate::store::net::tls::{Tls, Verify};
 
 mod conninfo;
+mod driver;
 mod options;
 
 /// How long an attempt runs alone. It includes TLS and the login.
@@ -35,37 +40,50 @@ pub(super) struct Session {
     pub(super) client: Client,
     /// The task of the connection. It ends by itself once the client is gone and the server has replied.
     pub(super) task: Option<JoinHandle<()>>,
+    pub(super) driver: Driver,
     pub(super) notifications: mpsc::UnboundedReceiver<String>,
     /// For the request that cancels a statement.
     pub(super) tls: MakeRustlsConnect,
     prepared: HashMap<String, Statement>,
+    is_unconfirmed: Arc<AtomicBool>,
 }
 
 impl Session {
     async fn open(config: &Config, tls: MakeRustlsConnect) -> Result<Self, Failure> {
         let (client, mut connection) = config.connect(tls.clone()).await?;
         let (heard, notifications) = mpsc::unbounded_channel();
-        let task = spawn(async move {
+        let is_unconfirmed = Arc::new(AtomicBool::new(false));
+        let warned = is_unconfirmed.clone();
+        let (driver, task) = Driver::spawn(async move {
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
                 match message {
                     Ok(AsyncMessage::Notification(message)) => _ = heard.send(message.payload().to_owned()),
+                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => warned.store(true, Relaxed),
                     Ok(_) => {}
                     Err(error) => return tracing::debug!(%error, "a connection to Postgres ended"),
                 }
             }
         });
-        Ok(Self { client, task, notifications, tls, prepared: HashMap::new() })
+        Ok(Self { client, task, driver, notifications, tls, prepared: HashMap::new(), is_unconfirmed })
+    }
+
+    /// Whether a commit since the last call has stopped waiting for a synchronous standby. The warning comes before the reply.
+    pub(super) fn take_unconfirmed(&self) -> bool {
+        self.is_unconfirmed.swap(false, Relaxed)
     }
 
     /// Runs a statement whose parameters are text, and keeps it prepared.
     pub(super) async fn query_prepared(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
-        if !self.prepared.contains_key(statement) {
-            let types = vec![Type::TEXT; parameters.len()];
-            let prepared = self.client.prepare_typed(statement, &types).await?;
-            self.prepared.insert(statement.to_owned(), prepared);
+        if let Some(prepared) = self.prepared.get(statement) {
+            let parameters = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync));
+            return self.client.query(prepared, &parameters.collect::<Vec<_>>()).await;
         }
-        let parameters = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync));
-        self.client.query(&self.prepared[statement], &parameters.collect::<Vec<_>>()).await
+        // The first run does not wait for the preparation.
+        let (values, types) = (typed(parameters), vec![Type::TEXT; parameters.len()]);
+        let (rows, prepared) =
+            join(self.client.query_typed(statement, &values), self.client.prepare_typed(statement, &types)).await;
+        self.prepared.extend(prepared.map(|prepared| (statement.to_owned(), prepared)));
+        rows
     }
 
     async fn is(&self, target: Target) -> Result<bool, Failure> {

@@ -1,9 +1,8 @@
 
--- Between a lock's record in tenure_lock.data and its rows in tenure_request.
+-- Between the forms of a lock: its row in tenure_lock, its rows in tenure_request, and its record in MessagePack.
 --
--- Clients of `tenure_replace` know only the record, which is MessagePack. It has all holders, so these clients exclude the others.
--- Of the queue it has their own requests and the first waiter, so it does not grow with the queue. `tenure_save` writes numbers of
--- fixed width, and appends its state. A record in any other form is a client's, and the next operation imports it.
+-- Clients read records, which `tenure_show` packs for them. Where the server lacked the rule, clients have also written records
+-- into tenure_lock.data. The next operation on such a lock imports its record.
 
 CREATE OR REPLACE FUNCTION tenure_number(bytes bytea) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS
 $$ BEGIN RETURN ('x' || lpad(encode(bytes, 'hex'), 16, '0'))::bit(64)::bigint; END $$;
@@ -19,7 +18,7 @@ BEGIN
         || E'\\xc6' || int4send(length(one.meta)) || one.meta;
 END $$;
 
-CREATE OR REPLACE FUNCTION tenure_pack_record(state tenure_state, holders tenure_request[], queue tenure_request[],
+CREATE OR REPLACE FUNCTION tenure_pack_record(state tenure_lock_state, holders tenure_request[], queue tenure_request[],
                                               tombstones tenure_request[]) RETURNS bytea LANGUAGE plpgsql STABLE AS $$
 DECLARE
     parts bytea[] := ARRAY[E'\\x02dc0007cf' || int8send(state.fence) || E'\\xcf' || int8send(state.capacity)
@@ -105,26 +104,40 @@ EXCEPTION WHEN data_exception THEN
     requests := NULL;
 END $$;
 
--- The state that `tenure_save` wrote. If somebody else wrote the row last, `waiters` is NULL.
-CREATE OR REPLACE FUNCTION tenure_load(entry tenure_lock, clock bigint, OUT state tenure_state) LANGUAGE plpgsql STABLE AS $$
+-- The state that `tenure_save` wrote. If a client or a fast function wrote the row last, `waiters` is NULL. If the rule of an
+-- earlier version wrote it, only the counts of the holders are NULL.
+CREATE OR REPLACE FUNCTION tenure_state_of(entry tenure_lock, clock bigint, OUT state tenure_lock_state) LANGUAGE plpgsql STABLE AS $$
 DECLARE
     tail bytea;
 BEGIN
     IF entry.holder IS NULL AND substr(entry.data, 1, 2) = E'\\x02dc' AND substr(entry.data, 33, 8) = int8send(entry.until) THEN
-        tail := substr(entry.data, length(entry.data) - 42);
+        tail := substr(entry.data, length(entry.data) - 66);
         state := ROW(entry.name, clock, entry.fence, tenure_number(substr(entry.data, 15, 8)),
                      CASE WHEN entry.until > clock THEN tenure_number(substr(entry.data, 24, 8)) ELSE 0 END, entry.until,
-                     tenure_number(substr(tail, 1, 8)), tenure_number(substr(tail, 9, 8)), tenure_number(substr(tail, 17, 8)),
-                     tenure_number(substr(tail, 25, 8)), get_byte(tail, 32) = 1, get_byte(tail, 33) = 1, get_byte(tail, 34) = 1,
-                     tenure_number(substr(tail, 36, 8)), false, NULL, NULL, NULL)::tenure_state;
+                     CASE substr(tail, 60) WHEN int8send(1) THEN tenure_number(substr(tail, 1, 8)) END,
+                     CASE substr(tail, 60) WHEN int8send(1) THEN tenure_number(substr(tail, 9, 8)) END,
+                     CASE substr(tail, 60) WHEN int8send(1) THEN tenure_number(substr(tail, 17, 8)) END,
+                     tenure_number(substr(tail, 25, 8)), tenure_number(substr(tail, 33, 8)), tenure_number(substr(tail, 41, 8)),
+                     tenure_number(substr(tail, 49, 8)), get_byte(tail, 57) = 1, get_byte(tail, 58) = 1,
+                     false, NULL, NULL)::tenure_lock_state;
     ELSE
-        state := ROW(entry.name, clock, entry.fence, 0, 0, entry.until, NULL, 0, 0, 0, true, true, false, 0,
-                     false, NULL, NULL, NULL)::tenure_state;
+        state := ROW(entry.name, clock, entry.fence, 0, 0, entry.until, NULL, NULL, NULL, NULL, 0, 0, 0, true, false,
+                     false, NULL, NULL)::tenure_lock_state;
     END IF;
 END $$;
 
+-- Counts the holders anew. The holds of one owner take as many permits as the largest of them.
+CREATE OR REPLACE FUNCTION tenure_count(INOUT state tenure_lock_state) LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT coalesce(sum(holds), 0), coalesce(sum(most), 0), coalesce(max(place), 0) INTO state.holders, state.taken, state.last_grant
+    FROM (
+        SELECT count(*) FILTER (WHERE until <> 0) AS holds, max(permits) AS most, max(place) AS place
+        FROM tenure_request WHERE name = state.name AND role = 'holder' GROUP BY owner, CASE WHEN owner IS NULL THEN key END
+    ) owners;
+END $$;
+
 -- Makes tenure_request agree with a row that somebody else wrote. `waiters` stays NULL if the row is damaged.
-CREATE OR REPLACE FUNCTION tenure_import(INOUT state tenure_state, entry tenure_lock) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_import(INOUT state tenure_lock_state, entry tenure_lock) LANGUAGE plpgsql AS $$
 DECLARE
     requests tenure_request[] := '{}';
     one tenure_request;
@@ -175,20 +188,20 @@ BEGIN
 END $$;
 
 -- Writes the lock's row. A free lock and a lone exclusive holder get the forms that the fast functions know.
-CREATE OR REPLACE FUNCTION tenure_save(state tenure_state, caller text) RETURNS void LANGUAGE plpgsql AS $$
+--
+-- Every other lock gets its state, in the layout of the earlier rule, whose migration may run again: the beginning of a record, and
+-- numbers at the end. A record without all holders would let a client in that applies the rule itself. So the record is only
+-- complete for up to one holder. With more, it breaks off with 0xc1, which is no MessagePack.
+CREATE OR REPLACE FUNCTION tenure_save(state tenure_lock_state, caller text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    holders tenure_request[];
-    queue tenure_request[];
-    tombstones tenure_request[];
     head tenure_request;
     one tenure_request;
     last_use bigint;
+    beginning bytea;
 BEGIN
-    FOR one IN SELECT * FROM tenure_request WHERE name = state.name AND role = 'holder' ORDER BY place LOOP
-        CONTINUE WHEN one.until = 0;
-        holders := array_append(holders, one);
-        state.is_whole := state.is_whole OR one.permits = one.capacity;
-    END LOOP;
+    IF state.holders = 1 THEN
+        SELECT * INTO one FROM tenure_request WHERE name = state.name AND role = 'holder' AND until <> 0 LIMIT 1;
+    END IF;
     SELECT until INTO last_use FROM tenure_request WHERE name = state.name AND until > 0 AND until >= state.clock
     ORDER BY until DESC LIMIT 1;
 
@@ -196,7 +209,6 @@ BEGIN
         SELECT * INTO head FROM tenure_request WHERE name = state.name AND role = 'waiter' AND place >= state.first_place
         ORDER BY place LIMIT 1;
         state.first_place := coalesce(head.place, state.first_place);
-        queue := CASE WHEN FOUND THEN ARRAY[head] END;
         -- Nobody notifies of the end of a transaction. The waiter's next reply tells it to ask often.
         IF state.is_stalled AND head.id <> caller AND head.inbox <> '' THEN
             PERFORM pg_notify(head.inbox, 'wake ' || head.id);
@@ -218,29 +230,26 @@ BEGIN
         END IF;
     END IF;
 
-    IF state.has_copies THEN
-        SELECT queue || array_agg(other ORDER BY place) FILTER (WHERE role = 'waiter' AND id <> head.id),
-               array_agg(other) FILTER (WHERE role = 'tombstone'), count(*) > 0
-        INTO queue, tombstones, state.has_copies
-        FROM tenure_request other WHERE name = state.name AND until > 0 AND until >= state.clock AND is_copied AND role <> 'holder';
-    END IF;
     -- The row remembers the fence in any case. The retention only says for how long readers see it.
     state.expires := coalesce(last_use + state.retention, least(state.expires, state.clock + state.retention));
+    beginning := tenure_pack_record(state, CASE WHEN one.key IS NOT NULL THEN ARRAY[one] END, NULL, NULL);
+    -- The last number says that the counts of the holders are there.
     UPDATE tenure_lock SET version = version + 1, fence = state.fence, until = state.expires, holder = NULL,
-        data = tenure_pack_record(state, holders, queue, tombstones)
-            || (int8send(state.waiters) || int8send(state.first_place) || int8send(state.last_place) || int8send(state.clock)
-                || boolsend(state.has_copies) || boolsend(state.is_whole) || boolsend(state.is_stalled) || int8send(0))
+        data = CASE WHEN state.holders > 1 THEN substr(beginning, 1, 40) || E'\\xc1' ELSE beginning END
+            || int8send(state.holders) || int8send(state.taken) || int8send(state.last_grant)
+            || int8send(state.waiters) || int8send(state.first_place) || int8send(state.last_place) || int8send(state.clock)
+            || boolsend(false) || boolsend(state.is_whole) || boolsend(state.is_stalled) || int8send(1)
     WHERE name = state.name;
 END $$;
 
--- For each lock, with `;` between them: its row, a record of what the row may lack, and the transactions that have verified it.
--- The holders in that record are those that have ended. It only reads, and all from one snapshot.
+-- For each lock, with `;` between them: its row with a record of its holders, a record of the other requests, and the transactions
+-- that have verified it. The holders in the second record are those that have ended. It only reads, and all from one snapshot.
 CREATE OR REPLACE FUNCTION tenure_show(names json) RETURNS SETOF text
 LANGUAGE plpgsql STABLE SET enable_seqscan = off SET lock_timeout = '3s' AS $$
 DECLARE
     lock_name text;
     entry tenure_lock;
-    state tenure_state;
+    state tenure_lock_state;
     clock bigint := tenure_now();
     rest bytea;
     verifiers jsonb;
@@ -255,12 +264,17 @@ BEGIN
         SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
         rest := NULL;
         IF FOUND AND (entry.holder IS NULL OR EXISTS (SELECT FROM tenure_request WHERE name = lock_name AND until > 0)) THEN
-            state := tenure_load(entry, clock);
+            state := tenure_state_of(entry, clock);
             SELECT tenure_pack_record(state,
                 ARRAY(SELECT held FROM tenure_request held WHERE name = lock_name AND role = 'holder' AND until <= clock),
                 array_agg(one ORDER BY place) FILTER (WHERE role = 'waiter'), array_agg(one) FILTER (WHERE role = 'tombstone'))
             INTO rest FROM tenure_request one
             WHERE name = lock_name AND until > 0 AND until > clock AND (state.waiters IS NOT NULL OR NOT is_copied);
+            IF state.waiters IS NOT NULL THEN
+                entry.data := tenure_pack_record(state, ARRAY(
+                    SELECT held FROM tenure_request held WHERE name = lock_name AND role = 'holder' AND until > clock ORDER BY place
+                ), NULL, NULL);
+            END IF;
         END IF;
         RETURN NEXT concat(tenure_reply(false, clock, entry), E';\\x', encode(rest, 'hex'), ';',
                            verifiers->>hashtext('tenure_lock'::regclass::oid || lock_name)::text);

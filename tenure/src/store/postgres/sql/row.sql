@@ -1,4 +1,5 @@
 -- Functions on a lock's row alone. Clients of earlier versions call them too, so their parameters and replies stay as they are.
+-- The reply `later` sends a client to `tenure_apply`.
 
 -- Functions in `plpgsql` are several times as fast as those in `sql`, because the server keeps their plans.
 CREATE OR REPLACE FUNCTION tenure_now() RETURNS bigint LANGUAGE plpgsql VOLATILE AS
@@ -16,15 +17,21 @@ BEGIN
                      coalesce(entry.until, 0), coalesce(entry.holder, '-'), coalesce(E'\\x' || encode(entry.data, 'hex'), '-'));
 END $$;
 
-CREATE OR REPLACE FUNCTION tenure_read(lock_name text) RETURNS text
-LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET lock_timeout = '3s' AS $$
-DECLARE
-    entry tenure_lock;
-    clock bigint := tenure_now();
+-- Refuses a client that would apply the rule itself: the row does not tell it of all holders. The version without `tenure_apply`
+-- begins each of its statements with `SELECT tenure_`.
+CREATE OR REPLACE FUNCTION tenure_refuse(code text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
-    RETURN tenure_reply(false, clock, entry);
+    RAISE 'this client is too old for the tables, which a later version of tenure has migrated. Update tenure in this program'
+    USING ERRCODE = code;
 END $$;
+
+-- The version after that calls these two in the same way, until it notices the migration. Their code makes it try again.
+CREATE OR REPLACE FUNCTION tenure_read(lock_name text) RETURNS text LANGUAGE plpgsql AS
+$$ BEGIN RETURN CASE WHEN strpos(current_query(), ') fast') > 0 THEN 'later' ELSE tenure_refuse('55P03') END; END $$;
+
+CREATE OR REPLACE FUNCTION tenure_replace(lock_name text, old bigint, new_fence bigint, new_until bigint, new_holder text,
+                                          new_data bytea, has_new_holder boolean, notifications json) RETURNS text
+LANGUAGE plpgsql AS $$ BEGIN RETURN tenure_refuse('55P03'); END $$;
 
 -- A fence that a process has given out itself, unless it is not from one of our clients.
 CREATE OR REPLACE FUNCTION tenure_fence(last bigint, new bigint, clock bigint) RETURNS bigint
@@ -38,7 +45,10 @@ DECLARE
     entry tenure_lock;
     clock bigint := tenure_now();
 BEGIN
-    PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+    IF starts_with(current_query(), 'SELECT tenure_') THEN
+        RETURN tenure_refuse('TN002');
+    END IF;
+    PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') IN ('off', 'local');
     PERFORM FROM tenure_lock WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED;
     IF FOUND THEN
         UPDATE tenure_lock
@@ -47,7 +57,7 @@ BEGIN
         WHERE name = lock_name RETURNING * INTO entry;
         RETURN tenure_reply(true, clock, entry);
     END IF;
-    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
+    PERFORM FROM tenure_lock WHERE name = lock_name;
     IF NOT FOUND THEN
         INSERT INTO tenure_lock VALUES (lock_name, clock, greatest(clock, tenure_deleted_fence() + 1),
                                         clock + ttl, id, new_data)
@@ -55,9 +65,8 @@ BEGIN
         IF FOUND THEN
             RETURN tenure_reply(true, clock, entry);
         END IF;
-        SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
     END IF;
-    RETURN tenure_reply(false, clock, entry);
+    RETURN 'later';
 END $$;
 
 -- Renews the hold of the only holder, or releases it if `ttl` is -1.
@@ -67,21 +76,20 @@ DECLARE
     entry tenure_lock;
     clock bigint := tenure_now();
 BEGIN
+    IF starts_with(current_query(), 'SELECT tenure_') THEN
+        RETURN tenure_refuse('TN002');
+    END IF;
     IF ttl < 0 THEN
         UPDATE tenure_lock
         SET version = version + 1, fence = tenure_fence(fence, new_fence, clock), until = 0, holder = NULL, data = NULL
         WHERE name = lock_name AND holder = id AND until > clock RETURNING * INTO entry;
     ELSE
-        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') IN ('off', 'local');
         UPDATE tenure_lock
         SET version = version + 1, fence = tenure_fence(fence, new_fence, clock), until = greatest(until, clock + ttl)
         WHERE name = lock_name AND holder = id AND until > clock RETURNING * INTO entry;
     END IF;
-    IF FOUND THEN
-        RETURN tenure_reply(true, clock, entry);
-    END IF;
-    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
-    RETURN tenure_reply(false, clock, entry);
+    RETURN CASE WHEN FOUND THEN tenure_reply(true, clock, entry) ELSE 'later' END;
 END $$;
 
 -- Whether a transaction has verified the lock. The caller has locked the row against all other writers.
@@ -94,55 +102,14 @@ BEGIN
     RETURN NOT FOUND;
 END $$;
 
--- Replaces a row that still has the version `old`, 0 for a missing row. It does not if the new row has a new holder and
--- a transaction has verified the lock: then the reply has the same version.
-CREATE OR REPLACE FUNCTION tenure_replace(lock_name text, old bigint, new_fence bigint, new_until bigint, new_holder text,
-                                          new_data bytea, has_new_holder boolean, notifications json) RETURNS text
-LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '3s' AS $$
-DECLARE
-    entry tenure_lock;
-    clock bigint := tenure_now();
-    is_open boolean := false;
-BEGIN
-    PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
-    IF old = 0 THEN
-        -- The row may have been deleted since it was looked for, with a later fence.
-        IF new_fence >= tenure_deleted_fence() + has_new_holder::int THEN
-            INSERT INTO tenure_lock VALUES (lock_name, clock, new_fence, new_until, new_holder, new_data)
-            ON CONFLICT DO NOTHING RETURNING * INTO entry;
-            is_open := FOUND;
-        END IF;
-    ELSE
-        SELECT * INTO entry FROM tenure_lock WHERE name = lock_name FOR NO KEY UPDATE;
-        IF entry.version = old THEN
-            is_open := CASE WHEN has_new_holder THEN NOT tenure_is_verified(lock_name) ELSE true END;
-        ELSIF entry.holder IS NULL AND substr(entry.data, 1, 2) = E'\\x02dc' THEN
-            -- This client would always lose against `tenure_apply`. So it sets `yield_until`, at the end of the record.
-            UPDATE tenure_lock SET data = overlay(data PLACING int8send(tenure_now() + 250000) FROM length(data) - 7)
-            WHERE name = lock_name;
-        END IF;
-        IF is_open THEN
-            UPDATE tenure_lock
-            SET version = version + 1, fence = new_fence, until = new_until, holder = new_holder, data = new_data
-            WHERE name = lock_name RETURNING * INTO entry;
-        END IF;
-    END IF;
-    IF is_open THEN
-        -- Earlier versions wake a waiter with a grant of the fence 1, which it could take for a hold.
-        PERFORM pg_notify(one->>0, CASE WHEN one->>1 LIKE 'granted % 1' THEN 'wake ' || split_part(one->>1, ' ', 2) ELSE one->>1 END)
-        FROM json_array_elements(notifications) one WHERE one->>0 <> '';
-        RETURN tenure_reply(true, clock, entry);
-    END IF;
-    SELECT * INTO entry FROM tenure_lock WHERE name = lock_name;
-    RETURN tenure_reply(false, clock, entry);
-END $$;
-
--- Keeps the permits of this holder from everybody else until the transaction ends.
+-- Keeps the permits of this holder from everybody else until the transaction ends. The client looks for the holder in the reply.
 CREATE OR REPLACE FUNCTION tenure_verify(lock_name text, id text) RETURNS text
 LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
     entry tenure_lock;
     clock bigint := tenure_now();
+    own tenure_request;
+    latest record;
     marks text := coalesce(current_setting('tenure.marks', true), '');
 BEGIN
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
@@ -153,12 +120,19 @@ BEGIN
     SELECT * INTO entry FROM tenure_lock
     WHERE name = lock_name AND until > clock AND (holder = id OR holder IS NULL) FOR KEY SHARE;
     IF FOUND AND entry.holder IS NULL AND substr(entry.data, 1, 2) = E'\\x02dc' THEN
-        -- `tenure_apply` grants the other permits meanwhile. It finds those that it must not grant by their locked rows.
-        -- An exclusive holder needs no such lock. It may have become the lone holder just now, and lost its row.
-        PERFORM WHERE EXISTS (SELECT FROM tenure_request WHERE key = tenure_verify.id || lock_name AND permits = capacity)
-            OR EXISTS (SELECT FROM tenure_lock WHERE name = lock_name AND holder = id);
-        IF NOT FOUND THEN
-            PERFORM FROM tenure_request WHERE key = tenure_verify.id || lock_name AND fence > 0 FOR KEY SHARE;
+        -- It may have become the lone holder just now, and lost its row. So one statement looks at both tables.
+        SELECT (SELECT one FROM tenure_request one WHERE key = tenure_verify.id || lock_name AND permits = capacity) AS own,
+               (SELECT one FROM tenure_lock one WHERE name = lock_name AND holder = id) AS lone INTO latest;
+        own := latest.own;
+        IF (latest.lone).name IS NOT NULL THEN
+            entry := latest.lone;
+        ELSE
+            -- `tenure_apply` grants the other permits meanwhile. It finds those that it must not grant by their locked rows.
+            -- An exclusive holder needs no such lock.
+            IF own.key IS NULL THEN
+                SELECT * INTO own FROM tenure_request WHERE key = tenure_verify.id || lock_name AND fence > 0 FOR KEY SHARE;
+            END IF;
+            entry.data := tenure_pack_record(tenure_state_of(entry, clock), CASE own.role WHEN 'holder' THEN ARRAY[own] END, NULL, NULL);
         END IF;
     END IF;
     IF NOT FOUND THEN

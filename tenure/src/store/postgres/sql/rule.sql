@@ -1,50 +1,58 @@
 
 -- The rule, with the steps of record/rule.rs. `tenure_apply` locks the lock's row first, so the server orders all operations.
 
--- Step 1: removes what has expired. A holder's row stays for as long as a verified transaction has locked it.
-CREATE OR REPLACE FUNCTION tenure_sweep(INOUT state tenure_state) LANGUAGE plpgsql AS $$
+-- How many permits an owner holds, and its latest fence. Zero if it holds nothing.
+CREATE OR REPLACE FUNCTION tenure_held_by(lock_name text, wanted_owner bytea, OUT own_permits bigint, OUT own_fence bigint)
+LANGUAGE plpgsql AS $$
+BEGIN
+    own_permits := 0;
+    IF wanted_owner IS NOT NULL THEN
+        SELECT coalesce(max(permits) FILTER (WHERE role = 'holder'), 0), max(fence) INTO own_permits, own_fence
+        FROM tenure_request WHERE name = lock_name AND owner = wanted_owner;
+    END IF;
+END $$;
+
+-- Ends a hold. Its row stays, and keeps its permits, for as long as a verified transaction has locked it.
+CREATE OR REPLACE FUNCTION tenure_end_hold(INOUT state tenure_lock_state, hold tenure_request) LANGUAGE plpgsql AS $$
+BEGIN
+    DELETE FROM tenure_request WHERE key = (SELECT key FROM tenure_request WHERE key = hold.key FOR UPDATE SKIP LOCKED);
+    IF NOT FOUND THEN
+        UPDATE tenure_request SET until = 0, owner = NULL WHERE key = hold.key;
+        state.is_stalled := state.is_stalled OR FOUND;
+        state.taken := state.taken + CASE WHEN FOUND THEN hold.permits ELSE 0 END;
+    END IF;
+    state.holders := state.holders - (hold.until <> 0)::int;
+    state.taken := state.taken - greatest(hold.permits - (tenure_held_by(state.name, hold.owner)).own_permits, 0);
+END $$;
+
+-- Step 1: removes what has expired.
+CREATE OR REPLACE FUNCTION tenure_sweep(INOUT state tenure_lock_state) LANGUAGE plpgsql AS $$
+DECLARE
+    hold tenure_request;
 BEGIN
     WITH gone AS (
         DELETE FROM tenure_request
         WHERE name = state.name AND until > 0 AND until BETWEEN state.swept AND state.clock AND role <> 'holder' RETURNING role
     )
     SELECT state.waiters - count(*) INTO state.waiters FROM gone WHERE role = 'waiter';
-    DELETE FROM tenure_request WHERE key = ANY (ARRAY(
-        SELECT key FROM tenure_request WHERE name = state.name AND role = 'holder' AND until <= state.clock FOR UPDATE SKIP LOCKED
-    ));
-    UPDATE tenure_request SET until = 0, owner = NULL WHERE name = state.name AND role = 'holder' AND until <= state.clock;
-    state.is_stalled := FOUND;
+    state.is_stalled := false;
+    FOR hold IN SELECT * FROM tenure_request WHERE name = state.name AND until > 0 AND until BETWEEN state.swept AND state.clock
+                UNION ALL SELECT * FROM tenure_request WHERE name = state.name AND until = 0 LOOP
+        state := tenure_end_hold(state, hold);
+    END LOOP;
 END $$;
 
--- Sets `granted_fence` and `granted_place` for a new holder, or the fence to NULL if its permits are not free.
-CREATE OR REPLACE FUNCTION tenure_admit(INOUT state tenure_state, new_owner bytea, wanted bigint, least_fence bigint)
+-- Counts a new holder, and sets `granted_fence`. That is NULL if its permits are not free.
+CREATE OR REPLACE FUNCTION tenure_admit(INOUT state tenure_lock_state, new_owner bytea, wanted bigint, least_fence bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
-    one record;
-    previous bytea;
-    taken bigint := 0;
-    own_permits bigint;
-    own_fence bigint;
+    held record := tenure_held_by(state.name, new_owner);
 BEGIN
     state.granted_fence := NULL;
-    state.granted_place := 1;
-    FOR one IN SELECT owner, permits, fence, place FROM tenure_request WHERE name = state.name AND role = 'holder'
-               ORDER BY owner, permits DESC LOOP
-        IF one.owner = new_owner THEN
-            own_permits := greatest(own_permits, one.permits);
-            own_fence := greatest(own_fence, one.fence);
-        ELSIF (one.owner = previous) IS NOT TRUE THEN
-            -- The holds of one owner take as many permits as the largest of them.
-            taken := taken + one.permits;
-        END IF;
-        previous := one.owner;
-        state.granted_place := greatest(state.granted_place, one.place + 1);
-    END LOOP;
-    IF taken + wanted > state.capacity THEN
+    IF state.taken - held.own_permits + wanted > state.capacity THEN
         RETURN;
-    ELSIF own_permits >= wanted THEN
-        state.granted_fence := own_fence;
-        RETURN;
+    ELSIF held.own_permits >= wanted THEN
+        state.granted_fence := held.own_fence;
     ELSIF NOT tenure_is_verified(state.name) THEN
         state.is_whole := false;
     -- The migration of an earlier version brings back a `tenure_verify` that does not lock its request.
@@ -53,12 +61,18 @@ BEGIN
         state.is_stalled := true;
         RETURN;
     END IF;
-    state.fence := greatest(state.fence + 1, least_fence);
-    state.granted_fence := state.fence;
+    IF state.granted_fence IS NULL THEN
+        state.fence := greatest(state.fence + 1, least_fence);
+        state.granted_fence := state.fence;
+    END IF;
+    state.holders := state.holders + 1;
+    state.taken := state.taken + greatest(wanted - held.own_permits, 0);
+    state.last_grant := state.last_grant + 1;
+    state.is_whole := state.is_whole OR wanted = state.capacity;
 END $$;
 
 -- Step 2: grants the lock to waiters for as long as the first one fits.
-CREATE OR REPLACE FUNCTION tenure_grant(INOUT state tenure_state, caller text) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_grant(INOUT state tenure_lock_state, caller text) LANGUAGE plpgsql AS $$
 DECLARE
     head tenure_request;
 BEGIN
@@ -72,12 +86,11 @@ BEGIN
         END IF;
         state := tenure_admit(state, head.owner, head.permits, state.clock);
         EXIT WHEN state.granted_fence IS NULL;
-        UPDATE tenure_request SET role = 'holder', since = state.clock, fence = state.granted_fence, place = state.granted_place
+        UPDATE tenure_request SET role = 'holder', since = state.clock, fence = state.granted_fence, place = state.last_grant
         WHERE key = head.key;
         state.waiters := state.waiters - 1;
         state.first_place := head.place;
-        -- A client of an earlier version relies on the notification alone. Others confirm it, and wait for the disk then.
-        state.needs_disk := state.needs_disk OR head.is_copied;
+        -- The waiter confirms the grant, and waits for the disk then.
         IF head.id <> caller AND head.inbox <> '' THEN
             PERFORM pg_notify(head.inbox, concat_ws(' ', 'granted', head.id, state.granted_fence));
         END IF;
@@ -86,7 +99,7 @@ BEGIN
 END $$;
 
 -- The outcome for a request at that place behind at most `others`. Far back in the queue, an upper bound saves the counting.
-CREATE OR REPLACE FUNCTION tenure_busy(state tenure_state, own_place bigint, others bigint) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_busy(state tenure_lock_state, own_place bigint, others bigint) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     ahead bigint := others;
     next_expiry bigint;
@@ -103,22 +116,17 @@ BEGIN
 END $$;
 
 -- Step 3, for a request that does not hold the lock. `own` is its row, if it waits.
-CREATE OR REPLACE FUNCTION tenure_on_acquire(INOUT state tenure_state, op tenure_op, own tenure_request) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_on_acquire(INOUT state tenure_lock_state, op tenure_operation, own tenure_request) LANGUAGE plpgsql AS $$
 DECLARE
-    holders bigint;
-    owners bytea[];
-    is_reentry boolean;
+    is_reentry boolean := (tenure_held_by(state.name, op.owner)).own_permits > 0;
     other tenure_request;
     fresh tenure_request := ROW(op.id || op.name, op.name, op.id, 'waiter', greatest(own.until, state.clock + op.queue_ttl), false,
                                 coalesce(own.place, state.last_place + 1), op.owner, op.permits, op.capacity,
                                 coalesce(own.since, state.clock), 0, op.inbox, op.meta)::tenure_request;
 BEGIN
-    SELECT count(*), array_agg(owner) INTO holders, owners FROM tenure_request
-    WHERE name = state.name AND role = 'holder' AND until <> 0;
-    is_reentry := (op.owner = ANY (owners)) IS TRUE;
-    IF holders + state.waiters > 0 AND state.capacity <> op.capacity THEN
+    IF state.holders + state.waiters > 0 AND state.capacity <> op.capacity THEN
         state.outcome := 'mismatch ' || state.capacity;
-    ELSIF own.key IS NULL AND holders + state.waiters >= 10000 THEN
+    ELSIF own.key IS NULL AND state.holders + state.waiters >= 10000 THEN
         state.outcome := 'full';
     ELSIF own.key IS NULL AND op.owner IS NOT NULL THEN
         SELECT 'owner_limit' INTO state.outcome FROM tenure_request WHERE name = state.name AND owner = op.owner
@@ -139,7 +147,7 @@ BEGIN
         state.waiters := state.waiters - 1;
     END IF;
     IF state.granted_fence IS NOT NULL THEN
-        INSERT INTO tenure_request VALUES (fresh.key, op.name, op.id, 'holder', state.clock + op.ttl, false, state.granted_place,
+        INSERT INTO tenure_request VALUES (fresh.key, op.name, op.id, 'holder', state.clock + op.ttl, false, state.last_grant,
                                            op.owner, op.permits, op.capacity, state.clock, state.granted_fence, op.inbox, op.meta);
         state.retention := op.retention;
         state.outcome := concat_ws(' ', 'held', state.granted_fence, state.clock + op.ttl, state.waiters);
@@ -149,7 +157,7 @@ BEGIN
     IF is_reentry THEN
         SELECT * INTO other FROM tenure_request WHERE name = state.name AND role = 'waiter' AND place >= state.first_place
         ORDER BY place LIMIT 1;
-        IF other.owner <> op.owner AND other.owner = ANY (owners) THEN
+        IF other.owner <> op.owner AND (tenure_held_by(state.name, other.owner)).own_permits > 0 THEN
             state.outcome := 'deadlock';
             RETURN;
         END IF;
@@ -165,7 +173,15 @@ BEGIN
     state.waiters := state.waiters + (op.queue_ttl > 0)::int;
     -- Each notification wakes all listeners of the database. The holder knows of a longer queue already.
     IF state.outcome LIKE 'busy 0 %' THEN
-        SELECT * INTO other FROM tenure_request WHERE name = state.name AND role = 'holder' ORDER BY place LIMIT 1;
+        SELECT * INTO other FROM tenure_request WHERE name = state.name AND role = 'holder' LIMIT 1;
+        IF NOT FOUND AND state.taken > 0 THEN
+            -- Somebody has deleted the rows by hand.
+            state := tenure_count(state);
+        ELSIF other.owner IS NOT NULL THEN
+            -- If a holder is exclusive, all holders have its owner.
+            SELECT * INTO other FROM tenure_request WHERE name = state.name AND owner = other.owner
+            ORDER BY role <> 'holder', place LIMIT 1;
+        END IF;
         IF other.permits = state.capacity AND other.inbox <> '' THEN
             PERFORM pg_notify(other.inbox, 'wanted ' || other.id);
         END IF;
@@ -173,7 +189,7 @@ BEGIN
 END $$;
 
 -- Step 3, for a holder that renews, or asks for the lock again.
-CREATE OR REPLACE FUNCTION tenure_on_extend(INOUT state tenure_state, op tenure_op, own tenure_request) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_on_extend(INOUT state tenure_lock_state, op tenure_operation, own tenure_request) LANGUAGE plpgsql AS $$
 BEGIN
     IF op.verb = 'acquire' AND op.fence > state.fence
         OR op.verb = 'renew' AND op.fence > own.fence AND op.fence <= greatest(state.clock, state.fence + 1000000) THEN
@@ -187,34 +203,29 @@ BEGIN
 END $$;
 
 -- Step 3, for a release.
-CREATE OR REPLACE FUNCTION tenure_on_release(INOUT state tenure_state, op tenure_op, own tenure_request) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_on_release(INOUT state tenure_lock_state, op tenure_operation, own tenure_request) LANGUAGE plpgsql AS $$
 BEGIN
     IF own.role = 'holder' THEN
         state.fence := tenure_fence(state.fence, op.fence, state.clock);
         -- A crash must not bring back a lock that somebody broke.
         state.needs_disk := state.needs_disk OR op.ttl > 0;
-        DELETE FROM tenure_request WHERE key = (SELECT key FROM tenure_request WHERE key = own.key FOR UPDATE SKIP LOCKED);
-        IF NOT FOUND THEN
-            UPDATE tenure_request SET until = 0, owner = NULL WHERE key = own.key;
-            state.is_stalled := true;
-        END IF;
+        state := tenure_end_hold(state, own);
     ELSIF own.role = 'waiter' THEN
         DELETE FROM tenure_request WHERE key = own.key;
         state.waiters := state.waiters - 1;
     END IF;
     IF op.ttl > 0 THEN
-        INSERT INTO tenure_request VALUES ('-' || op.id || op.name, op.name, op.id, 'tombstone', state.clock + op.ttl, own.is_copied IS TRUE)
+        INSERT INTO tenure_request VALUES ('-' || op.id || op.name, op.name, op.id, 'tombstone', state.clock + op.ttl, false)
         ON CONFLICT (key) DO UPDATE SET until = greatest(tenure_request.until, excluded.until);
-        state.has_copies := state.has_copies OR own.is_copied IS TRUE;
     END IF;
     state.outcome := 'not_held ' || coalesce(own.role, 'none');
 END $$;
 
 -- The outcome for a client that polls a busy lock, if nothing has to be written. Else NULL.
-CREATE OR REPLACE FUNCTION tenure_on_poll(op tenure_op, clock bigint) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION tenure_on_poll(op tenure_operation, clock bigint) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     entry tenure_lock;
-    state tenure_state;
+    state tenure_lock_state;
     own tenure_request;
 BEGIN
     SELECT * INTO entry FROM tenure_lock WHERE name = op.name AND until > clock;
@@ -225,7 +236,7 @@ BEGIN
     END IF;
     SELECT * INTO own FROM tenure_request WHERE key = op.id || op.name;
     IF own.role = 'waiter' AND op.queue_ttl > 0 AND own.until > clock + op.queue_ttl / 2 AND op.owner IS NULL THEN
-        state := tenure_load(entry, clock);
+        state := tenure_state_of(entry, clock);
         PERFORM FROM tenure_request WHERE name = op.name AND until > 0 AND until BETWEEN state.swept AND clock LIMIT 1;
         IF NOT FOUND AND state.waiters > 0 AND NOT state.is_stalled THEN
             RETURN tenure_busy(state, own.place, state.waiters - 1);
@@ -234,13 +245,13 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Carries out a `tenure_op`. Returns the clock and the outcome, or `later` or `damaged` if it did nothing.
+-- Carries out a `tenure_operation`. Returns the clock and the outcome, or `damaged` if it did nothing.
 CREATE OR REPLACE FUNCTION tenure_apply(request json) RETURNS text LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = '3s' AS $$
 DECLARE
-    op tenure_op := json_populate_record(NULL::tenure_op, request);
+    op tenure_operation := json_populate_record(NULL::tenure_operation, request);
     entry tenure_lock;
-    state tenure_state;
+    state tenure_lock_state;
     own tenure_request;
 BEGIN
     IF op.queue_ttl = 0 OR op.inbox = '' THEN
@@ -253,16 +264,21 @@ BEGIN
     LOOP
         SELECT * INTO entry FROM tenure_lock WHERE name = op.name FOR NO KEY UPDATE;
         EXIT WHEN FOUND;
-        INSERT INTO tenure_lock VALUES (op.name, tenure_now(), tenure_deleted_fence(), 0) ON CONFLICT DO NOTHING;
+        -- A quorum keeps counters in locks, and proposes the count as the fence. So small a number is no time, and has nothing to do
+        -- with the fences of deleted locks.
+        INSERT INTO tenure_lock
+        SELECT op.name, tenure_now(), CASE WHEN op.verb = 'acquire' AND op.fence BETWEEN 1 AND deleted / 2 THEN 0 ELSE deleted END, 0
+        FROM tenure_deleted_fence() deleted ON CONFLICT DO NOTHING;
     END LOOP;
-    state := tenure_load(entry, tenure_now());
-    IF op.may_yield AND state.clock < state.yield_until THEN
-        RETURN 'later';
-    ELSIF state.waiters IS NULL THEN
+    state := tenure_state_of(entry, tenure_now());
+    IF state.waiters IS NULL THEN
         state := tenure_import(state, entry);
         IF state.waiters IS NULL THEN
             RETURN 'damaged';
         END IF;
+    END IF;
+    IF state.holders IS NULL THEN
+        state := tenure_count(state);
     END IF;
 
     PERFORM FROM tenure_request WHERE name = op.name AND until > 0 AND until BETWEEN state.swept AND state.clock LIMIT 1;
@@ -291,9 +307,9 @@ BEGIN
     END IF;
     PERFORM tenure_save(state, op.id);
 
-    -- The row stays locked while the commit waits for the disk. Only a hold needs that.
+    -- The row stays locked while the commit waits for the disk and the standby. Only a hold needs that.
     IF state.needs_disk OR state.outcome LIKE 'held %' THEN
-        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
+        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') IN ('off', 'local');
     ELSIF op.is_alone THEN
         PERFORM set_config('synchronous_commit', 'off', true);
     END IF;

@@ -20,7 +20,7 @@ IF FOUND THEN
     IF (parse_ident(home))[1] <> ALL (current_schemas(false)) THEN
         RAISE 'the table tenure_lock is in the schema %, which this user does not see', home USING ERRCODE = 'TN001';
     END IF;
-    -- Only the owner can replace the functions. Others may still make sure that they are up to date.
+    -- Only the owner can replace the functions. Others may still make sure that the server has the rule.
     PERFORM FROM pg_proc WHERE proname = 'tenure_verify' AND pronamespace = home::regnamespace
         AND prosrc LIKE '%tenure_request%' AND NOT pg_has_role(proowner, 'USAGE');
     IF FOUND THEN
@@ -36,7 +36,7 @@ CREATE TABLE IF NOT EXISTS tenure_lock (
     fence   bigint NOT NULL,  -- the last fence
     until   bigint NOT NULL,  -- the lock is free from then on, and only the fence counts
     holder  text,             -- the request that holds the lock, if it is exclusive and nobody waits
-    data    bytea             -- what the holder tells others; without a holder, the record of the lock
+    data    bytea             -- what the holder tells others; without a holder, the state of the lock
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
 
 CREATE TABLE IF NOT EXISTS tenure_note (
@@ -54,7 +54,7 @@ IF to_regclass('tenure_request') IS NULL THEN
         id        text COLLATE "C" NOT NULL,
         role      text COLLATE "C" NOT NULL,     -- holder, waiter or tombstone
         until     bigint NOT NULL,               -- 0: the hold has ended, but a verified transaction keeps its permits
-        is_copied boolean NOT NULL,              -- it came from the lock's record, where its client may look for it
+        is_copied boolean NOT NULL,              -- it came from a record that a client wrote
         place     bigint,                        -- the order among the holders, or among the waiters
         owner     bytea,
         permits   bigint,
@@ -71,29 +71,34 @@ IF to_regclass('tenure_request') IS NULL THEN
     CREATE INDEX tenure_request_owners ON tenure_request (name, owner) WHERE owner IS NOT NULL;
 END IF;
 
-IF to_regtype('tenure_op') IS NULL THEN
-    CREATE TYPE tenure_op AS (
+IF to_regclass('tenure_request_kept') IS NULL THEN
+    CREATE INDEX tenure_request_kept ON tenure_request (name) WHERE until = 0;
+END IF;
+
+-- An earlier version has the types tenure_op and tenure_state, and functions on them. They stay, because a call of them may be
+-- under way, and because its migration may run again.
+IF to_regtype('tenure_operation') IS NULL THEN
+    CREATE TYPE tenure_operation AS (
         verb text, name text COLLATE "C", id text COLLATE "C", fence bigint,
-        ttl bigint,        -- for a release, that of its tombstone
+        ttl bigint,       -- for a release, that of its tombstone
         queue_ttl bigint, permits bigint, capacity bigint, owner bytea, owner_limit bigint, retention bigint, inbox text, meta bytea,
-        is_alone boolean,  -- the transaction has no other operation
-        may_yield boolean  -- the reply may be `later`
+        is_alone boolean  -- the transaction has no other operation
     );
-    -- A lock while an operation changes it.
-    CREATE TYPE tenure_state AS (
+    -- A lock while an operation changes it. With these counts, no operation reads all holders or all waiters.
+    CREATE TYPE tenure_lock_state AS (
         name text COLLATE "C", clock bigint, fence bigint, capacity bigint, retention bigint, expires bigint,
+        holders bigint,
+        taken bigint,          -- the permits of the holders, and those that verified transactions keep
+        last_grant bigint,     -- no holder has a later place
         waiters bigint,
         first_place bigint,    -- no waiter is before it, so that scans skip the index entries of deleted rows
         last_place bigint,     -- no waiter is behind it
         swept bigint,          -- no request expires before it
-        has_copies boolean,    -- some waiter or tombstone may have `is_copied`
         is_whole boolean,      -- a verified transaction would keep the whole lock, and not only the permits of one request
         is_stalled boolean,    -- a verified transaction keeps what would be free
-        yield_until bigint,    -- a client of `tenure_replace` goes first until then
         -- The rest is not stored.
         needs_disk boolean,
         granted_fence bigint,  -- the result of `tenure_admit`
-        granted_place bigint,
         outcome text
     );
 END IF;
