@@ -112,3 +112,20 @@ async fn urls_without_a_journal_are_refused() {
     let error = journal.write("a", None, b"", Keep::UntilForgotten).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Foreign, "{error}");
 }
+
+/// After a write without a reply, the coordinator loads the entry and acts on it.
+#[tokio::test]
+async fn postgres_vouches_for_no_entry_that_its_synchronous_standby_lacks() {
+    let server = testkit::Postgres::start_with(&["fsync=off", "synchronous_commit=local", "client_min_messages=error"]);
+    server.psql(PostgresJournal::MIGRATION);
+    let mut standby = server.add_standby();
+    let journal = PostgresJournal::connect(&server.url()).await.unwrap();
+    assert_eq!(journal.write("a", None, b"open", Keep::UntilForgotten).await.unwrap(), Written::Done(1));
+    assert_eq!(journal.load("a").await.unwrap().unwrap().version, 1);
+    standby.hang(&server);
+    let error = journal.write("a", Some(1), b"commit", Keep::UntilForgotten).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::NoReply && error.to_string().contains("standby"), "{error}");
+    assert!(journal.load("a").await.unwrap_err().is_transient());
+    assert!(journal.unsettled().await.unwrap_err().is_transient());
+    assert_eq!(journal.list().await.unwrap().len(), 1, "an operator can still look");
+}

@@ -240,3 +240,21 @@ async fn recovery_never_puts_an_earlier_value_of_a_hold_back() {
     assert_eq!(postgres.psql("SELECT state FROM orders"), "shipped");
     assert!(redis.command(&["GET", "state"]).contains("shipped"));
 }
+
+/// The second try finds what the first one has written on the primary alone.
+#[tokio::test]
+async fn postgres_acknowledges_no_step_that_its_synchronous_standby_lacks() {
+    let server = testkit::Postgres::start();
+    server.psql(PostgresParticipant::MIGRATION);
+    let mut standby = server.add_standby();
+    let participant = PostgresParticipant::connect("stock", &server.url()).await.unwrap();
+    let branch = |id: u32| Branch { id: format!("{id:032x}").parse().unwrap(), lock: "l".into(), fence: Fence::new(1) };
+    let work = Vec::from(SqlWork::new());
+    assert_eq!(participant.prepare(&branch(1), &work).await.unwrap(), Vote::Prepared);
+    standby.hang(&server);
+    for _ in 0..2 {
+        assert!(participant.prepare(&branch(2), &work).await.unwrap_err().is_transient());
+        assert!(participant.commit(&branch(1)).await.unwrap_err().is_transient());
+        assert!(participant.rollback(&branch(3)).await.unwrap_err().is_transient());
+    }
+}

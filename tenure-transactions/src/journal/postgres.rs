@@ -9,7 +9,8 @@ use super::{Entry, Journal, Keep, LONGEST, Written};
 
 /// A journal in the table `tenure_journal` of a Postgres database, 12 or newer.
 ///
-/// It is durable if the server has `fsync=on`. If a standby may take over, it has to be a synchronous one.
+/// It is durable if the server has `fsync=on`. If a standby may take over, it has to be a synchronous one. While that standby
+/// confirms nothing, entries can be listed, but neither written nor loaded.
 ///
 /// Connect to the server itself: a pooler in transaction mode would give the settings of these sessions to other programs.
 ///
@@ -53,7 +54,22 @@ impl PostgresJournal {
     pub async fn migrate(&self) -> Result<()> {
         self.0.migrate(Self::MIGRATION).await
     }
+
+    /// The entries of those rows, once the synchronous standbys have them. A write whose wait for them was cancelled is visible, but a
+    /// failover may undo it. Locking a row is a later write, whose commit waits again.
+    async fn confirmed(&self, rows: &[Row]) -> Result<Vec<Entry>> {
+        const LOCK: &str = "SELECT FROM tenure_journal WHERE id = ANY ($1) LIMIT 1 FOR KEY SHARE";
+        let ids: Vec<&str> = rows.iter().filter(|row| row.get(3)).map(|row| row.get(0)).collect();
+        if !ids.is_empty() {
+            self.0.write(async |client| client.execute(LOCK, &[&ids]).await).await?;
+        }
+        Ok(rows.iter().map(entry).collect())
+    }
 }
+
+/// Selects entries, and whether they have to be confirmed. A user who cannot write cannot act on them.
+const ENTRIES: &str = "SELECT id, version, value, current_setting('synchronous_standby_names') <> ''
+    AND current_setting('transaction_read_only') = 'off' AND has_table_privilege(tableoid, 'UPDATE') FROM tenure_journal";
 
 fn entry(row: &Row) -> Entry {
     Entry { id: row.get(0), version: row.get::<_, i64>(1) as u64, value: row.get(2) }
@@ -62,10 +78,9 @@ fn entry(row: &Row) -> Entry {
 #[async_trait]
 impl Journal for PostgresJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
-        const LOAD: &str =
-            "SELECT id, version, value FROM tenure_journal WHERE id = $1 AND (expires IS NULL OR expires > now())";
-        let row = self.0.read(async |client| client.query_opt(LOAD, &[&id]).await).await?;
-        Ok(row.as_ref().map(entry))
+        let load = format!("{ENTRIES} WHERE id = $1 AND (expires IS NULL OR expires > now())");
+        let rows = self.0.read(async |client| client.query(&load, &[&id]).await).await?;
+        Ok(self.confirmed(&rows).await?.pop())
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
@@ -109,10 +124,9 @@ impl Journal for PostgresJournal {
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
-        const UNSETTLED: &str =
-            "SELECT id, version, value FROM tenure_journal WHERE expires IS NULL ORDER BY id COLLATE \"C\"";
-        let rows = self.0.read(async |client| client.query(UNSETTLED, &[]).await).await?;
-        Ok(rows.iter().map(entry).collect())
+        let unsettled = format!("{ENTRIES} WHERE expires IS NULL ORDER BY id COLLATE \"C\"");
+        let rows = self.0.read(async |client| client.query(&unsettled, &[]).await).await?;
+        self.confirmed(&rows).await
     }
 
     async fn require_durable(&self) -> Result<()> {

@@ -71,6 +71,8 @@ impl PostgresParticipant {
     }
 
     /// Locks the row of the lock, stores `fence` if it is newer, and returns the newest.
+    ///
+    /// It always writes. So a repeated step that finds its work done still commits, and waits until a synchronous standby has that work.
     async fn enter(&self, tx: &Transaction<'_>, lock: &str, fence: u64) -> Result<u64> {
         const ENTER: &str = "INSERT INTO tenure_share_fence AS f (participant, lock, fence) VALUES ($1, $2, $3)
             ON CONFLICT (participant, lock) DO UPDATE SET fence = GREATEST(f.fence, excluded.fence), used = now()
@@ -113,7 +115,7 @@ impl PostgresParticipant {
         let fence = branch.fence.get();
         let newest = self.enter(tx, &branch.lock, fence).await?;
         match self.find(tx, branch).await? {
-            Some((ShareState::Staged | ShareState::Committed, _)) => return Ok(End::RollBack(Vote::Prepared)),
+            Some((ShareState::Staged | ShareState::Committed, _)) => return Ok(End::Commit(Vote::Prepared)),
             Some((ShareState::RolledBack, _)) => return refuse(Vote::RolledBack),
             None => {}
         }
@@ -206,7 +208,7 @@ impl Participant for PostgresParticipant {
                     self.put(tx, branch, "committed", None).await?;
                     Ok(End::Commit(Ack::Done))
                 }
-                Some((ShareState::Committed, _)) => Ok(End::RollBack(Ack::Done)),
+                Some((ShareState::Committed, _)) => Ok(End::Commit(Ack::Done)),
                 Some((ShareState::RolledBack, _)) => Ok(End::RollBack(Ack::Heuristic(HeuristicAction::RollBack))),
                 None => Ok(End::RollBack(Ack::Heuristic(HeuristicAction::Lose))),
             }
@@ -219,12 +221,12 @@ impl Participant for PostgresParticipant {
             let newest = self.enter(tx, &branch.lock, 0).await?;
             match self.find(tx, branch).await? {
                 Some((ShareState::Staged, work)) => self.run(tx, &work.rollback).await?,
-                Some((ShareState::RolledBack, _)) => return Ok(End::RollBack(Ack::Done)),
+                Some((ShareState::RolledBack, _)) => return Ok(End::Commit(Ack::Done)),
                 Some((ShareState::Committed, _)) => {
                     return Ok(End::RollBack(Ack::Heuristic(HeuristicAction::Commit)));
                 }
                 // The fence refuses a late prepare.
-                None if newest > branch.fence.get() => return Ok(End::RollBack(Ack::Done)),
+                None if newest > branch.fence.get() => return Ok(End::Commit(Ack::Done)),
                 None => {}
             }
             self.put(tx, branch, "rolled-back", None).await?;
