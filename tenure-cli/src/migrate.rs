@@ -1,6 +1,8 @@
 //! `tenure migrate`.
 
+use tenure::internals::PostgresServer;
 use tenure::store::Postgres;
+use tenure::{Error, ErrorKind};
 
 use crate::exit::{Failure, Result};
 use crate::output::Output;
@@ -12,6 +14,11 @@ pub(crate) async fn migrate(store: &Choice, out: Output) -> Result<u8> {
         return Err(Failure::usage("only a Postgres store has a table: give its URL with --store postgres://HOST/DB"));
     }
     Postgres::migrate(store.url()).await?;
+    // For a user who does not own the tables, the migration only makes sure that locks work.
+    if !PostgresServer::new(store.url())?.lock_tables().await?.0.is_current {
+        let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";
+        return Err(Error::new(ErrorKind::Denied, format!("{} {what}", store.name())).into());
+    }
     out.say(&format!("the table tenure_lock is up to date in {}", store.name()));
     Ok(0)
 }

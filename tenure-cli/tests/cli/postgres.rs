@@ -167,3 +167,33 @@ fn doctor_finds_what_splits_or_slows_the_locks() {
     server.psql("DROP TABLE tenure_request CASCADE");
     finds(server.url(), "an earlier version");
 }
+
+#[test]
+fn doctor_says_whether_a_standby_confirms_grants_and_who_else_can_write() {
+    let server = testkit::Postgres::start_with(&["fsync=off", "synchronous_commit=local"]);
+    server.psql("CREATE USER app PASSWORD 'app'; CREATE ROLE supabase_admin; CREATE ROLE anon");
+    server.psql(&format!("{} GRANT ALL ON ALL TABLES IN SCHEMA public TO app", Postgres::MIGRATION));
+    let finds = |options: &str, found: &[&str]| {
+        let report = text(&Store::at(server.url() + options).output(&["doctor"]).stdout);
+        assert!(found.iter().all(|found| report.contains(found)), "{report}");
+    };
+    server.psql("CREATE TABLE tenure_journal (); GRANT ALL ON tenure_journal TO anon");
+    finds("", &["no standby confirms grants", "REVOKE ALL ON tenure_journal FROM anon"]);
+    let standby = server.add_standby();
+    finds("", &["a synchronous standby confirms grants", "synchronous_commit = local"]);
+    finds("?user=app&password=app", &["GRANT pg_read_all_stats"]);
+    drop(standby);
+    eventually("it is gone", || server.psql("SELECT count(*) FROM pg_stat_replication") == "0");
+    finds("", &["no synchronous standby is connected"]);
+}
+
+#[test]
+fn migrate_fails_for_a_user_who_cannot_replace_old_functions() {
+    let server = testkit::Postgres::start_fast();
+    server.psql(&format!("{} CREATE USER app PASSWORD 'app'; GRANT ALL ON tenure_lock TO app", Postgres::MIGRATION));
+    let store = Store::at(format!("{}?user=app&password=app", server.url()));
+    assert!(store.output(&["migrate"]).status.success());
+    server.psql(&Postgres::MIGRATION.replace("tenure_refuse('TN002')", "''"));
+    let output = store.output(&["migrate"]);
+    assert!(!output.status.success() && text(&output.stderr).contains("who owns the tables"), "{output:?}");
+}
