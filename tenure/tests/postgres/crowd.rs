@@ -222,13 +222,22 @@ async fn a_crowd_on_one_lock_does_not_delay_another_lock_of_the_client() {
 async fn long_ten_thousand_holders_get_keep_and_release_their_permits() {
     let server = server();
     let (client, ttl) = (client(&server).await, secs(60));
-    let other = client.lock("other").ttl(secs(5)).await.unwrap();
+    let other = client.lock("other").ttl(secs(10)).await.unwrap();
     let permit = |_| client.semaphore("a", 10_000).ttl(ttl).into_future();
-    let guards = futures_util::future::try_join_all((0..10_000).map(permit)).await.unwrap();
+    let mut guards = futures_util::future::try_join_all((0..10_000).map(permit)).await.unwrap();
     tokio::time::sleep(ttl).await;
     assert_eq!(client.info("a").await.unwrap().holders.len(), 10_000);
-    futures_util::future::try_join_all(guards.into_iter().map(|guard| guard.release().into_future())).await.unwrap();
-    assert!(client.info("a").await.unwrap().holders.is_empty());
+    // Half of them are released one by one, and the others are dropped at once.
+    for guard in guards.drain(..5_000) {
+        guard.release().await.unwrap();
+    }
+    drop(guards);
+    let are_released = async {
+        while !client.info("a").await.is_ok_and(|info| info.holders.is_empty()) {
+            tokio::time::sleep(secs(1)).await;
+        }
+    };
+    tokio::time::timeout(ttl / 2, are_released).await.expect("they are released before they expire");
     other.release().await.unwrap();
 }
 

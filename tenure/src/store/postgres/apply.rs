@@ -103,9 +103,11 @@ pub(super) async fn one(store: &Arc<Inner>, key: &Key, op: &Op) -> Result<Reply>
     let answer = match fast {
         Some((call, last)) => {
             let parameters = [&*request.name, &request.id, &request.ttl.to_string(), &last, &whole];
-            database
-                .write_one(priority, &statement(call, "$5", has_rule), &parameters[..4 + usize::from(has_rule)])
-                .await?
+            let (statement, parameters) = (statement(call, "$5", has_rule), &parameters[..4 + usize::from(has_rule)]);
+            match priority.is_release {
+                true => database.query_one(priority, &statement, parameters).await?,
+                false => database.write_one(priority, &statement, parameters).await?,
+            }
         }
         None if has_rule => database.write_one(priority, APPLY, &[&whole]).await?,
         None => database.query_one(priority, swap::READ, &[&request.name]).await?,
