@@ -75,7 +75,7 @@ pub(crate) struct SharedHold {
     pub(crate) terms: Arc<Terms>,
     pub(crate) id: RequestId,
     /// The fence that the store gave it. Those after it are from this process.
-    granted: Fence,
+    pub(crate) granted: Fence,
     /// A request for it may still reach the store. So its release has to leave a tombstone.
     pub(crate) ambiguous: bool,
     /// Its number in the schedule; zero for a guard without a lock, which is not in the schedule.

@@ -10,6 +10,10 @@ use crate::hold::hold::{Hold, Terms, User};
 use crate::hold::renewal_task::RenewalTask;
 use crate::telemetry::event::EventKind;
 
+/// How often a hold in etcd is passed on. Other stores have a clock that passes the fences of this process. etcd has none, and only
+/// makes sure that the next grant is 1,000 above the last one.
+const PASSES_IN_ETCD: u64 = 999;
+
 impl RenewalTask {
     /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time. `None` if the
     /// store has to decide who is next.
@@ -20,7 +24,8 @@ impl RenewalTask {
     fn pass(self: &Arc<Self>, hold: &Hold, next: impl FnOnce(Moment) -> User) -> Option<Hold> {
         let shared = &hold.shared;
         let (fence, since, span) = self.update(shared, |state, now| {
-            let may_pass = !self.is_closed.load(Ordering::Acquire) && !shared.is_turn_over(now);
+            let has_fence = self.store.kind != "etcd" || state.fence.get() - shared.granted.get() < PASSES_IN_ETCD;
+            let may_pass = has_fence && !self.is_closed.load(Ordering::Acquire) && !shared.is_turn_over(now);
             let is_passed = may_pass && state.pass_on(&shared.terms, now, next(now));
             is_passed.then(|| (state.fence, state.since, state.end_span()))
         })?;
