@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -44,6 +44,56 @@ impl Etcd {
             ]
         };
         (Self::start_with(1, options).pop().expect("one was started"), port)
+    }
+
+    /// Starts two separate clusters of one member, which have the same ids, as on two machines with the default settings.
+    pub fn start_twins() -> [Self; 2] {
+        // etcd computes its ids from the peer URL that it advertises. A member that is alone never connects to it.
+        let peer = format!("http://127.0.0.1:{}", free_port());
+        let options = |_: &str| {
+            vec![format!("--initial-advertise-peer-urls={peer}"), format!("--initial-cluster=member-0={peer}")]
+        };
+        [(); 2].map(|()| Self::start_with(1, options).pop().expect("one was started"))
+    }
+
+    /// Starts one member with a quota of a megabyte, for [`fill`](Self::fill).
+    pub fn start_small() -> Self {
+        Self::start_with(1, |_| vec!["--quota-backend-bytes=1000000".to_owned()]).pop().expect("one was started")
+    }
+
+    /// Writes until it raises the alarm NOSPACE.
+    pub fn fill(&self) {
+        let value = "x".repeat(100_000);
+        eventually("etcd is full", || !self.run_etcdctl(&["put", "filler", &value]).status.success());
+        assert!(self.etcdctl(&["alarm", "list"]).contains("NOSPACE"));
+    }
+
+    /// Removes what [`fill`](Self::fill) wrote, and ends the alarm.
+    pub fn make_room(&self) {
+        self.etcdctl(&["del", "filler"]);
+        self.etcdctl(&["compact", "--physical", &self.revision().to_string()]);
+        self.etcdctl(&["defrag"]);
+        self.etcdctl(&["alarm", "disarm"]);
+    }
+
+    /// The revision, which rises with each change of a key.
+    pub fn revision(&self) -> u64 {
+        let fields = self.etcdctl(&["get", "any", "--write-out=fields"]);
+        let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")?.parse().ok());
+        revision.expect("each reply has a revision")
+    }
+
+    /// Turns logins on. The users `app` and `reader` have their names as passwords, and the documented rights for `tenure/`.
+    pub fn add_users(&self) {
+        for (user, right) in [("app", "readwrite"), ("reader", "read")] {
+            self.etcdctl(&["user", "add", &format!("{user}:{user}")]);
+            self.etcdctl(&["role", "add", user]);
+            self.etcdctl(&["role", "grant-permission", user, "--prefix=true", right, "tenure/"]);
+            self.etcdctl(&["user", "grant-role", user, user]);
+        }
+        self.etcdctl(&["user", "add", "root:root"]);
+        self.etcdctl(&["user", "grant-role", "root", "root"]);
+        self.etcdctl(&["auth", "enable"]);
     }
 
     /// `more` gives further options, for the URL of a member.
@@ -92,9 +142,7 @@ impl Etcd {
     ///
     /// When the command fails.
     pub fn etcdctl(&self, args: &[&str]) -> String {
-        let endpoint = format!("--endpoints=127.0.0.1:{}", self.port);
-        let output = Command::new("etcdctl").env("ETCDCTL_API", "3").arg(endpoint).args(args).output();
-        let output = output.expect("etcdctl can be started");
+        let output = self.run_etcdctl(args);
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
     }
@@ -131,6 +179,13 @@ impl Etcd {
         self.server = launch(&self.options);
         self.watchman = watch(self.server.id(), self.dir.path());
         self.wait();
+    }
+
+    fn run_etcdctl(&self, args: &[&str]) -> Output {
+        let endpoint = format!("--endpoints=127.0.0.1:{}", self.port);
+        let mut command = Command::new("etcdctl");
+        command.env("ETCDCTL_API", "3").args([&endpoint, "--dial-timeout=30s", "--command-timeout=30s"]).args(args);
+        command.output().expect("etcdctl can be started")
     }
 
     fn wait(&self) {

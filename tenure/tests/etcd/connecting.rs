@@ -1,6 +1,6 @@
 //! URLs, TLS, passwords that change, and members that are down.
 
-use tenure::store::{Etcd, Lazy, Password, Store, Wakeup};
+use tenure::store::{Etcd, Lazy, Password, Store};
 use tenure::{Client, ErrorKind};
 use testkit::Certificates;
 
@@ -87,8 +87,8 @@ async fn a_hold_survives_a_new_password_and_a_cut_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_down_or_silent_defeats_nothing() {
-    let server = testkit::Etcd::start();
-    let [one, other] = [(); 2].map(|()| testkit::Link::to(server.port()));
+    let members = testkit::Etcd::start_cluster(3);
+    let [one, other] = [0, 1].map(|n| testkit::Link::to(members[n].port()));
     let url = format!("etcd://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{}", testkit::free_port(), one.port(), other.port());
     one.cut(true, true);
     let mut stores = futures_util::future::try_join_all((0..30).map(|_| Etcd::connect(&url))).await.unwrap();
@@ -103,12 +103,91 @@ async fn a_member_that_is_down_or_silent_defeats_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_of_two_clusters_are_refused() {
-    let servers = [testkit::Etcd::start(), testkit::Etcd::start()];
-    let url = format!("{},127.0.0.1:{}", servers[0].url(), servers[1].port());
-    // On a busy machine one of them may answer too late to be compared.
-    let is_refused =
-        async || Etcd::connect(&url).await.is_err_and(|error| error.to_string().contains("different clusters"));
-    until("it is refused", is_refused).await;
+    let ([one, twin], other) = (testkit::Etcd::start_twins(), testkit::Etcd::start());
+    let url = |login: &str, second: &testkit::Etcd| {
+        format!("etcd://{login}127.0.0.1:{},127.0.0.1:{}?connect_timeout=30s", one.port(), second.port())
+    };
+    refused(&url("", &other), ErrorKind::Invalid, "different clusters").await;
+    refused(&url("", &twin), ErrorKind::Invalid, "different clusters").await;
+    one.add_users();
+    twin.add_users();
+    for login in ["app:app@", "reader:reader@"] {
+        refused(&url(login, &twin), ErrorKind::Invalid, "different clusters").await;
+        // Two addresses of one member have the same ids too.
+        within(Etcd::connect(&url(login, &one))).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_may_have_a_twin_grants_nothing() {
+    let servers = testkit::Etcd::start_twins();
+    let [one, alias, twin] = [0, 0, 1].map(|n| testkit::Proxy::raw_to(servers[n].port()));
+    let url = |all: &[&testkit::Proxy]| {
+        let hosts: Vec<_> = all.iter().map(|proxy| format!("127.0.0.1:{}", proxy.port())).collect();
+        format!("etcd://{}?connect_timeout=30s", hosts.join(","))
+    };
+    twin.refuse(true);
+    refused(&url(&[&one, &twin]), ErrorKind::Unavailable, "may be a separate etcd").await;
+
+    // Two of three addresses lead to one server, so the third can never have a majority.
+    let store = within(Etcd::connect(&url(&[&one, &alias, &twin]))).await.unwrap();
+    hold(&store, "a", 1).await;
+    twin.refuse(false);
+    for proxy in [&one, &alias] {
+        proxy.refuse(true);
+        proxy.cut();
+    }
+    for _ in 0..3 {
+        assert!(store.apply(&key("a"), &try_acquire(2)).await.unwrap_err().is_transient());
+    }
+    alias.refuse(false);
+    until("it is back", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|it| is_held(it.outcome))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_learns_of_a_grant_that_came_while_it_did_not_listen() {
+    let server = testkit::Etcd::start();
+    let (near, proxy) = (Etcd::connect(&server.url()).await.unwrap(), testkit::Proxy::raw_to(server.port()));
+    hold(&near, "a", 1).await;
+    let far = client(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
+    // It would ask again by itself after 200 s.
+    let wait = |name| tokio::spawn(far.lock(name).ttl(secs(600)).queue_ttl(secs(600)).into_future());
+    let is_queued = async |name| !near.read(&key(name)).await.unwrap().record.queue.is_empty();
+    let soon = |waiter| tokio::time::timeout(secs(20), waiter);
+
+    let waiter = wait("a");
+    until("it waits right after it has opened", async || is_queued("a").await).await;
+    done(&near, "a", release(1)).await;
+    soon(waiter).await.unwrap().unwrap().unwrap().release().await.unwrap();
+
+    hold(&near, "b", 2).await;
+    let waiter = wait("b");
+    until("it waits", async || is_queued("b").await).await;
+    // The reply to the waiter was sent before this one.
+    far.store().ping().await.unwrap();
+    proxy.refuse(true);
+    proxy.cut();
+    done(&near, "b", release(2)).await;
+    proxy.refuse(false);
+    soon(waiter).await.unwrap().unwrap().unwrap().release().await.unwrap();
+}
+
+#[test]
+fn a_dropped_guard_is_released_while_its_task_blocks_the_only_worker() {
+    use tokio::runtime::Builder;
+
+    let server = testkit::Etcd::start();
+    for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        let (runtime, url) = (builder.worker_threads(1).enable_all().build().unwrap(), server.url());
+        let task = runtime.spawn(async move {
+            let ours = client(&url).await;
+            drop(ours.lock("a").ttl(secs(600)).await.unwrap());
+            let next =
+                || tenure::block_on(async { client(&url).await.lock("a").timeout(secs(20)).await?.release().await });
+            std::thread::scope(|scope| scope.spawn(next).join().unwrap())
+        });
+        runtime.block_on(task).unwrap().unwrap();
+    }
 }
 
 #[test]
@@ -119,9 +198,13 @@ fn a_store_outlives_the_runtime_that_opened_it() {
     runtime().block_on(async {
         let mut watch = store.watch(&key("a"), request(2).id);
         hold(&store, "a", 1).await;
-        assert_eq!(within(watch.next()).await, Wakeup::Changed, "it listens again");
         done(&store, "a", acquire(2)).await;
         done(&store, "a", release(1)).await;
+        // This is the grant, or the sign to ask again if the store has begun to listen only now.
+        within(watch.next()).await;
+        let mut watch = store.watch(&key("a"), request(3).id);
+        done(&store, "a", acquire(3)).await;
+        done(&store, "a", release(2)).await;
         granted(&mut watch).await;
     });
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 use etcd_client::{Txn, TxnOp};
 use futures_util::future::join_all;
 use tenure::ErrorKind;
-use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Refusal, Release};
+use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Record, Refusal, Release};
 use tenure::store::{Etcd, Store};
 
 use crate::common::requests::*;
@@ -48,6 +48,63 @@ async fn waiting_and_renewing_cost_no_more_in_a_longer_queue() {
         done(&store, "a", release(id(n))).await;
         assert_eq!(holders(&store, "a").await, [wait(n + 1).id()]);
     }
+}
+
+/// Writes copies of the reader `try_read(0)`, up to that many requests.
+async fn copy_reader(port: u16, up_to: u128) {
+    let mut raw = etcd_client::Client::connect([format!("127.0.0.1:{port}")], None).await.unwrap();
+    let first = raw.get(format!("tenure/lock/a/{}", try_read(0).id()), None).await.unwrap();
+    let mut part = Record::from_bytes(first.kvs()[0].value()).unwrap();
+    for some in (1..up_to).collect::<Vec<_>>().chunks(100) {
+        let put = |n: &u128| {
+            part.holders[0].id = try_read(*n).id();
+            TxnOp::put(format!("tenure/lock/a/{}", part.holders[0].id), part.to_bytes(), None)
+        };
+        raw.txn(Txn::new().and_then(some.iter().map(put).collect::<Vec<_>>())).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_reads_no_more_among_more_holders() {
+    let server = testkit::Etcd::start();
+    let (store, mut costs) = (connect(server.port()).await, Vec::new());
+    done(&store, "a", try_read(0)).await;
+    for holders in [10, 1_000] {
+        copy_reader(server.port(), holders).await;
+        let before = server.bytes_sent();
+        assert!(is_held(done(&store, "a", renew(id(0))).await));
+        costs.push(server.bytes_sent() - before);
+    }
+    assert!(costs[1] < 1.5 * costs[0], "{costs:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_takes_a_thousand_holders_and_refuses_the_next() {
+    let server = testkit::Etcd::start();
+    let store = connect(server.port()).await;
+    done(&store, "a", try_read(0)).await;
+    copy_reader(server.port(), 999).await;
+    assert!(is_held(done(&store, "a", try_read(999)).await));
+    let error = store.apply(&key("a"), &try_read(1_000)).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Overloaded && error.to_string().contains("1000"), "{error}");
+    assert!(is_held(done(&store, "a", try_read(999)).await), "a holder may ask again");
+    assert!(matches!(done(&store, "a", wait(1_001)).await, Outcome::Busy { .. }), "a writer may wait");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: cargo xtask ci long"]
+async fn long_a_thousand_holders_and_an_unrelated_one_keep_their_locks() {
+    let server = testkit::Etcd::start();
+    let client = tenure::Client::new(connect(server.port()).await);
+    let other = within(client.lock("other").ttl(secs(6))).await.unwrap();
+    let take = |_| client.semaphore("a", 10_000).timeout(secs(300)).into_future();
+    let guards: Vec<_> = join_all((0..1_000).map(take)).await.into_iter().map(Result::unwrap).collect();
+    // Longer than the ttl.
+    tokio::time::sleep(secs(35)).await;
+    assert_eq!(guards.iter().filter(|guard| !guard.is_held()).count(), 0);
+    drop(guards);
+    within(client.semaphore("a", 10_000).permits(10_000)).await.unwrap().release().await.unwrap();
+    assert!(other.is_held(), "{other:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@
 mod common;
 mod connecting;
 mod crowd;
+mod terms;
 
 use std::sync::Arc;
 
@@ -97,6 +98,59 @@ async fn a_clock_that_is_set_back_makes_no_lease_longer() {
     server.etcdctl(&["del", &clock]);
     lease.refresh().await.unwrap();
     assert!(lease.remaining() <= secs(10), "{:?}", lease.remaining());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fences_that_were_passed_on_stay_below_the_next_grant_whatever_the_clocks_say() {
+    let server = testkit::Etcd::start();
+    let (ours, theirs) = (client(&server.url()).await, client(&server.url()).await);
+    let first = within(theirs.lock("a")).await.unwrap();
+    let clock = keys(&server).into_iter().find(|key| key.starts_with("tenure/clock/")).unwrap();
+    let ahead = first.fence().get() + 3_600_000_000;
+    first.release().await.unwrap();
+    // As a client would have written it whose clock is an hour ahead.
+    server.etcdctl(&["put", &clock, &ahead.to_string()]);
+    for is_broken in [true, false] {
+        let lock = ours.lock("a").build().unwrap();
+        let mut guard = within(lock.lock()).await.unwrap();
+        for _ in 0..2_999 {
+            let mut next = std::pin::pin!(lock.lock().into_future());
+            assert!(futures_util::poll!(&mut next).is_pending());
+            drop(guard);
+            guard = within(next).await.unwrap();
+        }
+        if is_broken {
+            theirs.break_lock("a").await.unwrap();
+        } else {
+            // To etcd, this is the same as the end of the lease after a crash.
+            server.etcdctl(&["del", "--prefix", "tenure/lock/a/"]);
+        }
+        let next = within(theirs.lock("a")).await.unwrap();
+        assert!(next.fence() > guard.fence(), "broken: {is_broken}; {next:?} after {guard:?}");
+        next.release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_etcd_grants_nothing_and_says_why_but_renews_and_releases() {
+    let server = testkit::Etcd::start_small();
+    let store = within(Etcd::connect(&server.url())).await.unwrap();
+    hold(&store, "kept", 1).await;
+    hold(&store, "released", 2).await;
+    server.fill();
+    let error = store.apply(&key("new"), &acquire(3)).await.unwrap_err();
+    assert!(error.is_transient() && error.to_string().contains("etcdctl alarm disarm"), "{error}");
+
+    let left = || terms::seconds_left(&server, "kept");
+    until("a part of the ttl has passed", async || left() < 57).await;
+    let before = left();
+    assert!(is_held(done(&store, "kept", renew(1)).await));
+    assert!(left() > before, "the lease of etcd begins again");
+    done(&store, "released", release(2)).await;
+
+    server.make_room();
+    hold(&store, "released", 3).await;
+    assert!(is_held(done(&store, "kept", renew(1)).await));
 }
 
 #[tokio::test(flavor = "multi_thread")]

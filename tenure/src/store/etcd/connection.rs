@@ -8,11 +8,13 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::{oneshot, watch};
 
-use super::dial::{self, Member};
+use super::dial::{self, Chosen, Cluster};
 use super::errors::{explain, needs_connection, needs_login, says};
-use super::lock::found;
+use super::lock::{LeaseTime, found, seconds};
+use super::traffic::Traffic;
 use super::url::Config;
-use crate::base::env::{Env, Moment, spawn};
+use super::worker::Worker;
+use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::Micros;
 use crate::store::net::dial::HEAD_START;
@@ -25,9 +27,27 @@ const PAGE: i64 = 2_000;
 
 pub(super) struct Connection {
     pub(super) prefix: String,
+    pub(super) worker: Worker,
+    pub(super) traffic: Traffic,
     /// `None` for a client of the program, which connects again by itself.
-    config: Option<Arc<Config>>,
+    target: Option<Arc<Target>>,
     current: Mutex<Connecting>,
+}
+
+/// Where to connect again.
+struct Target {
+    config: Config,
+    cluster: Mutex<Cluster>,
+}
+
+impl Target {
+    async fn connect(&self) -> Result<Arc<Session>> {
+        let known = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = known().clone();
+        let Chosen { member, cluster, .. } = dial::connect(&self.config, Some(&before), Duration::ZERO).await?;
+        *known() = cluster;
+        Ok(Session::new(member.client, member.name))
+    }
 }
 
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Session>>>>;
@@ -59,29 +79,28 @@ impl Session {
 
 impl Connection {
     pub(super) async fn open(config: Config) -> Result<Self> {
-        let Member { client, name, .. } = dial::connect(&config, HEAD_START).await?;
-        let connection = Self::over(client, name, config.prefix.clone());
-        Ok(Self { config: Some(config.into()), ..connection })
+        let worker = Worker::start().await?;
+        let connect = async move { Ok((dial::connect(&config, None, HEAD_START).await?, config)) };
+        let (Chosen { member, cluster, .. }, config) = worker.run(connect.boxed()).await?;
+        let connection = Self::over(member.client, member.name, config.prefix.clone());
+        Ok(Self { worker, target: Some(Target { config, cluster: cluster.into() }.into()), ..connection })
     }
 
     pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
         let current = std::future::ready(Ok(Session::new(client, name))).boxed().shared();
-        Self { prefix, config: None, current: current.into() }
+        Self { prefix, worker: Worker::Caller, traffic: Traffic::new(), target: None, current: current.into() }
     }
 
     fn session(&self) -> Connecting {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(config) = self.config.clone()
+        if let Some(target) = self.target.clone()
             && current.clone().now_or_never().is_some_and(|session| !session.is_ok_and(|session| session.is_usable()))
         {
             // In a task, because it may take longer than any one caller waits.
             let (done, connected) = oneshot::channel();
-            spawn(async move {
-                let member = dial::connect(&config, Duration::ZERO).await;
-                let _ = done.send(member.map(|member| Session::new(member.client, member.name)));
-            });
+            self.worker.spawn(async move { _ = done.send(target.connect().await) });
             let ended =
-                |_| Err(Error::new(ErrorKind::Unavailable, "the runtime that connected to etcd has ended. Try again"));
+                |_| Err(Error::new(ErrorKind::Unavailable, "the task that connected to etcd has panicked. Try again"));
             *current = connected.map(move |session| session.unwrap_or_else(ended)).boxed().shared();
         }
         current.clone()
@@ -101,7 +120,7 @@ impl Connection {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        match &self.config {
+        match &self.target {
             // The server may have begun to ask for passwords.
             Some(_) if needs_connection(&error) || says(&error, "user name is empty") => {
                 _ = session.is_left.send_replace(true)
@@ -149,19 +168,39 @@ impl Connection {
         Ok(names)
     }
 
-    /// A new lease, which a majority grants. Old ones are not kept alive: in some versions, a leader that was replaced may still
-    /// confirm that, or end them (etcd issue 15247).
+    /// A new lease, which a majority grants. Old ones are only [kept alive](Self::keep_alive) if there is no other way: in some
+    /// versions, a leader that was replaced may still confirm that, or end them (etcd issue 15247).
     pub(super) async fn lease(&self, ttl: Micros) -> Result<i64> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
-        let lease = client.grant(ttl.div_ceil(1_000_000) as i64, None).boxed();
+        let lease = client.grant(seconds(ttl) as i64, None).boxed();
         Ok(self.ask(&session, lease, ErrorKind::Unavailable).await?.id())
+    }
+
+    /// Begins the term of a lease again. This writes nothing, so it also works while etcd is full. Read before, which takes a
+    /// majority: a leader that is elected after that read begins the term again by itself.
+    pub(super) async fn keep_alive(&self, lease: i64) -> Result<()> {
+        let session = self.session().await?;
+        let mut client = session.client.lease_client();
+        self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await.map(drop)
+    }
+
+    /// `None` if the lease has ended, or if a new leader has not started its timers yet.
+    pub(super) async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>> {
+        let session = self.session().await?;
+        let mut client = session.client.lease_client();
+        let time = self.ask(&session, client.time_to_live(lease, None).boxed(), ErrorKind::Unavailable).await?;
+        let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
+        // Without timers, etcd answers with centuries.
+        let is_known = time.granted_ttl() > 0 && time.ttl() < i32::MAX.into();
+        Ok(is_known
+            .then(|| LeaseTime { left: micros(time.ttl().min(time.granted_ttl())), whole: micros(time.granted_ttl()) }))
     }
 
     /// Ends a lease that nothing needs any more. etcd itself removes a thousand in a second at most.
     pub(super) fn revoke(&self, lease: i64) {
         let session = self.session();
-        spawn(async move {
+        self.worker.spawn(async move {
             if let Ok(session) = session.await {
                 let _ = session.client.lease_client().revoke(lease).await;
             }

@@ -4,6 +4,16 @@ use tonic::Code;
 
 use crate::base::error::{Error, ErrorKind};
 
+/// What to do about the alarm NOSPACE.
+pub(super) const MAKE_ROOM: &str = "It has reached its quota, and grants no lock until you run `etcdctl compact REVISION`, \
+    `etcdctl defrag --cluster` and `etcdctl alarm disarm`. Start it with --auto-compaction-retention=1h";
+
+/// Whether an error of [`explain`] says that etcd has reached its quota.
+pub(super) fn is_full(error: &Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref());
+    cause.is_some_and(|cause| says(cause, "space exceeded"))
+}
+
 /// The token of the login has expired, or somebody has changed etcd's users. The request was not carried out.
 pub(super) fn needs_login(error: &etcd_client::Error) -> bool {
     says(error, "invalid auth token")
@@ -36,7 +46,7 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unc
             (ErrorKind::Denied, "It wants a login: add user:password@ to the URL")
         }
         _ if says(&error, "authentication failed") => (ErrorKind::Denied, "Correct the user or the password"),
-        _ if says(&error, "space exceeded") => (unclear, "Compact and defragment it, and run etcdctl alarm disarm"),
+        _ if says(&error, "space exceeded") => (unclear, MAKE_ROOM),
         _ if says(&error, "too many operations") => (ErrorKind::Unsupported, "Set its --max-txn-ops to 128 or more"),
         _ if says(&error, "request is too large") => {
             (ErrorKind::Invalid, "Use less metadata, or raise its --max-request-bytes")

@@ -7,7 +7,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Entry, Micros, Record, RequestId};
+use crate::record::{Entry, Micros, Op, Record, RequestId};
 
 /// The keys of a lock.
 pub(super) struct Keys {
@@ -20,6 +20,8 @@ pub(super) struct Keys {
 const CLOCKS: u64 = 1024;
 /// How many requests of a lock an operation reads at first.
 const SAMPLE: i64 = 32;
+/// How many a renewal reads. It never reads more.
+const RENEWAL_SAMPLE: i64 = 8;
 
 impl Keys {
     pub(super) fn new(prefix: &str, lock: &Key) -> Self {
@@ -37,13 +39,14 @@ impl Keys {
         vec![TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(GetOptions::new().with_prefix()))]
     }
 
-    /// Reads the clock, the requests with the lowest ids, and the request `id`. Ids are random, so this is a random sample.
-    pub(super) fn sample(&self, id: RequestId) -> Vec<TxnOp> {
-        let sample = GetOptions::new().with_prefix().with_limit(SAMPLE);
+    /// Reads the clock, the requests with the lowest ids, and that of the operation. Ids are random, so this is a random sample.
+    pub(super) fn sample(&self, op: &Op) -> Vec<TxnOp> {
+        let size = if let Op::Renew(_) = op { RENEWAL_SAMPLE } else { SAMPLE };
+        let sample = GetOptions::new().with_prefix().with_limit(size);
         vec![
             TxnOp::get(&*self.clock, None),
             TxnOp::get(&*self.folder, Some(sample)),
-            TxnOp::get(self.request(id), None),
+            TxnOp::get(self.request(op.id()), None),
         ]
     }
 }
@@ -96,9 +99,23 @@ pub(super) struct Request {
     pub(super) revision: i64,
     pub(super) created: i64,
     pub(super) lease: i64,
-    /// How long the lease lasted when it was new.
+    /// The ttl for which the lease was granted.
     pub(super) ttl: Micros,
     limit: u32,
+}
+
+/// What etcd says about a lease, in whole seconds.
+#[derive(Clone, Copy)]
+pub(super) struct LeaseTime {
+    /// At least so much is left, and less than a second more.
+    pub(super) left: Micros,
+    /// How long it lasted when it was new.
+    pub(super) whole: Micros,
+}
+
+/// The length of the lease for a ttl. etcd may make it longer.
+pub(super) fn seconds(ttl: Micros) -> u64 {
+    ttl.div_ceil(1_000_000)
 }
 
 /// When somebody asks again about a request that should have expired.
@@ -118,7 +135,8 @@ impl Lock {
         keys.extend(found.flat_map(|own| own.keys));
         keys.sort_by(|one, other| (one.create_revision(), one.key()).cmp(&(other.create_revision(), other.key())));
         keys.dedup_by(|one, other| one.key() == other.key());
-        // Clients ignore notifications that are older than the last reply, in milliseconds.
+        // Clients ignore notifications that are older than the last reply, in milliseconds. The step also leaves room for the fences
+        // that a process gives out by itself: it passes a hold on 999 times at most.
         let now = wall.max(last + 1_000);
         let (mut record, mut requests) = (Record::default(), HashMap::new());
         for key in keys {

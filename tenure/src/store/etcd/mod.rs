@@ -8,7 +8,7 @@
 //! ```
 //!
 //! etcd alone decides what has expired: a request holds the lock, or waits for it, for as long as its key exists.
-//! `operation.rs` has the steps of an operation, and `plan.rs` what it writes.
+//! `operation.rs` has the steps of an operation, and `plan.rs` what it writes. Both run on the thread of `worker.rs`.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -23,7 +23,7 @@ use self::lock::{Keys, Lock, found};
 use self::operation::Operation;
 use super::net::listener::keep_listening;
 use super::{Capabilities, HoldListener, Hub, NoteStore, Password, Snapshot, Store, Watch};
-use crate::base::env::{Env, spawn};
+use crate::base::env::Env;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
 use crate::base::error::Result;
@@ -33,11 +33,15 @@ use crate::record::{Inbox, Micros, Notification, Op, Reply, RequestId};
 mod connection;
 mod dial;
 mod errors;
+#[cfg(feature = "internals")]
+pub(crate) mod health;
 mod lock;
 mod notes;
 mod operation;
 mod plan;
+mod traffic;
 pub(crate) mod url;
+mod worker;
 
 /// A store in etcd, 3.4 or later.
 ///
@@ -60,12 +64,16 @@ pub(crate) mod url;
 ///
 /// # Expiry
 ///
-/// etcd counts whole seconds, two at least. So after a crash of the holder, a lock is free up to three seconds after its ttl.
+/// etcd counts whole seconds, two at least. So after a crash of the holder, a lock is free up to three seconds after its ttl. But a
+/// new leader of etcd, also after a restart, begins the ttl of each lock again.
 ///
 /// # Fences
 ///
-/// Fences are times, which never go back. But if a process crashes whose tasks have passed the lock on, etcd does not know the last
-/// fence. The next one comes from the clock of another client, and is higher if their clocks differ by less than a third of the ttl.
+/// Fences are times, which never go back. They rise whatever the clients' clocks say.
+///
+/// # Limits
+///
+/// A lock can have 1,000 holders. Each store has a thread, which ends after the last clone of the store.
 #[derive(Clone)]
 pub struct Etcd(Arc<Inner>);
 
@@ -85,8 +93,8 @@ impl Etcd {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Denied`] for a wrong login or missing rights, and
-    /// [`ErrorKind::Unavailable`] if no server answers.
+    /// [`ErrorKind::Invalid`] for an invalid URL, and for one that names separate clusters. [`ErrorKind::Denied`] for a wrong login or
+    /// missing rights. [`ErrorKind::Unavailable`] if no server answers whose cluster has more than half of the URL's members.
     ///
     /// # Cancel safety
     ///
@@ -101,7 +109,8 @@ impl Etcd {
     }
 
     /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without one. That
-    /// client chooses the members, and ends with the runtime in which it was made.
+    /// client chooses the members, and ends with the runtime in which it was made. The store has no thread of its own, so it only
+    /// releases a dropped guard while that runtime has a free thread.
     pub fn over(client: Client, prefix: impl Into<String>) -> Self {
         Self::new(Connection::over(client, "etcd".to_owned(), prefix.into()))
     }
@@ -114,14 +123,14 @@ impl Etcd {
         store
     }
 
-    /// The connection. This also starts the delivery of notifications, at first and after its runtime has ended.
+    /// The connection. This also starts the delivery of notifications, at first and after the caller's runtime has ended.
     fn connection(&self) -> &Arc<Connection> {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
         let mut delivery = delivery.lock().unwrap_or_else(PoisonError::into_inner);
         if delivery.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (inbox, connection) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
-            let listen = move |listener| connection.clone().listen(inbox.clone(), listener);
-            *delivery = spawn(keep_listening(Env::system(), hub.clone(), listen));
+            let (inbox, shared) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
+            let listen = move |listener| shared.clone().listen(inbox.clone(), listener);
+            *delivery = connection.worker.spawn(keep_listening(Env::system(), hub.clone(), listen));
         }
         connection
     }
@@ -170,7 +179,12 @@ impl fmt::Debug for Etcd {
 #[async_trait]
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        Operation::new(self.connection(), &self.0.inbox, key).apply(op).await
+        let (connection, inbox, key, op) = (self.connection().clone(), self.0.inbox.clone(), key.clone(), op.clone());
+        let operation = async move {
+            let _admitted = connection.traffic.admit(&op).await;
+            Operation::new(&connection, &inbox, &key).apply(&op).boxed().await
+        };
+        self.0.connection.worker.run(operation).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_client::{Compare, CompareOp, PutOptions, Txn, TxnOp};
 
-use super::lock::{Keys, Lock, part};
+use super::lock::{Keys, LeaseTime, Lock, part, seconds};
 use crate::record::{
     Entry, Inbox, Micros, Notification, NotificationKind, Op, Outcome, Record, Reply, RequestId, micros,
 };
@@ -13,6 +13,11 @@ use crate::record::{
 pub(super) const MAX_GRANTS: usize = 50;
 /// The id of no request.
 pub(super) const NOBODY: RequestId = RequestId::new(u128::MAX);
+
+/// Whether the operation only asks how a hold stands. `resume` does that with the shortest renewal.
+pub(super) fn only_reads(op: &Op) -> bool {
+    matches!(op, Op::Renew(op) if micros(op.ttl) <= 1)
+}
 
 /// What a write relies on, besides the keys that it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,9 @@ pub(super) struct Plan<'a> {
     pub(super) reply: Reply,
     /// How long the request's key has to stay from now on. Zero: it needs no new lease.
     pub(super) ttl: Micros,
+    only_reads: bool,
+    /// The lease that the key has lasts long enough.
+    keeps_lease: bool,
     pub(super) grants: Vec<Notification>,
     pub(super) wanted: Option<Notification>,
 }
@@ -57,15 +65,57 @@ impl<'a> Plan<'a> {
             (Op::Release(op), _) => op.tombstone,
             _ => Duration::ZERO,
         };
-        // A shorter ttl than before shortens nothing.
-        let ttl = if ttl.is_zero() { 0 } else { micros(ttl).max(lock.requests.get(&id).map_or(0, |own| own.ttl)) };
-        Self { lock, id, basis, record, reply, ttl, grants, wanted }
+        let ttl = match lock.requests.get(&id) {
+            // A tombstone may last too long, which harms nobody and saves a round trip.
+            Some(own) if matches!(op, Op::Release(_)) && !ttl.is_zero() => micros(ttl).max(own.ttl),
+            _ => micros(ttl),
+        };
+        Self { lock, id, basis, record, reply, ttl, only_reads: only_reads(op), keeps_lease: false, grants, wanted }
+    }
+
+    /// The request's lease, if a new one might end sooner. Only etcd knows that: pass its answer to [`compare`](Self::compare).
+    pub(super) fn doubtful_lease(&self) -> Option<i64> {
+        let own = self.lock.requests.get(&self.id).filter(|own| self.ttl > 0 && own.lease != 0)?;
+        (self.only_reads || seconds(self.ttl) < seconds(own.ttl)).then_some(own.lease)
+    }
+
+    /// Keeps the request's lease if that lasts for the ttl. Otherwise a new one ends no sooner, because both count whole seconds.
+    /// The reply promises only what etcd is certain to keep, whatever the clients' clocks say.
+    pub(super) fn compare(&mut self, lease: LeaseTime) {
+        let Self { lock, id, record, ttl, .. } = self;
+        let mut entries = record.holders.iter_mut().chain(&mut record.queue);
+        let (Some(entry), Some(own)) = (entries.find(|entry| entry.id == *id), lock.requests.get(id)) else { return };
+        self.keeps_lease = self.only_reads || *ttl <= lease.left;
+        let until = if self.keeps_lease {
+            // The lease is longer than the term by what etcd has rounded up. The clocks only decide within that.
+            let least = lease.left.saturating_sub(lease.whole.saturating_sub(own.ttl));
+            lock.now + (entry.until - lock.now).clamp(least, lease.left).min(own.ttl).max(*ttl)
+        } else {
+            entry.until = lock.now + *ttl;
+            entry.until
+        };
+        if let Outcome::Held { until: promised, .. } = &mut self.reply.outcome {
+            *promised = until;
+        }
+    }
+
+    pub(super) fn needs_lease(&self) -> bool {
+        self.ttl > 0 && !self.keeps_lease
+    }
+
+    /// The lease that the request has before the plan is written.
+    pub(super) fn lease_before(&self) -> Option<i64> {
+        self.lock.requests.get(&self.id).map(|own| own.lease)
     }
 
     /// The lease that the request no longer needs once the plan is written.
     pub(super) fn old_lease(&self) -> Option<i64> {
-        let own = self.lock.requests.get(&self.id)?;
-        (self.ttl > 0 || part(&self.record, self.id, 0).is_none()).then_some(own.lease)
+        self.lease_before().filter(|_| self.needs_lease() || part(&self.record, self.id, 0).is_none())
+    }
+
+    /// The request's entry afterwards.
+    fn entry(&self) -> Option<&Entry> {
+        self.record.holders.iter().chain(&self.record.queue).find(|entry| entry.id == self.id)
     }
 
     /// `None` if there is nothing to write. `lease` is a new one for [`ttl`](Self::ttl).
@@ -76,24 +126,28 @@ impl<'a> Plan<'a> {
             Compare::mod_revision(keys.request(id), CompareOp::Equal, revision)
         };
         // Another request's lease ends each time that it asks or renews. That must not make this write fail.
-        let own_lease = lease.or(lock.requests.get(id).map(|own| own.lease));
+        let own_lease = lease.or(self.lease_before());
         let notify = |one: &Notification, their_lease| match own_lease {
             Some(lease) => deposit(prefix, one, lease),
             None => TxnOp::txn(Txn::new().when([unchanged(one.id)]).and_then([deposit(prefix, one, their_lease)])),
         };
         let (mut conditions, mut changes) = (vec![unchanged(*id)], Vec::new());
-        match (part(record, *id, self.ttl), lease) {
+        let same_lease = || Some(PutOptions::new().with_ignore_lease());
+        let ttl = lock.requests.get(id).filter(|_| self.keeps_lease).map_or(self.ttl, |own| own.ttl);
+        match (part(record, *id, ttl), lease) {
             (Some(part), Some(lease)) => {
                 changes.push(TxnOp::put(keys.request(*id), part, Some(PutOptions::new().with_lease(lease))))
+            }
+            (Some(part), None) if self.keeps_lease && self.entry() != lock.entry(*id) => {
+                changes.push(TxnOp::put(keys.request(*id), part, same_lease()))
             }
             (None, _) if lock.requests.contains_key(id) => changes.push(TxnOp::delete(keys.request(*id), None)),
             _ => {}
         }
         for grant in &self.grants {
             let Some(request) = lock.requests.get(&grant.id) else { continue };
-            let same_lease = Some(PutOptions::new().with_ignore_lease());
             changes.extend(
-                part(record, grant.id, request.ttl).map(|part| TxnOp::put(keys.request(grant.id), part, same_lease)),
+                part(record, grant.id, request.ttl).map(|part| TxnOp::put(keys.request(grant.id), part, same_lease())),
             );
             changes.push(notify(grant, request.lease));
             conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, request.created));
@@ -113,7 +167,7 @@ impl<'a> Plan<'a> {
     /// Adds the conditions of the basis, and writes the clock if others have to notice the change.
     fn guard(&self, keys: &Keys, conditions: &mut Vec<Compare>, changes: &mut Vec<TxnOp>) {
         let Self { lock, record, .. } = self;
-        let own = record.holders.iter().chain(&record.queue).find(|entry| entry.id == self.id);
+        let own = self.entry();
         // A waiter has zero as its fence.
         let [before, after] = [lock.entry(self.id), own].map(|entry| entry.map(|entry| entry.fence));
         if self.grants.is_empty() && before == after {
