@@ -107,6 +107,8 @@ pub use tenure_fence::Fence;
 pub mod internals {
     pub use crate::base::env::{Env, Moment, spawn, spawn_thread};
     pub use crate::client::layout::*;
+    #[cfg(feature = "etcd")]
+    pub use crate::store::etcd::health::EtcdHealth;
     #[cfg(feature = "postgres")]
     pub use crate::store::postgres::server::{End, PostgresServer};
     pub use crate::store::quorum::voters::*;
