@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
+//! | `postgres.rs`, `etcd.rs` | a Postgres database, an etcd cluster |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
 //!
 //! It takes no lock and changes nothing.
@@ -11,6 +12,8 @@
 mod clocks;
 mod cluster;
 mod durability;
+#[cfg(feature = "etcd")]
+mod etcd;
 mod file;
 mod finding;
 mod group;
@@ -111,17 +114,13 @@ impl<'a> Doctor<'a> {
                     self.is_up = postgres::check(self.store, findings).await;
                 }
                 #[cfg(feature = "etcd")]
+                Layout::Etcd if node.is_none() => {
+                    self.is_up = etcd::check(self.store.url(), self.findings.at("etcd")).await
+                }
+                #[cfg(feature = "etcd")]
                 Layout::Etcd => {
-                    let opened = self.open(node).await;
-                    self.is_up = !opened.as_ref().is_err_and(Error::is_transient);
-                    let findings = self.findings.at("etcd");
-                    if self.store.url().ends_with("#insecure") {
-                        server::insecure(findings);
-                    }
-                    match opened {
-                        Ok(()) => findings.ok("open", "it answers"),
-                        Err(error) => findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
-                    }
+                    let why = "etcd is a quorum itself.";
+                    self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
                 }
                 _ => {
                     self.is_up = true;

@@ -1,14 +1,17 @@
 //! The answer to scrapes. They share one read of the store, which goes on if it outlasts them.
 
 use std::convert::Infallible;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use super::Exporter;
 use super::reader::{Reader, Sample};
 use super::text::{Figures, Text};
+use super::{Exporter, refusal};
 use crate::clock;
+use crate::output::Output;
 
 /// A scrape waits this much longer than the reader does, to learn that the store is down.
 const MARGIN: Duration = Duration::from_millis(500);
@@ -16,16 +19,24 @@ const MARGIN: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Cache {
     latest: watch::Sender<Option<Sample<Figures>>>,
+    /// At the last read, the store would have refused to grant locks.
+    refuses: AtomicBool,
     wanted: Notify,
 }
 
 impl Cache {
     /// Reads the store whenever a scrape asks for it.
-    pub(super) async fn fill(&self, mut reader: Reader<'_>) -> Infallible {
+    pub(super) async fn fill(&self, mut reader: Reader<'_>, url: &str, timeout: Duration, out: Output) -> Infallible {
         loop {
             self.wanted.notified().await;
             if !self.is_fresh() {
-                self.latest.send_replace(Some(reader.read().await));
+                let (sample, refusal) = tokio::join!(reader.read(), refusal::find(url, timeout / 3));
+                match (self.refuses.swap(refusal.is_some(), Relaxed), refusal) {
+                    (false, Some(why)) => out.error(&format!("the store grants no locks: {why}"), None),
+                    (true, None) if sample.contents.is_ok() => out.say("the store grants locks again"),
+                    _ => {}
+                }
+                self.latest.send_replace(Some(sample));
             }
         }
     }
@@ -42,6 +53,7 @@ impl Cache {
             self.wanted.notify_one();
             is_slow = clock::timeout(options.timeout + MARGIN, latest.changed()).await.is_none();
         }
-        Text::of(latest.borrow().as_ref().filter(|sample| !is_slow || sample.contents.is_ok()), options)
+        let refuses = self.refuses.load(Relaxed);
+        Text::of(latest.borrow().as_ref().filter(|sample| !is_slow || sample.contents.is_ok()), refuses, options)
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   Prometheus ──GET /metrics──▶ server.rs ──▶ cache.rs ──▶ reader.rs ──one read at a time──▶ store
-//!                                                 │
+//!                                                 │  └────▶ refusal.rs ──would it grant?────▶
 //!                                                 ▼
 //!                                              text.rs
 //! ```
 
 mod cache;
 pub(crate) mod reader;
+mod refusal;
 pub(crate) mod server;
 mod text;
 
@@ -107,7 +108,8 @@ pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) ->
         out.say("anybody who can reach this address can read the names of the locks and jobs");
     }
     let cache = Cache::default();
-    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, cache.fill(reader)).await;
+    let fill = cache.fill(reader, store.url(), options.timeout, out);
+    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, fill).await;
     Ok(0)
 }
 

@@ -97,11 +97,12 @@ pub(super) struct Text<'a> {
 }
 
 impl<'a> Text<'a> {
-    /// The metrics of a sample; `None` if the store answers, and its first read has not ended yet.
-    pub(super) fn of(sample: Option<&Sample<Figures>>, options: &'a Exporter) -> String {
+    /// The metrics of a sample; `None` if the store answers, and its first read has not ended yet. A store that `refuses` to
+    /// grant locks is down, but its figures are current.
+    pub(super) fn of(sample: Option<&Sample<Figures>>, refuses: bool, options: &'a Exporter) -> String {
         let mut text = Self { options, text: String::new() };
-        let is_up = sample.is_none_or(|sample| sample.contents.is_ok());
-        text.one("store_up", "Whether the store answered: 1 or 0.", is_up.into());
+        let is_up = !refuses && sample.is_none_or(|sample| sample.contents.is_ok());
+        text.one("store_up", "Whether the store answered and can grant locks: 1 or 0.", is_up.into());
         if let Some(sample) = sample {
             text.sample(sample);
         }

@@ -270,3 +270,86 @@ fn the_exporter_shows_failed_and_overdue_jobs_first() {
     assert_eq!(each("failed"), [None, Some(0.0), Some(1.0)]);
     assert_eq!(each("last_success_timestamp_seconds").map(|time| time.is_some()), [false, true, false]);
 }
+
+/// Waits until `tenure_store_up` has that value. The locks are still exported.
+fn becomes(exporter: &Exporter, up: f64, why: &str) {
+    eventually(why, || {
+        let figures = exporter.scrape();
+        figures["tenure_store_up"] == up && figures.contains_key("tenure_store_locks")
+    });
+}
+
+#[test]
+fn a_redis_that_answers_but_cannot_grant_is_down() {
+    let redis = testkit::Redis::start();
+    redis.command(&["ACL", "SETUSER", "reader", "on", ">reader", "~tenure:*", "+@read", "+ping", "+time"]);
+    let exporter = Exporter::start(&Store::at(format!("redis://reader:reader@127.0.0.1:{}", redis.port())), &[]);
+    becomes(&exporter, 1.0, "it is up");
+    redis.command(&["REPLICAOF", "127.0.0.1", &testkit::free_port().to_string()]);
+    becomes(&exporter, 0.0, "it is a replica");
+    redis.command(&["REPLICAOF", "NO", "ONE"]);
+    redis.command(&["ACL", "SETUSER", "reader", "+info"]);
+    for setting in ["maxmemory", "min-replicas-to-write"] {
+        becomes(&exporter, 1.0, "it is back");
+        redis.command(&["CONFIG", "SET", setting, "1"]);
+        becomes(&exporter, 0.0, setting);
+        redis.command(&["CONFIG", "SET", setting, "0"]);
+    }
+}
+
+#[test]
+fn several_redis_are_down_if_those_that_decide_cannot_grant() {
+    let fill = |redis: &testkit::Redis| _ = redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    let nodes = [(); 3].map(|()| testkit::Redis::start_durable());
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port())).join(",");
+    let store = Store::at(format!("redlock://{hosts}?node_timeout=5s"));
+    assert_eq!(store.code(&["quorum", "init"]), 0);
+    fill(&nodes[0]);
+    let exporter = Exporter::start(&store, &[]);
+    becomes(&exporter, 1.0, "a majority grants");
+    fill(&nodes[1]);
+    becomes(&exporter, 0.0, "no majority grants");
+
+    let group = testkit::SentinelGroup::start();
+    let exporter = Exporter::start(&Store::at(group.url()), &[]);
+    becomes(&exporter, 1.0, "the master grants");
+    fill(&group.nodes[group.master()]);
+    becomes(&exporter, 0.0, "the master is out of memory");
+
+    let cluster = testkit::Cluster::start_with_timeout(10_000);
+    let exporter = Exporter::start(&Store::at(cluster.url()), &[]);
+    becomes(&exporter, 1.0, "all masters grant");
+    fill(&cluster.nodes[cluster.master_of(16_000)]);
+    becomes(&exporter, 0.0, "one master is out of memory");
+}
+
+#[test]
+fn a_postgres_that_answers_but_cannot_grant_is_down() {
+    let mut postgres = testkit::Postgres::start_fast();
+    let store = Store::at(postgres.url());
+    assert_eq!(store.code(&["migrate"]), 0);
+    postgres.psql("ALTER ROLE CURRENT_USER SET default_transaction_read_only = on");
+    let exporter = Exporter::start(&store, &[]);
+    becomes(&exporter, 1.0, "only the exporter's user is read-only");
+    postgres.psql("BEGIN READ WRITE; ALTER ROLE CURRENT_USER RESET ALL; COMMIT");
+    postgres.psql("ALTER DATABASE postgres SET default_transaction_read_only = on");
+    becomes(&exporter, 0.0, "the database is read-only");
+    postgres.psql("BEGIN READ WRITE; ALTER DATABASE postgres RESET ALL; COMMIT");
+    becomes(&exporter, 1.0, "it is back");
+    postgres.stop();
+    std::fs::write(postgres.dir().join("data/standby.signal"), "").unwrap();
+    postgres.restart();
+    becomes(&exporter, 0.0, "it is a standby");
+}
+
+#[cfg(feature = "etcd")]
+#[test]
+fn a_full_etcd_is_down() {
+    let etcd = testkit::Etcd::start_small();
+    let exporter = Exporter::start(&Store::at(etcd.url()), &[]);
+    becomes(&exporter, 1.0, "it is up");
+    etcd.fill();
+    becomes(&exporter, 0.0, "it is full");
+    etcd.make_room();
+    becomes(&exporter, 1.0, "it is back");
+}

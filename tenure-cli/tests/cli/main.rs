@@ -5,6 +5,8 @@
 mod compat;
 mod doctor;
 mod environment;
+#[cfg(feature = "etcd")]
+mod etcd;
 mod exporter;
 mod inspect;
 mod jobs;

@@ -1,0 +1,38 @@
+//! `tenure doctor` on etcd.
+
+use crate::support::{Store, code, text};
+
+/// The exit code, and the findings that are not ok.
+fn doctor(url: String) -> (i32, String) {
+    let output = Store::at(url).output(&["--json", "doctor"]);
+    let findings = text(&output.stdout);
+    (code(output.status), findings.lines().filter(|line| !line.contains(r#""level":"ok""#)).collect())
+}
+
+#[test]
+fn the_doctor_finds_separate_clusters_and_addresses_that_do_not_answer() {
+    let twins = testkit::Etcd::start_twins();
+    let [one, twin] = twins.each_ref().map(testkit::Etcd::port);
+    twins.iter().for_each(testkit::Etcd::add_users);
+    let dead = testkit::free_port();
+    for (ports, expected, says) in [
+        (&[one, one][..], 0, ""),
+        (&[one, twin], 78, "different clusters"),
+        (&[one, one, twin], 78, "different clusters"),
+        (&[one, one, dead], 78, "cannot be reached"),
+        (&[one, dead], 69, "may be a separate etcd"),
+    ] {
+        let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let (code, findings) = doctor(format!("etcd://reader:reader@{}?connect_timeout=30s", hosts.join(",")));
+        assert!(code == expected && findings.contains(says), "{ports:?}: {code} {findings}");
+    }
+}
+
+#[test]
+fn the_doctor_finds_a_full_etcd() {
+    let etcd = testkit::Etcd::start_small();
+    etcd.fill();
+    etcd.add_users();
+    let (code, findings) = doctor(format!("etcd://reader:reader@127.0.0.1:{}", etcd.port()));
+    assert!(code == 78 && findings.contains("NOSPACE") && findings.contains("alarm disarm"), "{code} {findings}");
+}
