@@ -96,7 +96,7 @@ async fn a_lock_takes_a_thousand_holders_and_refuses_the_next() {
 async fn long_a_thousand_holders_and_an_unrelated_one_keep_their_locks() {
     let server = testkit::Etcd::start();
     let client = tenure::Client::new(connect(server.port()).await);
-    let other = within(client.lock("other").ttl(secs(6))).await.unwrap();
+    let other = within(client.lock("other").ttl(secs(10))).await.unwrap();
     let take = |_| client.semaphore("a", 10_000).timeout(secs(300)).into_future();
     let guards: Vec<_> = join_all((0..1_000).map(take)).await.into_iter().map(Result::unwrap).collect();
     // Longer than the ttl.

@@ -27,6 +27,8 @@ use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Record, Refusal, Releas
 const TRY_TTL: Duration = Duration::from_secs(2);
 /// How long a reply waits for grants to others. The process may end as soon as it has the reply.
 const GRANTS_WAIT: Duration = Duration::from_millis(100);
+/// How long the read for these grants may take. No caller limits it, and other operations wait behind it if its member hangs.
+const GRANTS_READ: Duration = Duration::from_secs(2);
 /// How many holders a lock can have. Each of them takes three writes for a renewal, and a grant reads them all.
 const MAX_HOLDERS: usize = 1_000;
 
@@ -89,13 +91,18 @@ impl<'a> Operation<'a> {
             match waiter_ahead(&lock, op) {
                 // Many readers confirm their grants at once.
                 _ if shares && matches!(op, Op::Acquire(_)) => basis = Basis::Nothing,
+                // Many readers also leave at once, and would conflict. They leave first, and then look for waiters together.
+                None if shares && lock.record.queue.is_empty() => return self.finish(&lock, op, Basis::Nothing).await,
                 Some(waiter) => basis = Basis::Behind(waiter),
                 None => lock = self.whole().await?,
             }
         }
         self.check_room(&lock, op)?;
-        let mut plan = self.plan(&lock, op, basis);
-        if !self.write(&mut plan).await? {
+        let (mut plan, crowd) = (self.plan(&lock, op, basis), self.crowd.clone());
+        // Of the grants that this process writes at once, all but one would conflict.
+        let is_grant = lock.entry(op.id()).is_none() && matches!(plan.reply.outcome, Outcome::Held { .. });
+        let granting = is_grant.then(|| crowd.begin_granting());
+        if matches!(granting, Some(None)) || !self.write(&mut plan).await? {
             return Ok(None);
         }
         if plan.grants.len() == MAX_GRANTS {
@@ -207,7 +214,8 @@ impl<'a> Operation<'a> {
     async fn write_grants(&mut self) {
         let mut conflicts = 0;
         while conflicts < 2
-            && let Ok(lock) = self.whole().await
+            && let Some(Ok(lock)) = Env::system().timeout(GRANTS_READ, self.whole()).await
+            && !lock.record.queue.is_empty()
         {
             let mut plan = self.plan(&lock, &release(NOBODY), basis_of_grants(&lock, conflicts));
             match self.write(&mut plan).await {
