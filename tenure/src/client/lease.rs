@@ -76,9 +76,11 @@ impl Lease {
         Ok(lease)
     }
 
-    pub(crate) fn new(held: HeldLock, request: &Request) -> Self {
+    /// If the future is dropped, `held` releases the lock.
+    pub(crate) async fn new(held: HeldLock, request: &Request) -> Self {
         let client = held.client.clone();
         let (store, Terms { key, ttl: term, op_timeout, .. }) = (&client.store, &*request.terms);
+        store.env.timeout(*op_timeout, store.inner.hand_over(key, held.hold.shared.id)).await;
         let hold = held.into_hold();
         let (deadline, contact) = {
             let state = hold.shared.lock_state();
@@ -129,7 +131,7 @@ impl Lease {
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the store no longer has the lease, or after a [release](Self::release) without a reply. Another kind
-    /// if the store did not answer; then the lease is as before.
+    /// if the store did not answer, or if too few nodes of a quorum can say whether the lease lasts; then the lease is as before.
     ///
     /// # Cancel safety
     ///

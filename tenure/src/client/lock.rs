@@ -157,7 +157,7 @@ impl Lock {
             let lock = lock?;
             let env = &lock.client.store.env;
             let held = lock.wait(timeout.map_or(NEVER, |timeout| env.now() + timeout)).await?;
-            Ok(Lease::new(held, &lock.request))
+            Ok(Lease::new(held, &lock.request).await)
         })
     }
 
@@ -172,8 +172,8 @@ impl Lock {
     /// As [`try_lock`](Self::try_lock).
     pub async fn try_lease(&self, term: Duration) -> Result<Option<Lease>> {
         let lock = self.for_lease(term)?;
-        let held = lock.try_once().await?;
-        Ok(held.map(|held| Lease::new(held, &lock.request)))
+        let Some(held) = lock.try_once().await? else { return Ok(None) };
+        Ok(Some(Lease::new(held, &lock.request).await))
     }
 
     /// The same lock, held for a term without renewals. It has an owner, because the ticket contains its name.

@@ -118,6 +118,10 @@ impl Store for Ring {
         self.0.notify(key, notification).await
     }
 
+    async fn hand_over(&self, key: &Key, id: RequestId) {
+        self.0.hand_over(key, id).await
+    }
+
     fn node_of(&self, key: &Key) -> usize {
         self.0.node_of(key)
     }

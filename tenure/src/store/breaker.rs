@@ -286,6 +286,10 @@ impl Store for Breaker {
         self.0.store.notify(key, notification).await;
     }
 
+    async fn hand_over(&self, key: &Key, id: RequestId) {
+        self.0.store.hand_over(key, id).await;
+    }
+
     fn node_of(&self, key: &Key) -> usize {
         self.0.store.node_of(key)
     }
@@ -317,6 +321,10 @@ impl Store for Breaker {
 impl NoteStore for Inner {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         self.guard(key, Pass::AsTrial, self.notes()?.get(key)).await
+    }
+
+    async fn peek(&self, key: &Key) -> Result<Option<Note>> {
+        self.guard(key, Pass::AsTrial, self.notes()?.peek(key)).await
     }
 
     /// It always passes, because it may record work that was done under a hold.

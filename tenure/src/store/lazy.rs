@@ -219,6 +219,12 @@ impl Store for Lazy {
         }
     }
 
+    async fn hand_over(&self, key: &Key, id: RequestId) {
+        if let Some(store) = self.0.store.get() {
+            store.hand_over(key, id).await;
+        }
+    }
+
     fn node_of(&self, key: &Key) -> usize {
         self.0.store.get().map_or(0, |store| store.node_of(key))
     }
@@ -244,6 +250,10 @@ impl Store for Lazy {
 impl NoteStore for Lazy {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         self.notes().await?.get(key).await
+    }
+
+    async fn peek(&self, key: &Key) -> Result<Option<Note>> {
+        self.notes().await?.peek(key).await
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {

@@ -164,6 +164,10 @@ pub trait Store: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Learns that a hold of this process becomes a lease: other processes may now renew and release it, and this one may end at
+    /// any moment. A quorum waits a moment here, until all its nodes have the hold.
+    async fn hand_over(&self, _key: &Key, _id: RequestId) {}
+
     /// The store's notes, which jobs need. Locks and leaders work without them.
     fn note_store(&self) -> Option<&dyn NoteStore> {
         None

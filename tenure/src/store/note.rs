@@ -47,6 +47,11 @@ pub trait NoteStore: Send + Sync {
     /// The note of that name.
     async fn get(&self, key: &Key) -> Result<Option<Note>>;
 
+    /// The same for display. It never writes, so in a quorum a later call may return an earlier note, if a write was cut short.
+    async fn peek(&self, key: &Key) -> Result<Option<Note>> {
+        self.get(key).await
+    }
+
     /// Writes the note, in one atomic step, if there is none or its version is higher. Returns the note that is stored now.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note>;
 
