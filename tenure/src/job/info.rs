@@ -108,16 +108,17 @@ impl JobInfo {
     /// Leaves out names that have no state.
     pub(super) async fn read_all(client: &Client, keys: Vec<Key>) -> Result<Vec<Self>> {
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
-        let clock = &match Clock::shared(client, first, Clock::own(client)).await {
-            Err(error) if is_unreadable(&error) => Clock::own(client),
-            clock => clock?,
-        };
-        let infos = stream::iter(keys).map(|key| Self::read(client, key, clock)).buffered(READS);
+        // In a ring, each job has the clock of its own node.
+        let common = &if client.client.store.kind == "ring" { None } else { Some(clock_of(client, first).await?) };
+        let infos = stream::iter(keys).map(|key| Self::read(client, key, common.as_ref())).buffered(READS);
         infos.try_filter_map(|info| std::future::ready(Ok(info))).try_collect().await
     }
 
-    async fn read(client: &Client, key: Key, clock: &Clock) -> Result<Option<Self>> {
-        let now = clock.now();
+    async fn read(client: &Client, key: Key, clock: Option<&Clock>) -> Result<Option<Self>> {
+        let now = match clock {
+            Some(clock) => clock.now(),
+            None => clock_of(client, &key).await?.now(),
+        };
         let ((state, is_interrupted), unreadable) = match observe(client, &key).await {
             Ok(Some(seen)) => (seen, None),
             Ok(None) => return Ok(None),
@@ -137,20 +138,27 @@ impl JobInfo {
     }
 }
 
+async fn clock_of(client: &Client, key: &Key) -> Result<Clock> {
+    match Clock::shared(client, key, Clock::own(client)).await {
+        Err(error) if is_unreadable(&error) => Ok(Clock::own(client)),
+        clock => clock,
+    }
+}
+
 fn is_unreadable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Foreign)
 }
 
 /// The job's state, and whether its last run was interrupted.
 async fn observe(client: &Client, key: &Key) -> Result<Option<(State, bool)>> {
-    let Some(state) = State::read(client, key).await? else { return Ok(None) };
+    let Some(state) = State::peek(client, key).await? else { return Ok(None) };
     let Some(run) = state.run.as_ref().filter(|run| run.ended.is_none()) else { return Ok(Some((state, false))) };
     let request = RequestId::parse(&run.request).map(RequestId::without_attempt);
     if client.info(key.as_str()).await?.holders.iter().any(|holder| Some(holder.id.without_attempt()) == request) {
         return Ok(Some((state, false)));
     }
     // It may have ended and released the lock between the two reads.
-    let Some(again) = State::read(client, key).await? else { return Ok(None) };
+    let Some(again) = State::peek(client, key).await? else { return Ok(None) };
     let is_interrupted = again.run == state.run;
     Ok(Some((again, is_interrupted)))
 }

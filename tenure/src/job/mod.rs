@@ -278,7 +278,7 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// As [`Client::jobs`]. A quorum needs all of its nodes.
+    /// As [`Client::jobs`]. A quorum needs all of its nodes, and deletes nothing while one is down.
     ///
     /// # Cancel safety
     ///

@@ -6,7 +6,7 @@
 //!
 //! Notifications are best effort: they may be lost, late or spurious. A client that waits also asks from time to time.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::{Arc, PoisonError, Weak};
@@ -167,7 +167,24 @@ enum Source {
     Hub(Registration),
     /// Several stores that decide together. A grant at one of them decides nothing, so it is reported as a change. Its fence is
     /// kept for the next request.
-    Stores(Vec<Watch>, Arc<AtomicU64>),
+    Stores(Arc<Watches>, Arc<AtomicU64>),
+}
+
+/// The watches of one request at several stores, by the number of the store. Stores can be added while the request waits.
+#[derive(Debug, Default)]
+pub(crate) struct Watches {
+    by_store: Mutex<BTreeMap<usize, Watch>>,
+    waker: AtomicWaker,
+}
+
+impl Watches {
+    /// Watches at that store too, if it does not yet.
+    pub(crate) fn add(&self, store: usize, watch: impl FnOnce() -> Watch) {
+        if let Entry::Vacant(entry) = self.by_store.lock().unwrap_or_else(PoisonError::into_inner).entry(store) {
+            entry.insert(watch());
+            self.waker.wake();
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -188,7 +205,7 @@ impl Watch {
     }
 
     /// Watches at several stores that decide together. `fence` gets the fence of the latest grant.
-    pub(crate) fn at_all(watches: Vec<Self>, fence: Arc<AtomicU64>) -> Self {
+    pub(crate) fn at_all(watches: Arc<Watches>, fence: Arc<AtomicU64>) -> Self {
         Self(Source::Stores(watches, fence))
     }
 
@@ -196,7 +213,9 @@ impl Watch {
         match &mut self.0 {
             Source::Hub(registration) => registration.slot.poll(context),
             Source::Stores(watches, fence) => {
-                let mut notifications = watches.iter_mut().map(|watch| watch.poll_next(context));
+                watches.waker.register(context.waker());
+                let mut watches = watches.by_store.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut notifications = watches.values_mut().map(|watch| watch.poll_next(context));
                 let Some(Poll::Ready(notification)) = notifications.find(Poll::is_ready) else { return Poll::Pending };
                 if let Wakeup::Granted(granted) = notification {
                     fence.store(granted, Ordering::Release);

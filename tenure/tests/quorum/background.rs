@@ -108,6 +108,7 @@ fn a_lease_is_certain_for_no_longer_than_enough_nodes_have_it() {
         clients.iter().for_each(|client| client.delay(ms(5)));
         let late = &nodes[seed as usize % nodes.len()];
         late.fault(Fault::Refuse);
+        let start = Instant::now();
         let lease = clients[0].lock("a").lease(secs(5)).await.unwrap();
         late.fault(Fault::None);
         let mut resumed = Vec::new();
@@ -115,7 +116,7 @@ fn a_lease_is_certain_for_no_longer_than_enough_nodes_have_it() {
             sleep(secs(time)).await;
             resumed.push(clients[0].locks.resume(lease.ticket().clone()).await.unwrap());
         }
-        assert!(resumed.iter().all(|lease| lease.remaining() > ms(1_900)), "{resumed:?}");
+        assert!(resumed.iter().all(|lease| start.elapsed() + lease.remaining() > ms(4_930)), "{resumed:?}");
         let guard = clients[1].lock("a").lock().await.unwrap();
         assert!(!resumed.iter().any(tenure::Lease::is_held), "{resumed:?} beside {guard:?}");
     });

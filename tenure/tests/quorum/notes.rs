@@ -45,7 +45,7 @@ async fn a_note_that_was_read_once_is_read_by_every_majority() {
     assert_eq!(other.quorum.raise(&name, &note(1, "late")).await.unwrap(), note(2, "second"));
     assert_eq!(
         other.quorum.note_store().unwrap().remove(&name).await.unwrap_err().kind(),
-        ErrorKind::NoReply,
+        ErrorKind::Unavailable,
         "one node keeps it"
     );
 }
@@ -87,4 +87,62 @@ async fn a_ring_does_not_grow_without_the_notes_of_a_node_that_is_down() {
     nodes[0].fault(Fault::None);
     ring.change_members(&all, |_| ()).await.unwrap();
     assert_eq!(ring.list().await.unwrap().len(), 40);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_note_stays_removed_when_a_former_member_returns() {
+    for is_ring in [false, true] {
+        let nodes = nodes(4);
+        let store = if is_ring { ring::ring(&nodes, 3, 1).0 } else { members::client(&nodes, 1).quorum };
+        let names: Vec<_> = (10..30).map(|i| key(&format!("job {i}"))).collect();
+        for name in &names {
+            store.raise(name, &note(9, "old")).await.unwrap();
+        }
+        store.change_members(&["node-0", "node-1", "node-3"], |_| ()).await.unwrap();
+        for name in &names {
+            store.note_store().unwrap().remove(name).await.unwrap();
+        }
+        // These begin again with a lower version.
+        for name in &names[..10] {
+            store.raise(name, &note(1, "new")).await.unwrap();
+        }
+        store.change_members(&["node-0", "node-1", "node-2"], |_| ()).await.unwrap();
+        assert_eq!(store.list().await.unwrap(), names[..10]);
+        for name in &names[..10] {
+            assert_eq!(store.get(name).await.unwrap(), Some(note(1, "new")));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_with_notes_of_its_own_cannot_join_and_keeps_them() {
+    let nodes = nodes(4);
+    let client = members::client(&nodes, 1);
+    client.links[3].raise(&key("theirs"), &note(1, "")).await.unwrap();
+    let error = client.quorum.change_members(&["node-0", "node-1", "node-3"], |_| ()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("theirs"), "{error}");
+    assert_eq!(client.links[3].list().await.unwrap(), [key("theirs")]);
+}
+
+/// Otherwise the note would be gone until the node is back.
+#[tokio::test(start_paused = true)]
+async fn a_note_is_removed_nowhere_while_a_node_is_down() {
+    let (nodes, name) = (nodes(3), key("a"));
+    let client = Peer::of(&nodes, 1);
+    client.quorum.raise(&name, &note(1, "")).await.unwrap();
+    nodes[2].fault(Fault::Refuse);
+    let error = client.quorum.note_store().unwrap().remove(&name).await.unwrap_err();
+    assert!(error.to_string().contains("node-2"), "{error}");
+    assert_eq!(client.quorum.get(&name).await.unwrap(), Some(note(1, "")));
+}
+
+/// A reader that wrote what it had found would need the right to write, and would undo a `forget` that is under way.
+#[tokio::test(start_paused = true)]
+async fn a_listing_of_jobs_writes_no_note() {
+    let (nodes, name) = (nodes(3), key("a"));
+    let client = Peer::of(&nodes, 1);
+    let _ = client.locks.job("a").every(secs(600)).ttl(secs(2)).run_once(|_| async { Ok(()) }).await.unwrap();
+    NoteStore::remove(&client.links[0], &name).await.unwrap();
+    assert_eq!(client.locks.jobs().await.unwrap().len(), 1);
+    assert_eq!(client.links[0].get(&name).await.unwrap(), None);
 }

@@ -326,8 +326,12 @@ impl Inner {
 
     /// The node in whose queue clients wait, of those in order of preference: the same for all clients that see the same nodes
     /// up. A node that failed is tried again by requests that need not wait for it.
-    pub(super) fn home(&self, nodes: Vec<usize>) -> Option<usize> {
-        let now = self.env.wall();
+    ///
+    /// The home gives a waiter the fence of its own clock. So a node whose clock is far ahead comes last: the fences would fall
+    /// back once the nodes have forgotten them.
+    pub(super) fn home(&self, mut nodes: Vec<usize>) -> Option<usize> {
+        let (now, view) = (self.env.wall(), self.view());
+        nodes.sort_by_key(|node| view.ahead.contains(node));
         let serves = |node: &usize| self.node(*node).is_well() && self.trust(*node, now, Duration::ZERO) > Trust::None;
         nodes.into_iter().find(serves)
     }

@@ -1,22 +1,22 @@
 //! Asking nodes. Answers that come after the decision count as well: the background releases what nobody wants any more, and
 //! has the nodes take in a hold that they lack.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::Inner;
-use super::requests::longest;
+use super::requests::{State, longest};
 use crate::base::env::spawn;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Op, Outcome, Release, Reply, RequestId};
-use crate::store::Snapshot;
+use crate::store::{Snapshot, Store};
 
 /// The pauses before a node that failed is asked again to take a hold in: the first and the longest.
 const COMPLETE_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
@@ -99,7 +99,11 @@ impl Inner {
 
     /// Carries out an operation for a request of this process at one node, and notes what the answer says about it.
     pub(super) async fn ask(self: &Arc<Self>, node: usize, key: &Key, op: &Op) -> Result<Reply> {
-        let reply = self.apply_at(node, key, op).await;
+        let apply = |store: Arc<dyn Store>| async move {
+            self.watch_at(node, &*store, key, op.id());
+            store.apply(key, op).await
+        };
+        let reply = self.query(node, apply).await;
         let is_wanted = match self.requests().get(op.id()) {
             // An answer to an earlier attempt says nothing about this one.
             Some(request) if request.id_at(node) == op.id() => {
@@ -122,6 +126,12 @@ impl Inner {
         reply
     }
 
+    /// Has those who watch a request watch it at that node too. The node may have been reached, or become a member, since they began.
+    fn watch_at(&self, node: usize, store: &dyn Store, key: &Key, id: RequestId) {
+        let watchers = self.requests().get(id).map(|request| request.watchers.clone()).unwrap_or_default();
+        watchers.iter().filter_map(Weak::upgrade).for_each(|watches| watches.add(node, || store.watch(key, id)));
+    }
+
     /// Notes that a majority holds the lock. The other nodes take it in in the background: under its fence, and for as long. Those
     /// that fail are asked again until the lock is renewed, released or lost.
     pub(super) fn held(
@@ -132,29 +142,41 @@ impl Inner {
         nodes: Vec<usize>,
         mut pending: Pending,
     ) {
-        let until = self.env.now() + left(reply);
+        let (until, (asked_once, completing)) = (self.env.now() + left(reply), oneshot::channel());
         if let (Some(request), Outcome::Held { fence, .. }) = (self.requests().get(id), reply.outcome) {
             (request.fence, request.held_until, request.home, request.lost_rounds) = (fence, until, None, 0);
+            request.completing = Some(completing);
         }
         let (inner, key) = (self.clone(), key.clone());
         spawn(async move {
             while pending.next().await.is_some() {}
-            let mut pause = Duration::ZERO;
+            let (mut asked_once, mut pause) = (Some(asked_once), Duration::ZERO);
             loop {
-                let ops = {
-                    let (mut requests, now) = (inner.requests(), inner.env.now());
-                    match requests.get(id) {
-                        Some(request) if !request.is_over && request.held_until == until && now < until => {
-                            let lacking = nodes.iter().copied().filter(|node| request.lacks(*node)).collect();
-                            request.complete(lacking, until - now)
-                        }
-                        _ => return,
+                let is_first = asked_once.is_some();
+                let (lacking, is_lease): (Vec<usize>, bool) = match inner.requests().get(id) {
+                    Some(request) if !request.is_over && request.held_until == until && inner.env.now() < until => {
+                        // Nothing else extends the entry of a lease in a node's queue.
+                        let is_queued =
+                            |node: usize| is_first && request.is_lease && request.state(node) == State::Waiter;
+                        let lacking = nodes.iter().copied().filter(|node| request.lacks(*node) || is_queued(*node));
+                        (lacking.collect(), request.is_lease)
                     }
+                    _ => return,
                 };
-                if ops.is_empty() {
+                if lacking.is_empty() {
                     return;
                 }
+                // Another process may have released a lease meanwhile.
+                let ttl = match is_lease && !is_first {
+                    true => inner.vouch_to(&key, id, &lacking).await,
+                    false => Some(until - inner.env.now()),
+                };
+                let ops = match (inner.requests().get(id), ttl) {
+                    (Some(request), Some(ttl)) if !request.is_over => request.complete(lacking, ttl),
+                    _ => Vec::new(),
+                };
                 inner.send(&key, ops).collect().await;
+                asked_once = None;
                 inner.env.sleep(inner.env.jitter(pause)).await;
                 pause = (2 * pause).clamp(COMPLETE_AGAIN.0, COMPLETE_AGAIN.1);
             }

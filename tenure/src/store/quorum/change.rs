@@ -95,7 +95,8 @@ impl Quorum {
     ///
     /// [`Unavailable`](crate::ErrorKind::Unavailable) where another change is under way or was interrupted, where a new member
     /// does not answer, or no majority of the old or new members. [`members`](Self::members) tells which members are in force
-    /// then.
+    /// then. The same where the locks of a member that leaves would depend on one that is down or has no vote.
+    /// [`Invalid`](crate::ErrorKind::Invalid) where a new member has notes of its own. Those of a former member are deleted.
     ///
     /// # Cancel safety
     ///
@@ -154,7 +155,12 @@ impl Inner {
             weights.extend(before.membership.weights.get(old).map(|weight| (new.clone(), *weight)));
         }
         let mut both = self.resolve(Membership::new(0, groups, weights))?;
-        self.admit(both.nodes().into_iter().filter(|node| !before.nodes().contains(node))).await?;
+        if !before.is_changing() {
+            self.check_staying(&both).await?;
+        }
+        for node in both.nodes().into_iter().filter(|node| !before.nodes().contains(node)) {
+            self.admit(node).await?;
+        }
 
         // The epoch is fixed before anything is written. If somebody else changes the members later, that change has a later
         // epoch, and the nodes refuse this one.
@@ -210,15 +216,35 @@ impl Inner {
         Ok(())
     }
 
-    /// Has new members vote at once. They had no holds before, so they cannot have forgotten one.
-    async fn admit(&self, new: impl Iterator<Item = usize>) -> Result<()> {
-        for node in new {
-            self.query(node, |store| async move { store.mark(true).await }).await?;
-            if self.trust(node, self.env.wall(), Duration::ZERO) == Trust::None {
-                return Err(self.cannot_vote());
-            }
+    /// Refuses to take a member away that works while another one stays that does not: holds would come to depend on that one.
+    async fn check_staying(&self, both: &View) -> Result<()> {
+        let (old, new) = (&both.groups[0], &both.groups[1]);
+        if !self.is_ring && new.len() >= old.len() {
+            return Ok(());
         }
-        Ok(())
+        let fault = async |node: usize| match self.record_at(node, &members_key()).await {
+            Ok(seen) => (self.trust(node, seen.now, Duration::ZERO) == Trust::None).then(|| self.has_no_vote(node)),
+            Err(error) => Some(error.to_string()),
+        };
+        let faults = join_all(old.iter().copied().map(fault)).await;
+        let (staying, leaving): (Vec<_>, Vec<_>) = old.iter().zip(faults).partition(|(node, _)| new.contains(node));
+        let faults: Vec<String> = staying.into_iter().filter_map(|(_, fault)| fault).collect();
+        if faults.is_empty() || leaving.iter().all(|(_, fault)| fault.is_some()) {
+            return Ok(());
+        }
+        let what = "the members were not changed, because locks would be lost to a member that does not work. Wait for that one, \
+                    or replace it first";
+        Err(unavailable(with_reasons(what, &faults)))
+    }
+
+    /// Has a new member vote at once. It had no holds before, so it cannot have forgotten one.
+    async fn admit(self: &Arc<Self>, node: usize) -> Result<()> {
+        self.clear_notes(node).await?;
+        self.query(node, |store| async move { store.mark(true).await }).await?;
+        match self.trust(node, self.env.wall(), Duration::ZERO) {
+            Trust::None => Err(self.cannot_vote()),
+            _ => Ok(()),
+        }
     }
 
     /// Writes an entry to the record of the members at those nodes, in place of the membership `before`. Enough nodes have to take

@@ -1,11 +1,15 @@
-//! Renewing and releasing a lock that a majority holds.
+//! Renewing and releasing a lock that a majority holds. For a lease, `lease.rs` first finds out whether a majority still does.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join;
+
 use super::Inner;
 use super::acquire::SLOW;
 use super::ask::{admit, left};
+use super::lease::{Survey, Verdict};
+use super::members::READ_AGAIN;
 use super::node::{Trust, with_reasons};
 use super::requests::{State, longest};
 use super::voters::Voters;
@@ -13,22 +17,30 @@ use super::votes::{Vote, common_reply};
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Acquire, Op, Outcome, Permits, Release, Renew, Reply, RequestId, Role};
+use crate::record::{Op, Outcome, Permits, Release, Renew, Reply, RequestId, Role};
 
-/// How often a renewal asks the nodes that lost the hold to take it in again, and the first pause between two attempts.
-const ATTEMPTS: u32 = 4;
+/// How often a renewal asks the nodes that lack the hold to take it in: that of a guard, which the client repeats, and that of a lease.
+const ATTEMPTS: (u32, u32) = (4, 7);
+/// The first pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(4);
 
 impl Inner {
     pub(super) async fn renew(self: &Arc<Self>, key: &Key, op: &Renew) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
         self.insist(&self.view().majority());
-        let view = self.fresh_view().await?;
+        let mut view = self.fresh_view().await?;
         self.store_options(&view).await?;
-        let (acquire, granted) = self.known(key, op.id, op.ttl, op.fence).await?;
-        let voters = self.granting(&view, key, limit_of(&acquire));
+        let is_certain = self.is_certain(op.id);
+        if !is_certain {
+            view = match self.vouch(key, op.id, op.fence).await? {
+                Ok(view) => view,
+                Err(ended) => return Ok(ended),
+            };
+        }
+        let limit = self.limit_of(op.id);
+        let (voters, sent) = (self.granting(&view, key, limit), self.env.now());
         self.insist(&voters);
-        let ops: Vec<(usize, Op)> = {
+        let (ops, granted): (Vec<(usize, Op)>, u64) = {
             let mut requests = self.requests();
             let request = requests.entry(op.id, self.env.now(), op.ttl);
             // A node that takes the hold in later does so for as long.
@@ -36,7 +48,7 @@ impl Inner {
                 acquire.ttl = acquire.ttl.max(op.ttl);
             }
             let renewal = |node: usize| (node, Op::Renew(Renew { id: request.id_at(node), ..op.clone() }));
-            voters.nodes().into_iter().map(renewal).collect()
+            (voters.nodes().into_iter().map(renewal).collect(), request.fence)
         };
         let mut pending = self.send(key, ops);
         let mut votes = vec![Vote::Pending; self.node_count()];
@@ -52,20 +64,28 @@ impl Inner {
             errors.extend(reply.err().map(|error| error.to_string()));
             renewed = majority_hold(&voters, &votes, granted, op.fence);
         }
-        // No majority holds the lock any more, unless the nodes that lost it take it in again.
-        for attempt in 0..ATTEMPTS {
+        // Too few nodes hold the lock, unless those that lack it take it in. They must not bring back a hold that has ended.
+        let vouched =
+            common_reply(&self.voters(&view, key, limit).before_change(), &votes, 0, |_, trust| trust > Trust::None);
+        let vouched_until = sent + vouched.as_ref().map_or(Duration::ZERO, left);
+        for attempt in 0..if is_certain { ATTEMPTS.0 } else { ATTEMPTS.1 } {
             let may_take =
                 |node: &usize| matches!(votes[*node], Vote::No(reply) if !matches!(reply.outcome, Outcome::Refused(_)));
             let lacking: Vec<usize> = voters.nodes().into_iter().filter(may_take).collect();
-            let is_held = votes.iter().any(|vote| matches!(vote, Vote::Yes { .. }));
-            if renewed.is_some() || !is_held || lacking.is_empty() {
+            let Some(longest) = votes.iter().filter_map(Vote::left).max() else { break };
+            if renewed.is_some() || lacking.is_empty() {
                 break;
             }
             if attempt > 0 {
                 self.env.sleep(self.env.jitter(PAUSE * 2_u32.pow(attempt))).await;
             }
-            let longest = votes.iter().filter_map(Vote::left).max().unwrap_or(0);
-            let ttl = op.ttl.max(Duration::from_micros(longest));
+            let ttl = match self.is_certain(op.id) {
+                true => op.ttl.max(Duration::from_micros(longest)),
+                false => vouched_until - self.env.now(),
+            };
+            if ttl.is_zero() {
+                break;
+            }
             let ops = self.requests().get(op.id).map(|request| request.complete(lacking, ttl));
             for (node, reply) in self.send(key, ops.unwrap_or_default()).collect().await {
                 votes[node] = Vote::of(&reply, |now| self.trust(node, now, Duration::ZERO));
@@ -74,11 +94,17 @@ impl Inner {
         }
         if let Some(reply) = renewed {
             self.held(key, op.id, &reply, voters.nodes(), pending);
+            if !is_certain {
+                self.completed(op.id).await;
+            }
             return Ok(reply);
+        }
+        if !is_certain && let Err(ended) = self.vouch(key, op.id, op.fence).await? {
+            return Ok(ended);
         }
         let may_hold = |node: usize| !matches!(votes[node], Vote::No(_)) || (granted > 0 && votes[node].is_queued());
         let no = votes.iter().find_map(|vote| if let Vote::No(reply) = vote { Some(*reply) } else { None });
-        if let Some(reply) = no.filter(|_| !voters.agree(may_hold)) {
+        if let Some(reply) = no.filter(|_| is_certain && !voters.agree(may_hold)) {
             // What the nodes still have of it is released.
             self.requests().get(op.id).into_iter().for_each(|request| request.is_over = true);
             self.give_up(key, op.id, None);
@@ -90,16 +116,49 @@ impl Inner {
     }
 
     pub(super) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
-        let is_holder = match self.requests().get(op.id) {
+        let (is_holder, is_lease, is_known) = match self.requests().get(op.id) {
             Some(request) if request.is_unsent => {
                 request.is_over = true;
                 return Ok(Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 0 });
             }
-            request => op.fence > 0 || request.is_some_and(|request| request.fence > 0),
+            Some(request) => (op.fence > 0 || request.fence > 0, request.is_lease, !request.nodes().is_empty()),
+            None => (op.fence > 0, true, false),
         };
         let _admission = if is_holder { None } else { admit(&self.preferred(key).leaving).await };
-        let (acquire, granted) = self.known(key, op.id, self.longest_ttl, op.fence).await?;
-        let voters = self.voters(&self.view(), key, limit_of(&acquire));
+        if is_known && !is_lease {
+            return Ok(self.release_at_all(key, op, is_holder, None).await?.0);
+        }
+        if is_lease {
+            // Another process may have noticed a change before this one, and given the lease to new members.
+            let _ = self.read_members(READ_AGAIN).await;
+        }
+        let mut survey = self.survey(key, op.id).await?;
+        let earlier = survey.seen.iter().flat_map(|(node, seen)| {
+            let release = |id| (*node, Op::Release(Release { id, ..op.clone() }));
+            seen.entries.iter().rev().skip(1).map(|entry| entry.id).map(release).collect::<Vec<_>>()
+        });
+        let earlier = self.send(key, earlier.collect::<Vec<_>>()).collect();
+        let (reply, votes) = join(earlier, self.release_at_all(key, op, is_holder, Some(&survey))).await.1?;
+        // It may have expired since, or somebody else may have released it.
+        for (node, seen) in &mut survey.seen {
+            seen.left = seen.left.filter(|_| votes[*node].was().is_none_or(|was| was == Role::Holder));
+        }
+        if is_lease && survey.verdict() == Verdict::Unknown {
+            let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
+            return Err(Error::new(ErrorKind::NoReply, with_reasons(what, &self.doubts(&survey))));
+        }
+        Ok(Reply { outcome: Outcome::NotHeld { was: survey.role() }, ..reply })
+    }
+
+    /// Releases a request at all nodes that may have it. Returns the reply, and the answer of each node.
+    async fn release_at_all(
+        self: &Arc<Self>,
+        key: &Key,
+        op: &Release,
+        is_holder: bool,
+        survey: Option<&Survey>,
+    ) -> Result<(Reply, Vec<Vote>)> {
+        let voters = self.voters(&self.view(), key, self.limit_of(op.id));
         if is_holder {
             self.insist(&voters);
         }
@@ -109,15 +168,23 @@ impl Inner {
             request.is_over = true;
             let mut nodes = request.nodes();
             // Another process may have made it. Then this one does not know all nodes that have it.
-            if request.held_until == Moment::default() || !op.tombstone.is_zero() {
+            if survey.is_some() || request.held_until == Moment::default() || !op.tombstone.is_zero() {
                 nodes.extend(voters.nodes());
                 nodes.sort_unstable();
                 nodes.dedup();
             }
-            let longest = acquire.as_ref().map_or(self.longest_ttl, longest);
+            let longest = request.acquire.as_ref().map_or(self.longest_ttl, longest);
+            let left = survey.map_or(Duration::ZERO, Survey::longest);
             let release = |node: usize| {
-                let tombstone = if request.may_arrive(node) { op.tombstone.max(longest) } else { op.tombstone };
-                (node, Op::Release(Release { id: request.id_at(node), tombstone, fence: op.fence.max(granted) }))
+                // Another process may be asking the node to take a lease in: for long if the node lacks it, and otherwise only
+                // if its renewal meets this release.
+                let late = match request.state(node) {
+                    _ if request.may_arrive(node) => longest.max(left),
+                    State::Holder => left.min(4 * self.node_timeout),
+                    _ => left,
+                };
+                let (tombstone, fence) = (op.tombstone.max(late), op.fence.max(request.fence));
+                (node, Op::Release(Release { id: request.id_at(node), tombstone, fence }))
             };
             (nodes.into_iter().map(release).collect::<Vec<_>>(), request.held_until > now)
         };
@@ -150,8 +217,8 @@ impl Inner {
             Vote::Failed | Vote::Pending => was_held && asked.contains(&node),
             vote => vote.was() == Some(Role::Holder),
         };
-        let was = if voters.agree(was_holder) { Role::Holder } else { waiter_or_none(&votes) };
-        Ok(Reply { outcome: Outcome::NotHeld { was }, ..reply })
+        let was = if voters.before_change().agree(was_holder) { Role::Holder } else { waiter_or_none(&votes) };
+        Ok((Reply { outcome: Outcome::NotHeld { was }, ..reply }, votes))
     }
 
     /// Why the answer of a node to a renewal does not count, if it gave one.
@@ -167,47 +234,18 @@ impl Inner {
         }
     }
 
-    /// What a request asked for, and the fence that it was granted. If another process made it, the nodes tell. `fence` is
-    /// the one that the caller has: a node that took the hold in later may have a later fence.
-    async fn known(
-        self: &Arc<Self>,
-        key: &Key,
-        id: RequestId,
-        ttl: Duration,
-        fence: u64,
-    ) -> Result<(Option<Acquire>, u64)> {
-        let now = self.env.now();
-        if let Some(request) = self.requests().get(id).filter(|request| !request.nodes().is_empty()) {
-            return Ok((request.acquire.clone(), request.fence));
-        }
-        let found = self.find(key, id).await?;
-        let mut requests = self.requests();
-        let request = requests.entry(id, now, ttl);
-        if found.iter().any(|(_, entry, _)| entry.fence == fence) {
-            request.fence = request.fence.max(fence);
-        }
-        for (node, entry, record) in found {
-            request.take_over(node, entry.id, if entry.fence > 0 { State::Holder } else { State::Waiter });
-            let Ok(permits) = Permits::new(entry.permits, record.limit) else { continue };
-            request.acquire.get_or_insert(Acquire {
-                id,
-                permits,
-                ttl,
-                queue_ttl: Duration::ZERO,
-                owner: entry.owner,
-                // It was granted before.
-                owner_limit: u32::MAX,
-                retention: Duration::from_micros(record.retention),
-                meta: entry.meta,
-                fence: 0,
-            });
-        }
-        Ok((request.acquire.clone(), request.fence))
+    /// Whether this process knows that the hold has not expired, and that no ticket lets others release it.
+    fn is_certain(&self, id: RequestId) -> bool {
+        self.requests().get(id).is_some_and(|request| !request.is_lease && request.held_until > self.env.now())
     }
-}
 
-fn limit_of(acquire: &Option<Acquire>) -> u32 {
-    acquire.as_ref().map_or(Permits::ALL, |acquire| acquire.permits.limit())
+    /// The number of permits that a request's lock has, as far as this process knows.
+    pub(super) fn limit_of(&self, id: RequestId) -> u32 {
+        self.requests()
+            .get(id)
+            .and_then(|request| Some(request.acquire.as_ref()?.permits.limit()))
+            .unwrap_or(Permits::ALL)
+    }
 }
 
 /// The common answer of the nodes that hold the lock under its fence, if they are enough.

@@ -25,13 +25,13 @@ use super::stored::{Membership, is_reserved, lasts, members_key, options_key, re
 use super::voters::{Group, Voters, votes_needed};
 use super::{Inner, Quorum, unavailable};
 use crate::base::env::{Moment, spawn};
-use crate::base::error::{Error, Result, invalid};
+use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, Permits, micros};
 use crate::store::{Snapshot, Store};
 
-/// How soon a client reads the members again while too few nodes have a vote.
-const READ_AGAIN: Duration = Duration::from_millis(250);
+/// How soon a client reads the members again while too few nodes have a vote, or while the members change.
+pub(super) const READ_AGAIN: Duration = Duration::from_millis(250);
 
 /// The members that this client uses, and what it learned when it last read them.
 #[derive(Clone, Debug)]
@@ -44,6 +44,8 @@ pub(super) struct View {
     pub(super) is_new: bool,
     /// The nodes that have no vote.
     pub(super) without_vote: Vec<usize>,
+    /// The nodes whose clocks are ahead of the others by more than the retention.
+    pub(super) ahead: Vec<usize>,
     /// Why this client takes no new locks, if a node votes for other members.
     pub(super) conflict: Option<Error>,
     /// Whether the nodes have the options of this client.
@@ -73,9 +75,15 @@ impl View {
             read_at: None,
             is_new: false,
             without_vote: Vec::new(),
+            ahead: Vec::new(),
             conflict: None,
             options: Agreement::NotStored,
         }
+    }
+
+    /// Whether a change of members is under way.
+    pub(super) fn is_changing(&self) -> bool {
+        self.groups.len() > 1
     }
 
     fn have_votes(&self, voters: &Voters) -> bool {
@@ -185,10 +193,12 @@ impl Inner {
             spawn(async move { _ = result_to.send(inner.read_members(inner.members_ttl).await) });
             return result.await.unwrap_or_else(|_| Err(unavailable("the async runtime has ended")));
         }
-        // The members are read again in the background, so that no request waits for them.
-        if age >= Some(self.members_ttl / 2) && self.reading.try_lock().is_ok() {
+        // The members are read again in the background, so that no request waits for them. Former members may be stopped as
+        // soon as a change has ended, so a client must notice that soon.
+        let due = if view.is_changing() { READ_AGAIN.min(self.members_ttl / 2) } else { self.members_ttl / 2 };
+        if age >= Some(due) && self.reading.try_lock().is_ok() {
             let inner = self.clone();
-            spawn(async move { _ = inner.read_members(inner.members_ttl / 2).await });
+            spawn(async move { _ = inner.read_members(due).await });
         }
         Ok(view)
     }
@@ -203,23 +213,27 @@ impl Inner {
         let (key, options_key) = (&members_key(), &options_key());
         let read = |store: Arc<dyn Store>| async move {
             let records = try_join(store.read(key), store.read(options_key)).await?;
-            // The marker tells each client later when the node lost its data.
-            store.mark(false).await?;
+            // The marker tells each client later when the node lost its data. A client that may only read leaves it to others.
+            store
+                .mark(false)
+                .await
+                .or_else(|error| if error.kind() == ErrorKind::Denied { Ok(()) } else { Err(error) })?;
             Ok(records)
         };
         loop {
             let asked_at = self.env.now();
-            let records = self.ask_all(&view.majority(), read).await?.into_iter();
+            let (records, enough) = self.gather_any(&view.majority(), |node| self.query(node, read)).await;
             let (snapshots, options): (Vec<_>, Vec<_>) =
-                records.map(|(node, (members, options))| ((node, members), (node, options))).unzip();
+                records.into_iter().map(|(node, (members, options))| ((node, members), (node, options))).unzip();
             let entries = snapshots.iter().flat_map(|(_, snapshot)| &snapshot.record.holders);
             let latest = entries.filter_map(Membership::read).max_by_key(|known| known.epoch);
             let is_new = latest.is_none();
             if let Some(later) = latest.filter(|latest| latest.epoch > view.membership.epoch) {
-                // The members that it names have to be asked, too.
+                // The members that it names have to be asked, too. The former ones may be gone.
                 view = Arc::new(self.resolve(later)?);
                 continue;
             }
+            enough?;
             if !self.would_know(&view, &snapshots) {
                 return Err(unavailable(
                     "too few members have kept their memory since this client last read the members, so they may have forgotten \
@@ -328,7 +342,10 @@ impl Inner {
         view.conflict = self.compare(&view, snapshots).await?;
         let has_no_vote = |(node, now): &(usize, Micros)| self.trust(*node, *now, Duration::ZERO) == Trust::None;
         let times = snapshots.iter().map(|(node, snapshot)| (*node, snapshot.now));
-        view.without_vote = times.filter(has_no_vote).map(|(node, _)| node).collect();
+        view.without_vote = times.clone().filter(has_no_vote).map(|(node, _)| node).collect();
+        // The nodes answered within `node_timeout` of each other.
+        let latest = self.agreed_clock(times.clone().map(|(_, now)| now)) + micros(self.retention + self.node_timeout);
+        view.ahead = times.filter(|(_, now)| *now > latest).map(|(node, _)| node).collect();
         Ok(self.follow(view))
     }
 

@@ -12,6 +12,7 @@
 //! * **One common queue.** All clients prefer the same node for a lock, its *home*, and wait in the queue there. A request that is
 //!   granted at its home asks the others. So waiters do not compete. The order is the home's, the decision the majority's.
 //! * **Late operations do no harm.** After a failed attempt, the client releases the request at each node until the node confirms it.
+//! * **Only a majority vouches for a lease.** A node that still has one that has ended cannot bring it back.
 //! * **A node that lost its data has no vote** for the longest ttl, because somebody may hold a lock that it forgot.
 //!
 //! A ring is a quorum of one node for each key: the node that the key prefers. While the members change, a key that moves needs
@@ -20,6 +21,7 @@
 //! | file | |
 //! | --- | --- |
 //! | `acquire.rs`, `hold.rs`, `read.rs` | the operations of the store |
+//! | `lease.rs` | whether a lease still lasts |
 //! | `votes.rs`, `voters.rs` | what the answers of the nodes come to; pure functions |
 //! | `drawn.rs` | fences for readers and permits that others keep outbidding |
 //! | `ask.rs`, `node.rs`, `requests.rs` | asking nodes, in the background too, and what is known of each node and each request |
@@ -43,6 +45,7 @@ use self::replica::Replicas;
 use self::requests::Requests;
 use self::stored::is_reserved;
 use self::voters::{Group, Voters, preference, votes_needed, weighted};
+use super::notification::Watches;
 use super::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -56,6 +59,7 @@ mod builder;
 mod change;
 mod drawn;
 mod hold;
+mod lease;
 mod members;
 mod node;
 mod notes;
@@ -215,6 +219,15 @@ impl Inner {
         self.env.wall().min(1 << 52)
     }
 
+    /// The time that the nodes agree on: the median of their clocks. Of two in the middle, the one nearer to this machine's clock.
+    /// So one wrong clock does not count, even if only one other node has answered.
+    fn agreed_clock(&self, times: impl Iterator<Item = u64>) -> u64 {
+        let (mut times, own): (Vec<u64>, _) = (times.collect(), self.env.wall());
+        times.sort_unstable();
+        let middle = times.iter().skip(times.len().saturating_sub(1) / 2).take(2 - times.len() % 2);
+        middle.copied().min_by_key(|time| time.abs_diff(own)).unwrap_or(own)
+    }
+
     /// Asks one node, and waits for its answer no longer than `node_timeout`.
     async fn query<T, F: Future<Output = Result<T>>>(
         &self,
@@ -315,8 +328,19 @@ impl Store for Quorum {
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
-        let notified = self.0.requests().entry(id, self.0.env.now(), Duration::ZERO).notified.clone();
-        Watch::at_all(self.0.stores_of(key).iter().map(|store| store.watch(key, id)).collect(), notified)
+        let (view, watches) = (self.0.view(), Arc::new(Watches::default()));
+        for node in self.0.voters(&view, key, Permits::ALL).nodes() {
+            self.0.node(node).store().into_iter().for_each(|store| watches.add(node, || store.watch(key, id)));
+        }
+        let mut requests = self.0.requests();
+        let request = requests.entry(id, self.0.env.now(), Duration::ZERO);
+        request.watchers.retain(|watcher| watcher.strong_count() > 0);
+        request.watchers.push(Arc::downgrade(&watches));
+        Watch::at_all(watches, request.notified.clone())
+    }
+
+    async fn hand_over(&self, _key: &Key, id: RequestId) {
+        self.0.hand_over(id).await;
     }
 
     fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {

@@ -1,7 +1,8 @@
 //! Notes, at the nodes that decide about the lock of their name.
 //!
 //! A node never replaces a note by another one of the same version. So at most one value of a version is ever at a majority, and
-//! only its writer gets its own note back. A reader takes the highest note of a majority, and writes it back.
+//! only its writer gets its own note back. A reader takes the highest note of a majority, and writes it back
+//! to the nodes that lack it. One that only displays the note writes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,9 +13,10 @@ use futures_util::future::try_join_all;
 
 use super::members::View;
 use super::read::SCAN_TIMEOUT;
+use super::stored::{Membership, members_key};
 use super::voters::{Group, Voters};
 use super::{Inner, Quorum};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::record::Permits;
 use crate::store::{Note, NoteStore, Store};
@@ -29,14 +31,20 @@ const ROUNDS: u32 = 8;
 impl NoteStore for Quorum {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         let voters = self.0.voters(&*self.0.checked_view().await?, key, Permits::ALL);
-        let found = self.0.notes_at(&voters, key).await?;
+        let answers = self.0.ask_all(&voters, |store| async move { notes(&*store)?.get(key).await }).await?;
+        let found = answers.iter().filter_map(|(node, note)| Some((*node, note.clone()?))).collect();
         let Some(note) = highest(&found, |_| true) else { return Ok(None) };
-        if voters.nodes().into_iter().all(|node| found.get(&node) == Some(note)) {
+        if answers.iter().all(|(_, other)| other.as_ref() == Some(note)) {
             return Ok(Some(note.clone()));
         }
         // Otherwise a later reader might find an earlier note.
         let stored = self.0.raise_at(&voters, key, note.clone()).await?;
         Ok(highest(&stored, |_| true).cloned())
+    }
+
+    async fn peek(&self, key: &Key) -> Result<Option<Note>> {
+        let voters = self.0.voters(&*self.0.checked_view().await?, key, Permits::ALL);
+        Ok(highest(&self.0.notes_at(&voters, key).await?, |_| true).cloned())
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
@@ -68,11 +76,17 @@ impl NoteStore for Quorum {
         Ok(names.into_iter().collect())
     }
 
-    /// It needs all members, because a single copy would bring the note back.
+    /// It needs all members, because a single copy would bring the note back. While one is down, it removes nothing.
     async fn remove(&self, key: &Key) -> Result<()> {
-        let all = self.0.checked_view().await?.voters(|members| members);
-        let removed = self.0.ask_all(&all, |store| async move { notes(&*store)?.remove(key).await }).await;
-        removed.map(drop).map_err(|error| partly("a note is only removed if all members answer", error))
+        let (inner, what) = (&self.0, "a note is only removed if all members answer");
+        let view = inner.read_members(Duration::ZERO).await?;
+        view.options.check()?;
+        let all = view.voters(|members| members);
+        inner.insist(&all);
+        let up = inner.ask_all(&all, |store| async move { store.ping().await }).await;
+        up.map_err(|error| Error::with_source(error.kind(), format!("{what}: {error}"), error))?;
+        let removed = inner.ask_all(&all, |store| async move { notes(&*store)?.remove(key).await }).await;
+        removed.map(drop).map_err(|error| partly(what, error))
     }
 }
 
@@ -102,6 +116,28 @@ impl Inner {
         Err(unsettled(key))
     }
 
+    /// Deletes the notes of a former member that joins again. They may have been removed since, and would come back.
+    pub(super) async fn clear_notes(self: &Arc<Self>, node: usize) -> Result<()> {
+        let keys = self.node(node).query(&self.env, SCAN_TIMEOUT, list_if_any).await?;
+        let Some(first) = keys.first() else { return Ok(()) };
+        if !self.record_at(node, &members_key()).await?.record.holders.iter().any(|one| Membership::read(one).is_some())
+        {
+            let name = &self.node(node).name;
+            return Err(invalid(format!(
+                "{name} cannot become a member, because it has the state of jobs such as {first:?}, which would mix with ours. Use \
+                 an empty server, or run `tenure jobs forget` on that one"
+            )));
+        }
+        for key in &keys {
+            // This process may have been held up while another one added the node.
+            if self.fresh_view().await?.nodes().contains(&node) {
+                break;
+            }
+            self.query(node, |store| async move { notes(&*store)?.remove(key).await }).await?;
+        }
+        Ok(())
+    }
+
     /// Copies all notes to the nodes that have them after a change. Clients write to both groups meanwhile.
     pub(super) async fn copy_notes(&self, both: &View, after: &View) -> Result<()> {
         let mut sources = if self.is_ring { both.voters(|members| members) } else { both.majority() };
@@ -126,16 +162,8 @@ impl Inner {
     }
 
     async fn copy_from(&self, sources: &Voters, after: &View) -> Result<()> {
-        let list = |store: Arc<dyn Store>| async move {
-            let Some(notes) = store.note_store() else { return Ok(Vec::new()) };
-            // A database may have no table for notes yet.
-            notes
-                .list()
-                .await
-                .or_else(|error| if error.kind() == ErrorKind::Missing { Ok(Vec::new()) } else { Err(error) })
-        };
         let mut found: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
-        for (node, keys) in self.ask_all_within(SCAN_TIMEOUT, sources, list).await? {
+        for (node, keys) in self.ask_all_within(SCAN_TIMEOUT, sources, list_if_any).await? {
             keys.into_iter().for_each(|key| found.entry(key).or_default().push(node));
         }
         while !found.is_empty() {
@@ -151,6 +179,12 @@ impl Inner {
         let Some(note) = highest(&found, |_| true) else { return Ok(()) };
         self.raise_at(&self.voters(after, &key, Permits::ALL), &key, note.clone()).await.map(drop)
     }
+}
+
+async fn list_if_any(store: Arc<dyn Store>) -> Result<Vec<Key>> {
+    let Some(notes) = store.note_store() else { return Ok(Vec::new()) };
+    // A database may have no table for notes yet.
+    notes.list().await.or_else(|error| if error.kind() == ErrorKind::Missing { Ok(Vec::new()) } else { Err(error) })
 }
 
 fn all_of(members: Vec<usize>) -> Voters {

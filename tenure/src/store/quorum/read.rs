@@ -82,6 +82,16 @@ impl Inner {
         voters: &Voters,
         ask: impl Fn(usize) -> F,
     ) -> Result<Vec<(usize, T)>> {
+        let (answers, enough) = self.gather_any(voters, ask).await;
+        enough.map(|()| answers)
+    }
+
+    /// The answers, however few, and an error if they are too few.
+    pub(super) async fn gather_any<T, F: Future<Output = Result<T>>>(
+        &self,
+        voters: &Voters,
+        ask: impl Fn(usize) -> F,
+    ) -> (Vec<(usize, T)>, Result<()>) {
         let nodes = voters.nodes();
         let mut awaited: BTreeSet<usize> = nodes.iter().copied().filter(|node| self.node(*node).is_well()).collect();
         let ask = |node: usize| {
@@ -105,10 +115,8 @@ impl Inner {
             }
         }
         answers.sort_by_key(|(node, _)| *node);
-        match are_enough(&answers) {
-            true => Ok(answers),
-            false => Err(too_few("answered", voters, &errors)),
-        }
+        let enough = if are_enough(&answers) { Ok(()) } else { Err(too_few("answered", voters, &errors)) };
+        (answers, enough)
     }
 
     pub(super) async fn read(&self, key: &Key) -> Result<Snapshot> {
@@ -161,15 +169,23 @@ impl Inner {
 
     /// The record as the nodes have it together: holders that a majority has, and every waiter.
     fn merge(&self, view: &View, key: &Key, snapshots: &[(usize, Snapshot)]) -> Snapshot {
-        let mut times: Vec<u64> = snapshots.iter().map(|(_, snapshot)| snapshot.now).collect();
-        times.sort_unstable();
-        let now = times[times.len() / 2];
+        let now = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
+        // A time on the agreed clock, from one on the clock of a node that said `then`.
+        let moved = |time: u64, then: u64| {
+            now.saturating_add(time.saturating_sub(then)).saturating_sub(then.saturating_sub(time))
+        };
+        let waiter = |entry: &Entry, then: u64| Entry {
+            since: moved(entry.since, then),
+            until: moved(entry.until, then),
+            fence: 0,
+            ..entry.clone()
+        };
         let mut record = Record::default();
         let mut holders: BTreeMap<RequestId, Vec<(usize, &Entry, u64)>> = BTreeMap::new();
         let mut queue: BTreeMap<RequestId, Entry> = BTreeMap::new();
         for (node, Snapshot { record: one, now }) in snapshots {
             record.fence = record.fence.max(one.fence);
-            record.expires = record.expires.max(one.expires);
+            record.expires = record.expires.max(if one.expires == 0 { 0 } else { moved(one.expires, *now) });
             if !one.is_empty() {
                 record.limit = one.limit;
             }
@@ -177,10 +193,11 @@ impl Inner {
                 holders.entry(entry.id.without_attempt()).or_default().push((*node, entry, *now));
             }
             for entry in &one.queue {
-                queue.entry(entry.id.without_attempt()).or_insert_with(|| entry.clone());
+                queue.entry(entry.id.without_attempt()).or_insert_with(|| waiter(entry, *now));
             }
         }
-        let voters = self.voters(view, key, if record.limit == 0 { Permits::ALL } else { record.limit });
+        let voters =
+            self.voters(view, key, if record.limit == 0 { Permits::ALL } else { record.limit }).before_change();
         for (id, entries) in holders {
             let agreed = |value: fn(&Entry, u64) -> u64| {
                 voters.agreed_value(|node| match entries.iter().find(|(other, ..)| *other == node) {
@@ -191,37 +208,20 @@ impl Inner {
             };
             let left = agreed(|entry, now| entry.until.saturating_sub(now));
             let held = agreed(|entry, now| now.saturating_sub(entry.since));
-            let Some((_, entry, _)) = entries.iter().min_by_key(|(_, entry, _)| entry.fence) else { continue };
+            let Some((_, entry, then)) = entries.iter().min_by_key(|(_, entry, _)| entry.fence) else { continue };
             if let (Some(left), Some(held)) = (left, held) {
                 queue.remove(&id);
                 let (since, until) = (now.saturating_sub(held), now.saturating_add(left));
                 record.holders.push(Entry { since, until, ..(*entry).clone() });
             } else {
                 // Too few nodes have granted it so far.
-                queue.entry(id).or_insert(Entry { fence: 0, ..(*entry).clone() });
+                queue.entry(id).or_insert_with(|| waiter(entry, *then));
             }
         }
         record.holders.sort_by_key(|entry| (entry.since, entry.fence));
         record.queue = queue.into_values().collect();
         record.queue.sort_by_key(|entry| entry.since);
         Snapshot { record, now }
-    }
-
-    /// The entries of a request at the nodes, and the records that they are in.
-    pub(super) async fn find(&self, key: &Key, id: RequestId) -> Result<Vec<(usize, Entry, Record)>> {
-        let found = self.read_all(key).await?.into_iter().filter_map(|(node, Snapshot { record, .. })| {
-            let is_same = |entry: &&Entry| entry.id.without_attempt() == id.without_attempt();
-            // An earlier attempt of the same owner may still be there, until its release arrives.
-            let attempts = record.holders.iter().chain(&record.queue).filter(is_same);
-            let entry = attempts.max_by_key(|entry| entry.id.attempts_after(id)).cloned();
-            entry.map(|entry| (node, entry, record))
-        });
-        Ok(found.collect())
-    }
-
-    async fn read_all(&self, key: &Key) -> Result<Vec<(usize, Snapshot)>> {
-        let voters = self.voters(&self.view(), key, Permits::ALL);
-        self.ask_all(&voters, |store| async move { store.read(key).await }).await
     }
 
     pub(super) async fn scan(&self) -> Result<Vec<Key>> {

@@ -4,13 +4,16 @@
 //! a node, the next attempt there has a new id. So a release that arrives late ends nothing newer.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use tokio::sync::oneshot;
 
 use crate::base::env::Moment;
 use crate::base::error::{Error, Result};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::record::{Acquire, Op, Outcome, Release, Reply, RequestId, Role};
+use crate::store::notification::Watches;
 
 /// The state of a request at one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +52,12 @@ pub(super) struct Request {
     pub(super) lost_rounds: u32,
     /// The fence of a grant that a node notified; zero: none.
     pub(super) notified: Arc<AtomicU64>,
+    /// Those who watch it.
+    pub(super) watchers: Vec<Weak<Watches>>,
+    /// Other processes may renew and release it; see `lease.rs`.
+    pub(super) is_lease: bool,
+    /// Ends when the nodes that lacked it at its last grant or renewal have been asked once.
+    pub(super) completing: Option<oneshot::Receiver<()>>,
     attempts: Vec<Attempt>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
@@ -68,6 +77,9 @@ impl Request {
             home: None,
             lost_rounds: 0,
             notified: Arc::default(),
+            watchers: Vec::new(),
+            is_lease: false,
+            completing: None,
             attempts: Vec::new(),
             is_over: false,
             is_unsent: false,
@@ -151,7 +163,15 @@ impl Request {
 
     /// Takes over the attempt that another process made at that node.
     pub(super) fn take_over(&mut self, node: usize, id: RequestId, state: State) {
-        *self.attempt(node) = Attempt { number: id.attempts_after(self.id), state, may_arrive: false };
+        let may_arrive = self.may_arrive(node) && id == self.id_at(node);
+        *self.attempt(node) = Attempt { number: id.attempts_after(self.id), state, may_arrive };
+    }
+
+    /// Notes that the node's record does not have it.
+    pub(super) fn mark_absent(&mut self, node: usize) {
+        if matches!(self.state(node), State::Holder | State::Waiter) {
+            self.attempt(node).state = State::Absent;
+        }
     }
 
     /// The nodes that have it or may have it.

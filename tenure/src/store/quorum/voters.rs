@@ -44,6 +44,11 @@ impl Voters {
         nodes
     }
 
+    /// The first group alone. While the members change, only that one knows all holds.
+    pub(super) fn before_change(&self) -> Self {
+        Self(self.0[..1].to_vec())
+    }
+
     /// Whether these nodes have one in common with every set of nodes that could have agreed on something.
     pub fn overlap_with(&self, is_among: impl Fn(usize) -> bool) -> bool {
         let overlaps = |group: &Group| {

@@ -238,3 +238,21 @@ async fn a_reader_that_is_outbid_again_and_again_gets_the_lock_and_a_fence_of_it
     fences.push(within(mutex(&near, "a").lock()).await.unwrap().fence());
     assert!(fences.is_sorted_by(|one, next| one < next));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_who_may_only_read_lists_jobs_while_one_node_is_down_and_another_is_empty() {
+    let reader = "--user reader on >s3cret ~tenure:* +@read +ping +time +info +config|get";
+    let mut servers: Vec<Redis> = (0..3).map(|_| Redis::start_with(&reader.split(' ').collect::<Vec<_>>())).collect();
+    let job = client(&url(&servers)).await.job("a").every(secs(3600));
+    let _ = within(job.run_once(|_| async { Ok(()) })).await.unwrap();
+    drop(job);
+    let url = url(&servers).replace("redlock://", "redlock://reader:s3cret@");
+    servers[0].kill();
+    for is_empty in [false, true] {
+        if is_empty {
+            servers[1].restart();
+        }
+        let jobs = soon(async || tenure::open(&url).await?.jobs().await.map(Some)).await;
+        assert_eq!(jobs.len(), 1);
+    }
+}
