@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The name of a node is its host and port, or its URL without user, password and options. A node that becomes a member later
-//! is opened in the same way by its name: with the user, password and options of the others.
+//! is opened in the same way by its name: with the user, password and options of the others. In the second form that is only tried
+//! if the node refuses its name alone, and all nodes of its kind have the same login and options.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,6 +82,7 @@ impl Inner {
 fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     let mut url = Url::parse(text)?;
     let urls = url.options.take_all("node");
+    let listed = urls.clone();
     // A later option overrides an earlier one, so that it can be appended.
     url.options.keep_last();
     let mut builder = with_options(QuorumBuilder::new(url.scheme.kind == Kind::Ring), &mut url.options)?;
@@ -125,8 +127,13 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
         builder.place_of = Some(Arc::new(move |name| placed(name).map(|node| node.place).unwrap_or_default()));
     }
     let builder = builder.opener(move |name| {
-        let node = opened(&name);
-        async move { crate::store::open(&node?.master).await }
+        let (node, like_others) = (opened(&name), like_others(&listed, &name));
+        async move {
+            match (crate::store::open(&node?.master).await, like_others) {
+                (Err(error), Some(url)) if !error.is_transient() => crate::store::open(&url).await,
+                (store, _) => store,
+            }
+        }
     });
     Ok((builder, Arc::new(move |name| node(name).map_or_else(|_| url_of(name), |node| node.master))))
 }
@@ -174,6 +181,22 @@ fn of_urls(urls: Vec<String>) -> Result<(Vec<String>, UrlOf)> {
     let names = urls.iter().map(|url| name_of(url)).collect::<Result<Vec<_>>>()?;
     let urls: BTreeMap<String, String> = names.iter().cloned().zip(urls).collect();
     Ok((names, Arc::new(move |name| urls.get(name).map_or(name, String::as_str).to_owned())))
+}
+
+/// The URL of a new member with the login and the options that all listed nodes of its scheme share, if they do. So no server learns
+/// the password of another one. The options must not say where the locks are: other clients may open the member by its name alone.
+fn like_others(listed: &[String], name: &str) -> Option<String> {
+    let new = Url::parse(name).ok()?;
+    if name_of(name).ok()? != name || listed.iter().any(|url| name_of(url).is_ok_and(|other| other == name)) {
+        return None;
+    }
+    let others = listed.iter().filter_map(|url| Url::parse(url).ok()).filter(|url| url.scheme.name == new.scheme.name);
+    let mut urls = others.map(|url| with_hosts(&Url { path: new.path, ..url }, new.hosts, ""));
+    let text = urls.next().filter(|first| first != name && urls.all(|other| other == *first))?;
+    let (node, mut url) = (NodeUrl::parse(&text).ok()?, Url::parse(&text).ok()?);
+    let has_address =
+        ["host", "hostaddr", "port", "options"].into_iter().any(|name| !url.options.take_all(name).is_empty());
+    (node.place.is_empty() && !has_address).then_some(node.master)
 }
 
 /// The URL of one node.
@@ -300,6 +323,20 @@ mod tests {
             nodes("ring:?node=redis%3A%2F%2Fal%3As%2540cret%40a%3A1%2F0%3Fprefix%3Dx&node=memory%3A"),
             [pair("redis://a:1/0", "redis://al:s%40cret@a:1/0?prefix=x"), pair("memory:", "memory:")]
         );
+    }
+
+    #[test]
+    fn a_new_member_gets_only_a_login_that_all_others_of_its_kind_share() {
+        for (listed, expected) in [
+            (["redis://al:s@a/1?protocol=2", "redis://al:s@b?protocol=2"], Some("redis://al:s@c/2?protocol=2")),
+            (["redis://al:s@a", "rediss://bo:t@b"], Some("redis://al:s@c/2")),
+            (["redis://al:s@a", "redis://al:t@b"], None),
+            (["rediss://al:s@a", "rediss://al:s@b"], None),
+            (["redis://al:s@a?prefix=x", "redis://al:s@b?prefix=x"], None),
+            (["redis://al:s@a", "redis://al:s@c/2"], None),
+        ] {
+            assert_eq!(like_others(&listed.map(str::to_owned), "redis://c/2").as_deref(), expected, "{listed:?}");
+        }
     }
 
     #[test]

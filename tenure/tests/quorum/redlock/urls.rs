@@ -108,3 +108,25 @@ async fn tls_options_and_a_password_file_reach_the_nodes() {
         assert!(mutex(&locks, "a").try_lock().await.unwrap().is_some());
     }
 }
+
+/// The name of a member has no login.
+#[cfg(feature = "postgres")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_clients_log_in_to_a_new_postgres_member_as_to_the_others() {
+    let server = testkit::Postgres::start_fast();
+    let database = |name: &str| format!("{}/{name}", server.url().rsplit_once('/').unwrap().0);
+    for name in ["old", "new"] {
+        server.psql(&format!("CREATE DATABASE {name}_node"));
+        within(tenure::store::Postgres::migrate(&database(&format!("{name}_node")))).await.unwrap();
+    }
+    let node = database("old_node").replace(':', "%3A").replace('/', "%2F").replace('@', "%40");
+    let url = format!("ring:?node={node}&node_timeout=2s&longest_ttl=6s&members_ttl=500ms&retention=10ms");
+    let locks = client(&url).await;
+    let guard = within(locks.lock("a").ttl(secs(6))).await.unwrap();
+    let changer = within(Quorum::connect(&url)).await.unwrap();
+    let new = format!("postgres://127.0.0.1:{}/new_node", server.port());
+    within(changer.change_members(&[&new], |_| ())).await.unwrap();
+    assert!(guard.is_held());
+    let store = within(tenure::store::Postgres::connect(&database("new_node"))).await.unwrap();
+    assert_eq!(holders(&store, "a").await.len(), 1);
+}
