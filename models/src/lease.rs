@@ -6,6 +6,7 @@
 //!
 //! **What it leaves out.** Other holders, who can only come after the end. Nodes that lose their data, and changes of members.
 //! A request to take the lease in that is delayed for longer than the lease lasts, and a release that reaches only a minority.
+//! Two operations at once: one may call a lease lost that the other one moves to another majority while the first one reads.
 
 use stateright::{Model, Property};
 
@@ -93,6 +94,8 @@ impl Model for Lease {
                 next.nodes[node].fence = 0;
                 next.nodes[node].acquire(LEASE, 1);
                 next.was_taken_in = true;
+                // What the operation has read of this node is outdated.
+                next.seen[node] = None;
             }
             Action::CallLost => next.was_called_lost = true,
             Action::Expire(node) => {
