@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 
+pub mod alerts;
 pub mod bench;
 mod cancel;
 mod clock;
@@ -14,6 +15,7 @@ mod proxy;
 mod redis;
 mod sentinel;
 mod tls;
+mod twemproxy;
 
 pub use cancel::cancelled_after;
 pub use clock::Clock;
@@ -26,6 +28,7 @@ pub use proxy::Proxy;
 pub use redis::{Redis, redis_server};
 pub use sentinel::{Sentinel, SentinelGroup};
 pub use tls::{Certificates, TlsPostgres, TlsRedis};
+pub use twemproxy::Twemproxy;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::net::TcpListener;

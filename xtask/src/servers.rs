@@ -1,5 +1,5 @@
-//! Installs the programs that the tests start: servers, PgBouncer, and redis-py, whose locks they use. The tests use their own folders and ports, so
-//! they only need the programs.
+//! Installs the programs that the tests start: servers, proxies, `promtool`, and redis-py, whose locks they use. The tests use their own
+//! folders and ports, so they only need the programs.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -69,6 +69,22 @@ const SERVERS: &[Server] = &[
         service: "",
     },
     Server { program: "openssl", version: &["version"], variable: "", oldest: (3, 0), package: "openssl", service: "" },
+    Server {
+        program: "/usr/sbin/nutcracker",
+        version: &["--version"],
+        variable: "",
+        oldest: (0, 4),
+        package: "nutcracker",
+        service: "nutcracker",
+    },
+    Server {
+        program: "promtool",
+        version: &["--version"],
+        variable: "",
+        oldest: (2, 42),
+        package: "prometheus",
+        service: "prometheus",
+    },
     PROTOC,
 ];
 
