@@ -315,7 +315,7 @@ pub(crate) struct Acquire {
     #[arg(long = "for", value_name = "DUR", value_parser = term)]
     pub(crate) term: Duration,
 
-    /// Write the ticket to this file, which only you can read, instead of printing it
+    /// Write the ticket to this file, which only you can read, instead of printing it; give each run a file of its own
     #[arg(long, value_name = "PATH")]
     pub(crate) ticket_file: Option<PathBuf>,
 

@@ -22,6 +22,8 @@ use crate::store::Choice;
 
 /// How long `extend` and `release` try again while the store fails, and the pause between two tries.
 const OUTAGE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(250));
+/// How long `acquire` waits for the store to say whether an earlier ticket is still in use.
+const LOOK: Duration = Duration::from_secs(1);
 
 pub(crate) async fn acquire(store: &Choice, options: &Acquire, out: Output) -> Result<End> {
     let mut lease = match wait(store, options, out).await {
@@ -41,6 +43,9 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
     let reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
     let client = unless_signalled(&mut signals, acquire::open(store, request.wait(), reporter)).await??;
+    if let Some(path) = options.ticket_file.as_deref().filter(|_| !request.quiet) {
+        unless_signalled(&mut signals, warn_if_in_use(&client, path, out)).await?;
+    }
     let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
     let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
     let lease = async {
@@ -54,6 +59,22 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
     let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + lease.remaining()));
     reporter.say(&Event::Acquired { fence: lease.fence().get(), waited_ms, deadline_ms });
     Ok(lease)
+}
+
+/// Warns if the file has the ticket of a lease that still lasts. `release` cannot tell which pipeline calls it, so two that share
+/// the file release each other's locks. It is no error: they may take turns, and each may release only after its own `acquire`.
+async fn warn_if_in_use(client: &Client, path: &Path, out: Output) {
+    // Reading a pipe or a terminal would block.
+    let Some(ticket) = path.is_file().then(|| ticket::read(Some(path)).ok()).flatten() else { return };
+    let Some(Ok(lock)) = clock::timeout(LOOK, client.info(ticket.name())).await else { return };
+    if lock.holders.iter().any(|holder| holder.owner.as_deref() == Some(ticket.owner())) {
+        out.say(&format!(
+            "warning: {} has the ticket of a holder of {:?}. Pipelines that share a ticket file can release each other's locks: \
+             give each run a file of its own",
+            path.display(),
+            ticket.name()
+        ));
+    }
 }
 
 pub(crate) async fn extend(store: &Choice, file: Option<&Path>, term: Option<Duration>, out: Output) -> Result<u8> {

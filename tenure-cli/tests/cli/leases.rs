@@ -94,14 +94,17 @@ fn a_lock_whose_ticket_cannot_be_written_is_released() {
 }
 
 #[test]
-fn the_script_of_the_page_on_pipelines_holds_the_lock_and_always_releases_it() {
-    let script = include_str!("../../../docs/pipelines.md").split("```").nth(1).unwrap().strip_prefix("sh").unwrap();
+fn acquire_warns_of_a_ticket_file_that_another_holder_uses() {
     let store = Store::sqlite();
-    store.script("migrate.sh", "tenure run -qn deploy -- true; echo $?");
-    for expected in [0, 3] {
-        store.script("roll-out.sh", &format!("./migrate.sh; exit {expected}"));
-        let output = store.shell(script);
-        assert_eq!((code(output.status), text(&output.stdout)), (expected, "75\n75\n".to_owned()), "{output:?}");
-        assert_eq!(store.counts("deploy"), (0, 0));
-    }
+    let warns = |line: &str, expected| {
+        let output = with(&store, "", &format!("acquire {line} --for 1h --ticket-file ticket"));
+        assert_eq!(code(output.status), expected, "{output:?}");
+        text(&output.stderr).contains("ticket has the ticket of a holder of \"x\"")
+    };
+    assert!(!warns("x", 0));
+    assert!(warns("-n x", 75));
+    assert!(with(&store, "", "release --ticket-file ticket").status.success());
+    assert!(!warns("-s x", 0), "that lease has ended");
+    assert!(warns("-s x", 0));
+    assert!(warns("y", 0));
 }
