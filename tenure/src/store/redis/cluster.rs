@@ -7,7 +7,7 @@
 //! | any other error | no | return it: the caller tries again |
 //! | no reply | perhaps | the same: a command is never sent twice here |
 //!
-//! A node that fails or no longer has a slot shows that the cluster has changed. Then its map is read again.
+//! A node that fails, has become a replica, or no longer has a slot shows that the cluster has changed. Then its map is read again.
 //!
 //! The `redis` crate's cluster client stops all commands while it reads the map, and sends commands twice. So it is not used.
 
@@ -129,7 +129,7 @@ impl Cluster {
                 }
                 ("ASK", Some(address)) => Some((self.master(&address), true)),
                 (code, _) => {
-                    if matches!(code, "CLUSTERDOWN" | "LOADING") {
+                    if matches!(code, "CLUSTERDOWN" | "LOADING" | "READONLY" | "MASTERDOWN") {
                         self.refresh();
                     }
                     return Ok(answers);

@@ -28,13 +28,17 @@ impl Identity {
         let hello: HashMap<String, Value> = redis::from_redis_value_ref(answer).unwrap_or_default();
         let info: String =
             if hello.is_empty() { redis::from_redis_value_ref(answer).unwrap_or_default() } else { String::new() };
-        let field = |in_hello: &str, in_info: &str| -> String {
+        let field = |in_hello: &str, in_info: &[&str]| -> String {
             let text = hello.get(in_hello).and_then(|value| redis::from_redis_value_ref(value).ok());
-            text.or_else(|| info.lines().find_map(|line| Some(line.strip_prefix(in_info)?.to_owned())))
-                .unwrap_or_default()
+            let mut fields = info.lines().filter_map(|line| line.split_once(':'));
+            text.or_else(|| Some(fields.find(|(name, _)| in_info.contains(name))?.1.to_owned())).unwrap_or_default()
         };
-        let is_replica = matches!(&*field("role", "role:"), "replica" | "slave");
-        Self { version: field("version", "redis_version:"), mode: field("mode", "redis_mode:"), is_replica }
+        Self {
+            version: field("version", &["redis_version"]),
+            // Valkey 8 and later use the second name.
+            mode: field("mode", &["redis_mode", "server_mode"]),
+            is_replica: matches!(&*field("role", &["role"]), "replica" | "slave"),
+        }
     }
 }
 
@@ -72,4 +76,23 @@ impl Role {
 /// What a replica that is read-only answers to a write.
 pub(super) fn refusal() -> Value {
     redis::parse_redis_value(b"-READONLY only a master may grant locks\r\n").expect("it is a reply")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_info_of_redis_and_of_valkey_is_read() {
+        for (info, version, mode, is_replica) in [
+            ("redis_version:6.2.6 redis_mode:standalone role:master", "6.2.6", "standalone", false),
+            ("redis_version:7.0.15 redis_mode:cluster role:slave", "7.0.15", "cluster", true),
+            ("redis_version:7.2.4 valkey_version:9.1.0 server_mode:cluster role:slave", "7.2.4", "cluster", true),
+            ("redis_version:7.2.4 valkey_version:9.1.0 server_mode:sentinel", "7.2.4", "sentinel", false),
+            ("", "", "", false),
+        ] {
+            let found = Identity::of(&Value::BulkString(format!("# Server {info} ").replace(' ', "\r\n").into()));
+            assert_eq!((&*found.version, &*found.mode, found.is_replica), (version, mode, is_replica), "{info}");
+        }
+    }
 }

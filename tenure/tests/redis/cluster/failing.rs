@@ -1,9 +1,12 @@
 //! Nodes that fail or hang.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::Instant;
 
-use tenure::record::{Op, Role};
+use tenure::record::{Acquire, Op, Role};
 use tenure::{ErrorKind, EventKind, Guard, Key};
+use testkit::Fake;
 
 use super::*;
 
@@ -109,6 +112,28 @@ async fn holders_and_waiters_survive_a_failover() {
         let outcome = done(&waiter, "a", acquire(2)).await;
         assert!(matches!(outcome, Outcome::Held { fence: held, .. } if held == fence), "{outcome:?}");
     }
+}
+
+/// Two servers without cluster mode imitate nodes that do not redirect. A fake seed has their map.
+#[tokio::test]
+async fn the_map_is_read_again_when_a_former_master_refuses_to_write() {
+    let old = testkit::Redis::start_with(&["--repl-diskless-sync-delay", "0"]);
+    let new = testkit::Redis::start_with(&["--replicaof", &format!("127.0.0.1 {}", old.port())]);
+    let master = Arc::new(AtomicU16::new(old.port()));
+    let named = master.clone();
+    let seed = Fake::start(move |words| match &*words.join(" ") {
+        "HELLO 3" => Fake::hello("7.2.0"),
+        "CLUSTER SLOTS" => format!("*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n+127.0.0.1\r\n:{}\r\n", named.load(Relaxed)),
+        _ => "+OK\r\n".into(),
+    });
+    let store = connect(&seed.url().replace("redis", "redis-cluster")).await;
+    done(&store, "a", Op::Acquire(Acquire { ttl: secs(600), ..request(1) })).await;
+    until("the replica has the lock", async || new.command(&["EXISTS", "tenure:{a}"]) == ":1\r\n").await;
+    new.command(&["REPLICAOF", "NO", "ONE"]);
+    old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
+    master.store(new.port(), Relaxed);
+    until("the hold goes on", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|it| is_held(it.outcome)))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
