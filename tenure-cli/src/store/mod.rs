@@ -5,7 +5,6 @@ mod config;
 use std::env::VarError;
 use std::ffi::OsString;
 use std::fmt;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -141,16 +140,20 @@ impl Choice {
     /// Opens the store to take locks, and creates a SQLite file that does not exist. Its folder is only created for the
     /// default store: a path that somebody typed may be misspelt.
     pub(crate) async fn open(&self) -> Result<Client> {
-        if self.is_default() {
-            let path = default_path()?;
-            let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|error| {
-                let folder = folder.display();
-                let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
-                Failure::new(STORE, format!("cannot create the folder {folder}: {error}: {fix}"))
-            })?;
+        if !self.is_default() {
+            return Ok(tenure::open(&self.url).await.map_err(|error| self.with_source(error))?);
         }
-        Ok(tenure::open(&self.url).await.map_err(|error| self.with_source(error))?)
+        let path = default_path()?;
+        let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
+        tenure::open(&format!("{}?create=all", self.url)).await.map_err(|error| {
+            match std::error::Error::source(&error) {
+                Some(cause) if !folder.is_dir() => {
+                    let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
+                    Failure::new(STORE, format!("cannot create the folder {}: {cause}: {fix}", folder.display()))
+                }
+                _ => error.into(),
+            }
+        })
     }
 
     /// Opens the store to read it; `None` if it is a SQLite file that does not exist yet.

@@ -1,5 +1,6 @@
 //! How a SQLite file is created, and what happens to one that cannot be used. No file is ever deleted.
 
+use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -249,6 +250,28 @@ fn a_file_that_cannot_be_written_is_reported() {
     let error = as_somebody(|| Sqlite::open(&missing)).unwrap_err();
     tells(&error, &missing, ErrorKind::Denied, "cannot be made");
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+#[test]
+fn the_owner_of_a_folder_can_use_the_store_that_root_has_created_there() {
+    let (folder, _) = place();
+    if std::os::unix::fs::chown(folder.path(), Some(65_534), None).is_err() {
+        // The output of a successful test is not shown, so this goes to the terminal.
+        let _ = writeln!(std::io::stderr(), "NOT TESTED, because it needs root: the folder of another user");
+        return;
+    }
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for name in ["locks.db", "new/folders/locks.db"] {
+        let path = folder.path().join(name);
+        let of_root = runtime.block_on(Sqlite::connect(&format!("sqlite:{}?create=all", path.display()))).unwrap();
+        for file in FILES.map(|file| path.with_file_name(file)) {
+            assert_eq!((file.metadata().unwrap().uid(), mode(&file) & 0o607), (65_534, 0o600), "{file:?}");
+        }
+        drop(of_root);
+        closed(&path);
+        let of_owner = as_somebody(|| Sqlite::open(&path)).unwrap();
+        runtime.block_on(acquire(&of_owner, "a")).unwrap();
+    }
 }
 
 /// Root may write everything, so the work runs on a thread of another user.

@@ -1,13 +1,17 @@
 //! The path of a file: creates the file, refuses one that has a second path, and notices when it is removed.
 
-use std::fs::{DirBuilder, Metadata, OpenOptions, Permissions};
+use std::ffi::OsStr;
+use std::fs::{DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io;
 use std::io::ErrorKind::{AlreadyExists, NotFound, PermissionDenied, ReadOnlyFilesystem};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{
-    Access, AtFlags, CWD, FlockOperation, Timespec, Timestamps, UTIME_NOW, access, fcntl_lock, utimensat,
+    Access, AtFlags, CWD, FlockOperation, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, access, fcntl_lock, fstat,
+    mkdirat, open, openat, utimensat,
 };
 use rustix::io::Errno;
 
@@ -15,7 +19,8 @@ use crate::base::env::Micros;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::url::short;
 
-/// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so.
+/// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so. Root creates it
+/// for the owner of the folder.
 ///
 /// # Errors
 ///
@@ -36,7 +41,7 @@ pub fn create(path: &Path) -> Result<()> {
         return Err(removed_in_use(path));
     }
     let folder = path.parent().unwrap_or(path);
-    let file = match OpenOptions::new().write(true).create_new(true).mode(0o660).open(path) {
+    let file = match new_file(path) {
         Ok(file) => file,
         Err(error) if error.kind() == AlreadyExists && path.is_file() => return Ok(()),
         Err(error) => {
@@ -62,10 +67,48 @@ pub fn create(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Creates the missing folders on the way to a file, for this user alone.
+fn new_file(path: &Path) -> io::Result<File> {
+    let Some((folder, name, owner)) = in_folder_of_a_user(path) else {
+        return OpenOptions::new().write(true).create_new(true).mode(0o660).open(path);
+    };
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let file = openat(folder, name, flags, Mode::from_raw_mode(0o660))?;
+    // Some file systems have no owners. SQLite gives the log and the shared memory to the owner of the file.
+    let _ = fchown(&file, Some(owner), None);
+    Ok(file.into())
+}
+
+/// Creates a folder, and the missing ones above it.
+fn new_folder(path: &Path) -> io::Result<()> {
+    if let Some(above) = path.parent().filter(|above| matches!(above.try_exists(), Ok(false))) {
+        new_folder(above)?;
+    }
+    let made = match in_folder_of_a_user(path) {
+        None => DirBuilder::new().mode(0o700).create(path),
+        Some((above, name, owner)) => mkdirat(&above, name, Mode::RWXU).map_err(Into::into).map(|()| {
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let _ = openat(&above, name, flags, Mode::empty()).map(|folder| fchown(folder, Some(owner), None));
+        }),
+    };
+    // Another process may have created it just now.
+    made.or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
+}
+
+/// If this is root, and `path` is in the folder of another user: that folder, the name in it, and the user. A file or folder of
+/// root would keep that user out.
+///
+/// The folder is open, because its owner could let the path lead elsewhere at any moment, and so get a file in a folder of root.
+fn in_folder_of_a_user(path: &Path) -> Option<(OwnedFd, &OsStr, u32)> {
+    let folder = path.parent().filter(|_| rustix::process::geteuid().is_root())?;
+    let folder = open(folder, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let owner = Some(fstat(&folder).ok()?.st_uid).filter(|owner| *owner != 0)?;
+    Some((folder, path.file_name()?, owner))
+}
+
+/// Creates the missing folders on the way to a file, for this user alone. Root creates them for the owner of the folder above.
 pub(super) fn create_folders(path: &Path) -> Result<()> {
     let folder = path.parent().unwrap_or(path);
-    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|error| {
+    new_folder(folder).map_err(|error| {
         let is_denied = matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem);
         let message = format!("{} cannot be made: {error}. Use another folder", short(&folder.to_string_lossy()));
         Error::with_source(if is_denied { ErrorKind::Denied } else { ErrorKind::Invalid }, message, error)
