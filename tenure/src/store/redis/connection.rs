@@ -202,9 +202,10 @@ impl ServerConnection {
         if self.0.user.is_some() {
             return Ok(());
         }
-        let session = self.0.connect().await?;
-        self.0.connected(session);
-        Ok(())
+        match (self.0.connect().await, &*self.0.target) {
+            (Err(error), Target::Server) => Err(dial::explain(&self.0.config, &self.0.env, error).await),
+            (session, _) => session.map(|session| self.0.connected(session)),
+        }
     }
 
     /// Subscribes this and all later sessions to the store's channel. Returns at once. All waiters are woken when it is done,

@@ -44,6 +44,34 @@ pub(super) async fn connect(config: &Config, env: &Env, on_push: OnPush) -> Resu
         .unwrap_or_else(|| Err(errors::unreachable(config, io::ErrorKind::TimedOut.into())))
 }
 
+/// The cause of an error of [`connect`], if a proxy has hung up on the greeting. Otherwise that error.
+///
+/// A server with TLS hangs up too, and so does one that shuts down. Only such a proxy first answers `PING`. This takes another
+/// connection, so it is not for attempts that are repeated.
+pub(super) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
+    let greeting = if config.is_resp2 { &["INFO"][..] } else { &["HELLO", "3"] };
+    let hangs_up = async {
+        let socket =
+            Socket::new(env.clone(), stream(config, env).await.ok()?, config.response_timeout, Box::new(|_| {}));
+        socket.send(&[redis::cmd("PING")]).await.ok()?;
+        socket.send(&[Cmd::new().arg(greeting).take()]).await.err().filter(is_hang_up)
+    };
+    let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref());
+    if !cause.is_some_and(is_hang_up) || env.timeout(config.response_timeout, hangs_up).await.flatten().is_none() {
+        return error;
+    }
+    let message = format!(
+        "the server at {} answers PING, but hangs up on {}. It is a proxy such as twemproxy, which lacks commands that locks need. \
+         Connect to Redis without the proxy",
+        config.server, greeting[0]
+    );
+    Error::new(ErrorKind::Unsupported, message)
+}
+
+fn is_hang_up(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+}
+
 /// Chooses the protocol, logs in, and selects the database.
 async fn greet(socket: &mut Socket, config: &Config, user: Option<&str>, password: Option<&str>) -> Result<Identity> {
     let database = config.login.database;

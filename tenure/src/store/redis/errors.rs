@@ -67,6 +67,7 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         "NOAUTH" => (Denied, "wants a password. Use redis://:password@host"),
         "WRONGPASS" => (Denied, WRONG_LOGIN),
         "NOPERM" if detail.contains("'select'") => (Denied, "does not let this user choose a database. Grant +select"),
+        "NOPERM" if detail.contains("'scan'") => (Denied, SCAN_DENIED),
         "NOPERM" if detail.contains("to access") && detail.contains("key") => (Denied, NO_KEYS),
         "NOPERM" if detail.starts_with("PUBLISH") || detail.starts_with("SUBSCRIBE") => (Denied, NO_CHANNELS),
         "NOPERM" => (Denied, NO_RIGHTS),
@@ -79,6 +80,9 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         _ if detail.starts_with("invalid password") => (Denied, WRONG_LOGIN),
         _ if detail.starts_with("DB index") || detail.starts_with("SELECT is not allowed") => {
             (Unsupported, "has no database with that number. Remove it from the URL")
+        }
+        _ if detail.strip_prefix("unknown command ").is_some_and(|rest| rest.get(1..5) == Some("SCAN")) => {
+            (Unsupported, NO_SCAN)
         }
         _ if detail.contains("cluster support disabled") => (Unsupported, "is not a cluster. Use redis://"),
         _ if detail.starts_with("max number of clients") => (Unavailable, "has too many clients. Raise maxclients"),
@@ -104,6 +108,9 @@ const NO_KEYS: &str =
     "does not let this user use a key. Correct the prefix, or grant the key: `tenure doctor` prints the rights";
 const NO_RECORD: &str =
     "has a value there that is not a lock record, and did not change it. Use another name or prefix, or delete the key";
+const NO_SCAN: &str =
+    "has no SCAN, so it cannot list. Locks work without it. Ask for a lock by its name, or turn SCAN on";
+const SCAN_DENIED: &str = "does not let this user call SCAN. Locks work without it. To list them, grant +scan";
 const NO_RIGHTS: &str =
     "does not let this user run a command that locks need. `tenure doctor` prints the command that grants all rights";
 

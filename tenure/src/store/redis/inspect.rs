@@ -130,8 +130,11 @@ impl Server {
     ///
     /// Nothing is left behind.
     pub async fn connect(&self) -> Result<Session> {
-        let (socket, _) = dial::connect(&self.config, &Env::system(), Box::new(|_| {})).await?;
-        Ok(Session { server: self.config.server.clone(), socket: Arc::new(socket) })
+        let env = Env::system();
+        match dial::connect(&self.config, &env, Box::new(|_| {})).await {
+            Ok((socket, _)) => Ok(Session { server: self.config.server.clone(), socket: Arc::new(socket) }),
+            Err(error) => Err(dial::explain(&self.config, &env, error).await),
+        }
     }
 }
 

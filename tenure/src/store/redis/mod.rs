@@ -141,7 +141,7 @@ pub use user_connection::RedisConnection;
 ///
 /// # Rights
 ///
-/// These rights are sufficient, and all are needed. `tenure` is the prefix:
+/// These rights are sufficient. Only listings need `+scan`, and locks need all others. `tenure` is the prefix:
 ///
 /// ```text
 /// ACL SETUSER locks on >password resetchannels ~tenure:* &tenure:inbox:* +evalsha +script|load +publish +subscribe
@@ -162,6 +162,8 @@ pub use user_connection::RedisConnection;
 ///
 /// An acknowledged grant is in the memory of one server, and of k more with `replicas=k`. After a crash the server has what its
 /// persistence kept, and a replica that takes over may lack the last writes. `docs/stores/redis.md` explains the consequences.
+///
+/// Do not use an active-active database: each of its regions grants the same lock.
 #[derive(Clone)]
 pub struct Redis(Arc<Inner>);
 
@@ -195,7 +197,8 @@ impl Redis {
     ///
     /// [`Invalid`](ErrorKind::Invalid) for an invalid URL, [`Unavailable`](ErrorKind::Unavailable) if the server cannot be reached
     /// or cannot serve now, [`Denied`](ErrorKind::Denied) for a wrong login or missing rights,
-    /// [`Unsupported`](ErrorKind::Unsupported) for a server older than 6.0.
+    /// [`Unsupported`](ErrorKind::Unsupported) for a server older than 6.0, and for a proxy that hangs up on commands that it
+    /// does not know.
     ///
     /// # Cancel safety
     ///

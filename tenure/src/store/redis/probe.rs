@@ -59,11 +59,11 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
     })
 }
 
-/// All commands that the store and its scripts use, with the arguments that the rights depend on.
+/// All commands that locks need, with the arguments that the rights depend on. Only listings need `SCAN`.
 fn commands_of_locks(key: &str, channel: &str) -> String {
     format!(
         "GET {key}, SET {key} -, DEL {key}, PTTL {key}, PEXPIRE {key} 0, XADD {key} * - -, XRANGE {key} - +, MGET {key}, TYPE {key}, TIME, PING, \
-         SCAN 0, PUBLISH {channel} -, SUBSCRIBE {channel}"
+         PUBLISH {channel} -, SUBSCRIBE {channel}"
     )
 }
 

@@ -116,7 +116,7 @@ fn web_server() -> u16 {
 #[tokio::test]
 async fn a_url_that_leads_to_a_wrong_server_fails_soon_and_says_what_to_use() {
     let (plain, tls, group) = (testkit::Redis::start(), TlsRedis::start(), testkit::SentinelGroup::start());
-    let without_scan = testkit::Redis::start_with(&["--rename-command", "SCAN", ""]);
+    let without_xadd = testkit::Redis::start_with(&["--rename-command", "XADD", ""]);
     // It accepts connections and never answers.
     let silent = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let at = |port: u16| format!("127.0.0.1:{port}");
@@ -129,7 +129,7 @@ async fn a_url_that_leads_to_a_wrong_server_fails_soon_and_says_what_to_use() {
         ("redis", at(silent.local_addr().unwrap().port()), ErrorKind::Unavailable, "1s"),
         ("redis", at(web_server()), ErrorKind::Unavailable, "does not answer like Redis"),
         ("redis", at(group.sentinels[0].port()), ErrorKind::Unsupported, "is a Sentinel"),
-        ("redis", at(without_scan.port()), ErrorKind::Unsupported, "unknown command SCAN"),
+        ("redis", at(without_xadd.port()), ErrorKind::Unsupported, "unknown command XADD"),
         ("redis", at(tls_port), ErrorKind::Unavailable, "use rediss://"),
         ("rediss", at(plain.port()), ErrorKind::Unavailable, "use redis://"),
     ] {
@@ -171,8 +171,8 @@ async fn the_documented_rights_are_sufficient_and_each_is_needed() {
     assert_eq!(store.scan().await.unwrap(), [key("a")]);
     drop((watch, store));
 
-    // Only older servers need `resetchannels`.
-    for right in rights.iter().filter(|right| **right != "resetchannels") {
+    // Only older servers need `resetchannels`, and only listings need `+scan`.
+    for right in rights.iter().filter(|right| !["resetchannels", "+scan"].contains(right)) {
         grant(&rights.iter().filter(|other| *other != right).copied().collect::<Vec<_>>());
         let error = refusal(&url).await;
         assert_eq!(error.kind(), ErrorKind::Denied, "without {right}: {error}");

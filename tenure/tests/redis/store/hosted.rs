@@ -18,7 +18,7 @@ async fn hands_over(holder: &str, waiter: &str) {
     let (first, second) = (Client::new(connect(holder).await), Client::new(connect(waiter).await));
     let guard = first.lock("a").await.unwrap();
     let (fence, next) = (guard.fence(), tokio::spawn(second.lock("a").into_future()));
-    until("it waits", async || first.list().await.unwrap()[0].waiters.len() == 1).await;
+    until("it waits", async || first.info("a").await.unwrap().waiters.len() == 1).await;
     guard.release().await.unwrap();
     let guard = within(next).await.unwrap().unwrap();
     assert!(guard.fence() > fence, "{waiter}");
@@ -126,6 +126,42 @@ async fn a_server_without_script_or_resp3_hands_locks_over() {
         let url = server.url().replace("//", "//:pw@") + "/1";
         assert_eq!(connect(&url).await.capabilities().notifications, !missing.contains(&"HELLO"));
         hands_over(&url, &url).await;
+    }
+}
+
+#[tokio::test]
+async fn locks_need_no_command_that_providers_turn_off() {
+    const OPTIONAL: [&str; 6] = ["SCAN", "SCRIPT", "WAIT", "INFO", "CONFIG", "CLIENT"];
+    for missing in OPTIONAL.chunks(1).chain([&OPTIONAL[..]]) {
+        let renamed: Vec<&str> = missing.iter().flat_map(|command| ["--rename-command", command, ""]).collect();
+        let denied: Vec<String> = missing.iter().map(|command| format!("-{command}")).collect();
+        let user = format!("ACL SETUSER app on >pw ~* &* +@all {}", denied.join(" "));
+        for (options, login, kind) in
+            [(&renamed[..], "//", ErrorKind::Unsupported), (&[], "//app:pw@", ErrorKind::Denied)]
+        {
+            let server = testkit::Redis::start_with(options);
+            if options.is_empty() {
+                assert_eq!(server.command(&user.split(' ').collect::<Vec<_>>()), "");
+            }
+            let url = server.url().replace("//", login);
+            hands_over(&url, &url).await;
+            let listed = connect(&url).await.scan().await;
+            let explained =
+                listed.as_ref().err().map(|error| (error.kind(), error.to_string().contains("Locks work without")));
+            assert_eq!(explained, missing.contains(&"SCAN").then_some((kind, true)), "{missing:?}: {listed:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_proxy_that_hangs_up_on_unknown_commands_is_named_as_the_cause() {
+    let server = testkit::Redis::start();
+    let proxy = testkit::Twemproxy::to(&server);
+    for (options, command) in [("", "HELLO"), ("?protocol=2", "INFO")] {
+        let error = refusal(&(proxy.url() + options)).await;
+        let text = error.to_string();
+        assert!(text.contains(&format!("hangs up on {command}")) && text.contains("twemproxy"), "{text}");
+        assert!(error.kind() == ErrorKind::Unsupported && !text.contains("TLS"), "{text}");
     }
 }
 
