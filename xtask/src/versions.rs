@@ -41,7 +41,9 @@ pub(crate) fn main() -> Outcome {
             Origin::Debian(sources) => build(sources, program)?,
         };
         let tests = stores.iter().map(|test| ("stores", test)).chain(faults.iter().map(|test| ("redis", test)));
-        for (target, test) in tests {
+        // Versions differ in what `INFO` and `CONFIG GET` answer.
+        let doctor = (!program.is_empty()).then_some(("cli", &"doctor::servers::persistence"));
+        for (target, test) in tests.chain(doctor) {
             run(cargo("test --quiet --workspace --all-features --test")
                 .args([target, "--", test])
                 .env(variable, &path))?;

@@ -90,7 +90,7 @@ fn persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     let has_snapshots = facts.config("save").is_some_and(|save| !save.is_empty());
     let found = match (has_log, fsync) {
         (true, Some(fsync)) => format!("appendonly yes, appendfsync {fsync}"),
-        (true, None) => "appendonly yes; appendfsync is unknown, because this user may not ask".to_owned(),
+        (true, None) => "appendonly yes; appendfsync is unknown".to_owned(),
         (false, _) if has_snapshots => "only snapshots (save), appendonly no".to_owned(),
         (false, _) => "appendonly no".to_owned(),
     };

@@ -1,12 +1,11 @@
 //! Scans the keys under our prefix for locks without an expiry, and for values that are not locks.
 
-use std::iter::once;
-
 use tenure::Error;
 use tenure::internals::{RedisValue, Server, Session};
 
-use super::finding::Findings;
+use super::finding::{Findings, Level};
 use super::names::{Names, is_record};
+use super::server::{is_denied, skipped};
 use crate::output::count;
 
 /// How many keys the server scans in one step. SCAN walks over all its keys, ours or not.
@@ -27,6 +26,12 @@ pub(super) async fn check(
     let (step, note) = (limit.clamp(1, PAGE), format!("{}:note:{{", server.prefix()));
     while scanned == 0 || (cursor != "0" && scanned < limit) {
         let page = session.ask(&["SCAN", &cursor, "COUNT", &step.to_string()]).await?;
+        if let RedisValue::Refused(_) = page {
+            let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
+            let unchecked = "keys without an expiry, values of other programs, and the option names";
+            skipped("SCAN", is_denied(&page), unchecked, (Level::Note, why), findings);
+            return Ok(has_notes);
+        }
         let found = page.items().get(1).map_or(&[][..], RedisValue::items);
         let (keys, others): (Vec<_>, Vec<_>) =
             found.iter().map(RedisValue::text).partition(|key| server.is_lock(key.as_bytes()));
@@ -34,7 +39,7 @@ pub(super) async fn check(
         names.look(session, server, &keys, &others).await?;
         let commands: Vec<[&str; 2]> = keys.iter().flat_map(|key| [["PTTL", key], ["TYPE", key]]).collect();
         let answers = session.ask_many(&commands.iter().map(|words| &words[..]).collect::<Vec<_>>()).await?;
-        if once(&page).chain(&answers).any(|answer| matches!(answer, RedisValue::Refused(_))) {
+        if answers.iter().any(|answer| matches!(answer, RedisValue::Refused(_))) {
             // Locks need the same permissions, so their check reports what is missing.
             return Ok(has_notes);
         }

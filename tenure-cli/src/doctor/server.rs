@@ -18,9 +18,12 @@ const SLOW: Duration = Duration::from_millis(250);
 pub(super) struct Facts {
     /// From `HELLO`, which every user may ask.
     hello: HashMap<String, String>,
-    /// From `INFO` and `CONFIG GET`; `None` if this user may not ask.
+    /// From `INFO` and `CONFIG GET`; `None` if the server did not answer them.
     pub(super) info: Option<HashMap<String, String>>,
     config: Option<HashMap<String, String>>,
+    /// Whether the user lacks the right to them.
+    is_info_denied: bool,
+    is_config_denied: bool,
     /// Sorted.
     round_trips: Vec<Duration>,
 }
@@ -36,14 +39,20 @@ impl Facts {
         }
         round_trips.sort_unstable();
         let info = session.ask(&["INFO"]).await?;
-        let fields = info.text();
+        // Only an active-active database of Redis Enterprise has this section.
+        let fields = format!("{}\n{}", info.text(), session.ask(&["INFO", "crdt"]).await?.text());
         let fields = fields.lines().filter_map(|line| line.split_once(':'));
         let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let config = session.ask(&["CONFIG", "GET", "appendfsync", "save", "min-replicas-to-write"]).await?;
+        // Before Redis 7.0, `CONFIG GET` takes only one name.
+        let questions = ["appendfsync", "save", "min-replicas-to-write"].map(|name| ["CONFIG", "GET", name]);
+        let config = session.ask_many(&questions.each_ref().map(|words| &words[..])).await?;
+        let has_config = config.iter().any(|answer| matches!(answer, RedisValue::List(_)));
         Ok(Self {
             hello,
             info: matches!(info, RedisValue::Text(_)).then_some(fields),
-            config: matches!(config, RedisValue::List(_)).then(|| pairs(&config)),
+            config: has_config.then(|| config.iter().flat_map(pairs).collect()),
+            is_info_denied: is_denied(&info),
+            is_config_denied: config.iter().any(is_denied),
             round_trips,
         })
     }
@@ -68,6 +77,29 @@ pub(super) fn pairs(answer: &RedisValue) -> HashMap<String, String> {
     answer.items().chunks_exact(2).map(|pair| (pair[0].text(), pair[1].text())).collect()
 }
 
+/// Whether the user lacks a right. Other refusals come from a server without that command.
+pub(super) fn is_denied(answer: &RedisValue) -> bool {
+    matches!(answer, RedisValue::Refused(why) if why.contains("NOPERM"))
+}
+
+/// Reports the checks that were left out, because the server refused `command`.
+pub(super) fn skipped(
+    command: &str,
+    is_denied: bool,
+    unchecked: &str,
+    (level, why): (Level, &str),
+    findings: &mut Findings,
+) {
+    let (cause, fix) = if is_denied {
+        let right = command.to_lowercase().replace(' ', "|");
+        let fix = format!("ACL SETUSER USER +{right}    or use another user: --store redis://admin:password@host");
+        ("this user may not call", fix)
+    } else {
+        ("the server has no", "remove rename-command from its configuration, or ask your provider".to_owned())
+    };
+    findings.add(level, "skipped", format!("{cause} {command}, so these were not checked: {unchecked}"), why, &[&fix]);
+}
+
 pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
     // Other errors have their own way out.
     let fix = error
@@ -89,24 +121,19 @@ pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     check_role(facts, findings);
     let unseen = "eviction, memory, persistence, replicas, and whether two names are the same server";
     let settings = "appendfsync, save and min-replicas-to-write";
-    for (command, permission, is_denied, unchecked) in [
-        ("INFO", "+info", facts.info.is_none(), unseen),
-        ("CONFIG GET", "+config|get", facts.config.is_none(), settings),
-    ] {
-        if is_denied {
-            let (level, why) = match role {
-                Role::QuorumNode(_) => (
-                    Level::Warning,
-                    "Clients need it, too: without it, a node has no vote for the longest ttl after each start of a client, \
-                     because it might have lost its data.",
-                ),
-                Role::Single | Role::FailsOver => (Level::Note, "Only the doctor needs this permission, locks do not."),
-            };
-            let found = format!("this user may not call {command}, so these were not checked: {unchecked}");
-            let fix =
-                format!("ACL SETUSER USER {permission}    or use another user: --store redis://admin:password@host");
-            findings.add(level, "skipped", found, why, &[&fix]);
-        }
+    let effect = match role {
+        Role::QuorumNode(_) => (
+            Level::Warning,
+            "Clients need it, too: without it, a node has no vote for the longest ttl after each start of a client, because it \
+             might have lost its data.",
+        ),
+        Role::Single | Role::FailsOver => (Level::Note, "Only the doctor needs this command, locks do not."),
+    };
+    if facts.info.is_none() {
+        skipped("INFO", facts.is_info_denied, unseen, effect, findings);
+    }
+    if facts.config.is_none() {
+        skipped("CONFIG GET", facts.is_config_denied, settings, effect, findings);
     }
 }
 
@@ -155,6 +182,15 @@ fn check_version(name: &str, version: &str, findings: &mut Findings) {
 }
 
 fn check_role(facts: &Facts, findings: &mut Findings) {
+    // Redis Enterprise, and KeyDB.
+    if facts.info("crdt_config_version").is_some() || facts.info("role") == Some("active-replica") {
+        let why = "Each master grants locks without asking the others. So clients in two regions can hold the same lock, and \
+                   their fences are not in order.";
+        let fix = [
+            "use a database with one master for locks, or redlock:// with an independent server in each of three regions",
+        ];
+        return findings.warning("active-active", "it is one of several masters that copy each other", why, &fix);
+    }
     let Some(role) = facts.hello.get("role").map(String::as_str).or(facts.info("role")) else { return };
     if role == "master" {
         return findings.ok("role", "master");
@@ -207,7 +243,7 @@ pub(super) async fn permissions(server: &Server, findings: &mut Findings) {
     let further = [&["+getrange +setrange"], &server.further_rights()[..]].concat().join(" ");
     match error.kind() {
         ErrorKind::Denied if error.to_string().contains("does not let this user") => {
-            let why = "Locks need these permissions, and no others.";
+            let why = "Locks and their listings need these permissions, and no others.";
             let fix = format!(
                 "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \
                  +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type {further}"

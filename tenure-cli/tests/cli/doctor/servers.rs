@@ -111,6 +111,59 @@ fn the_version_of_redis_6_0_is_read() {
     doctor(&server.url()).has("warning", "version", "6.0.16");
 }
 
+fn bulk(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+/// Its `CONFIG GET` takes one name. `cargo xtask servers` runs `persistence` on the real server.
+#[test]
+fn the_settings_of_redis_6_are_read() {
+    let server = Fake::start(|words| match (&*words[0], &words[1..]) {
+        ("HELLO", _) => Fake::hello("6.2.6"),
+        ("INFO", _) => bulk("aof_enabled:1\r\n"),
+        ("CONFIG", [_, name]) if name == "appendfsync" => format!("%1\r\n{}{}", bulk(name), bulk("no")),
+        ("CONFIG", [_, _]) => "%0\r\n".into(),
+        ("CONFIG", _) => "-ERR Unknown subcommand or wrong number of arguments for 'GET'. Try CONFIG HELP.\r\n".into(),
+        _ => "+OK\r\n".into(),
+    });
+    let said = doctor(&server.url());
+    said.has("warning", "persistence", "appendfsync no");
+    assert!(said.findings.iter().all(|one| one["check"] != "skipped"), "{said:#?}");
+}
+
+#[test]
+fn a_command_that_the_server_lacks_is_not_blamed_on_the_rights() {
+    for (missing, words) in [("CONFIG", "has no CONFIG GET"), ("INFO", "has no INFO"), ("SCAN", "has no SCAN")] {
+        let server = Redis::start_with(&["--appendonly", "yes", "--rename-command", missing, ""]);
+        let said = doctor(&server.url());
+        said.has("note", "skipped", words);
+        said.is_fine("permissions");
+        assert!(!format!("{said:?}").contains("may not") && !format!("{said:?}").contains("ACL"), "{said:#?}");
+    }
+}
+
+#[test]
+fn a_proxy_that_hangs_up_is_named() {
+    let server = Redis::start();
+    doctor(&testkit::Twemproxy::to(&server).url()).has("error", "connection", "twemproxy");
+}
+
+/// Fakes say what Redis Enterprise and KeyDB document.
+#[test]
+fn active_active_replication_is_reported() {
+    for (section, fields) in [(Some("crdt"), "crdt_config_version:1"), (None, "role:active-replica")] {
+        let server = Fake::start(move |words| match &*words[0] {
+            "HELLO" => Fake::hello("7.4.6"),
+            "INFO" if words.get(1).map(String::as_str) == section => bulk(fields),
+            "INFO" => bulk(""),
+            _ => "+OK\r\n".into(),
+        });
+        let said = doctor(&server.url());
+        said.has("warning", "active-active", "several masters");
+        assert!(said.findings.iter().all(|one| one["check"] != "role"), "{said:#?}");
+    }
+}
+
 #[test]
 fn the_suggested_permissions_are_enough() {
     let server = good();
@@ -160,13 +213,12 @@ fn silence_and_slowness() {
 /// A fake server that is too old, and whose clock is a minute ahead.
 #[test]
 fn old_versions_and_wrong_clocks() {
-    let text = |text: &str| format!("${}\r\n{text}\r\n", text.len());
-    let old = Fake::start(move |words| match words[0].as_str() {
+    let old = Fake::start(|words| match words[0].as_str() {
         "HELLO" => Fake::hello("5.0.14"),
         "PING" => "+PONG\r\n".into(),
         "TIME" => {
             let ahead = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(60);
-            format!("*2\r\n{}{}", text(&ahead.as_secs().to_string()), text(&ahead.subsec_micros().to_string()))
+            format!("*2\r\n{}{}", bulk(&ahead.as_secs().to_string()), bulk(&ahead.subsec_micros().to_string()))
         }
         _ => "-NOPERM no\r\n".into(),
     });

@@ -116,8 +116,18 @@ impl RedisCommands {
         const SETTINGS: [&str; 5] =
             ["appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy"];
         let what = "asking whether the server is durable";
-        let answer = self.ask(what, redis::cmd("CONFIG").arg("GET").arg(&SETTINGS)).await?;
-        let settings: BTreeMap<String, String> = redis::from_redis_value(answer).map_err(|_| self.unreadable(what))?;
+        let mut settings = BTreeMap::new();
+        // Before Redis 7.0, `CONFIG GET` takes only one name.
+        for answer in self
+            .connection
+            .send(&SETTINGS.map(|name| redis::cmd("CONFIG").arg("GET").arg(name).take()))
+            .await
+            .map_err(errors::of_reading)?
+        {
+            let answer = errors::check(&self.server, || what.to_owned(), answer)?;
+            let found: BTreeMap<String, String> = redis::from_redis_value(answer).map_err(|_| self.unreadable(what))?;
+            settings.extend(found);
+        }
         let is = |name: &str, value: &str| settings.get(name).is_some_and(|set| set == value);
         let evicts = !is("maxmemory", "0") && settings.get("maxmemory-policy").is_none_or(|p| p.starts_with("allkeys"));
         let missing: Vec<&str> = [

@@ -46,7 +46,8 @@ impl Run {
             redis::cmd("INFO").arg("server").take(),
             redis::cmd("INFO").arg("persistence").take(),
             redis::cmd("INFO").arg("replication").take(),
-            redis::cmd("CONFIG").arg("GET").arg("appendfsync").arg("no-appendfsync-on-rewrite").take(),
+            // Before Redis 7.0 it takes only one argument. This pattern also finds `no-appendfsync-on-rewrite`.
+            redis::cmd("CONFIG").arg("GET").arg("*appendfsync*").take(),
         ];
         questions.extend(marker.map(|key| redis::cmd("GET").arg(key).take()));
         questions
