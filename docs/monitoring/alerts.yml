@@ -1,5 +1,6 @@
 # Alerts for Prometheus, on the figures of docs/monitoring.md. Each says why it is worth waking somebody, or only worth a look.
 groups:
+  # For programs with the library.
   - name: tenure
     rules:
       - alert: TenureHoldLost
@@ -62,8 +63,14 @@ groups:
           summary: "The store fails more than a tenth of what {{ $labels.job }} acquires"
           reason: Work that needs a lock is not done, or done late.
 
+      # It counts the waits beyond a bucket's bound: 30 s in `Metrics::SECONDS`, 33.6 s in `client.metrics()`. histogram_quantile
+      # would guess, and take waits of 17 s for waits of 33 s. The last line is for exporters that make summaries.
       - alert: TenureWaitsLong
-        expr: histogram_quantile(0.99, sum by (job, le) (rate(tenure_wait_seconds_bucket[10m]))) > 30
+        expr: >-
+          sum by (job) (rate(tenure_wait_seconds_bucket{le="+Inf"}[10m])
+            - ignoring (le) rate(tenure_wait_seconds_bucket{le=~"30|30[.]0|33[.]554432"}[10m]))
+          / sum by (job) (rate(tenure_wait_seconds_bucket{le="+Inf"}[10m])) > 0.01
+          or max by (job) (tenure_wait_seconds{quantile="0.99"}) > 30
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -77,6 +84,21 @@ groups:
           summary: "The on_event callback of {{ $labels.job }} misses events"
           reason: Whatever is built on the events (an audit log, a page) has gaps. Locks are not concerned.
 
+  # For `tenure exporter`.
+  - name: tenure-exporter
+    rules:
+      # A target counts as an exporter if it had tenure_store_up, so the job may have any name. The second half is for a job whose
+      # last exporter is no longer among the targets.
+      - alert: TenureExporterDown
+        expr: >-
+          group by (job, instance) (up == 0 and on (job, instance) max_over_time(tenure_store_up[1w]))
+          or on (job) (group by (job) (max_over_time(tenure_store_up[1d])) unless on (job) tenure_store_up)
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "An exporter of {{ $labels.job }} does not answer{{ with $labels.instance }} at {{ . }}{{ end }}"
+          reason: Without it, no alert fires for a store that is down, or for a job that fails or is overdue.
+
       - alert: TenureStoreDown
         expr: min by (instance) (tenure_store_up) == 0
         for: 2m
@@ -85,16 +107,17 @@ groups:
           summary: "The exporter at {{ $labels.instance }} cannot read its store"
           reason: Seen from outside of all programs, and so also where these tell nothing.
 
+      # A leader and its candidates look like this for good. Leave elections out by name, as in {lock!~"scheduler|mailer"}.
       - alert: TenureWaitsForOneHolder
         expr: tenure_lock_oldest_wait_seconds > 600 and tenure_lock_oldest_hold_seconds > 600
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.lock }} has been held and waited for for more than ten minutes"
-          reason: Its holder renews, so it lives, but it may hang. `tenure show` says who it is.
+          reason: Its holder may hang, or it is a lease that nobody has released. `tenure show` says who it is.
 
       - alert: TenureExporterSeesNotAll
-        expr: max by (instance) (tenure_store_locks_unread) > 0
+        expr: group by (instance) (tenure_store_locks_unread > 0 or tenure_store_lists_locks == 0)
         for: 15m
         labels: { severity: ticket }
         annotations:

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests run in real time")]
 
+mod alerts;
 mod compat;
 mod doctor;
 mod environment;
@@ -13,8 +14,10 @@ mod jobs;
 mod leases;
 mod loss;
 mod outages;
+mod pipelines;
 mod postgres;
 mod quorum;
+mod root;
 mod run;
 mod secrets;
 mod signals;

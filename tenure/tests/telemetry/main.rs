@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]
 
+#[cfg(feature = "metrics")]
+mod alerts;
 #[path = "../common/mod.rs"]
 mod common;
 mod otel;

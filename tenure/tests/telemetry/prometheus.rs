@@ -158,7 +158,10 @@ fn the_dashboard_and_the_alerts_use_documented_metrics() {
         let lines = alerts.lines().filter_map(|line| line.trim().strip_prefix(key));
         lines.map(|line| line.trim().to_owned()).filter(|text| !text.is_empty()).collect::<Vec<_>>()
     };
-    let (names, queries, reasons) = (part("- alert:"), part("expr:"), part("reason:"));
+    let (names, reasons) = (part("- alert:"), part("reason:"));
+    // A query may have several lines.
+    let query = |rest: &str| Some(rest.split_once("labels:")?.0.to_owned());
+    let queries: Vec<_> = alerts.split("expr:").skip(1).filter_map(query).collect();
     assert!(names.len() >= 5 && names.len() == queries.len(), "{names:?} {queries:?}");
     assert_eq!(names.len(), reasons.len(), "each alert says why");
     assert!(expressions.len() >= 10, "{expressions:?}");
