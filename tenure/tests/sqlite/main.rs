@@ -5,6 +5,7 @@
 
 #[cfg(target_os = "linux")]
 mod clock;
+mod crowds;
 mod file;
 #[cfg(target_os = "linux")]
 mod migration;

@@ -27,6 +27,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Inbox, Notification, Op, Reply, RequestId};
 
+mod batch;
 mod clock;
 mod file;
 mod format;
@@ -51,6 +52,7 @@ mod worker;
 ///
 /// Only this user can use a new file (mode 0600). Its group can use it as well (0660) if the umask lets the group write, or if the
 /// folder has the set-group-ID bit and its group may write to it. Anybody who can read the file can release the locks in it.
+/// If root creates the file or its folders in the folder of another user, they belong to that user.
 ///
 /// # Limits
 ///
@@ -62,6 +64,8 @@ mod worker;
 /// * With `synchronous=normal`, locks survive `kill -9`, but a power cut or a crash of the system may lose the last operations. The
 ///   processes that held the locks are gone as well, and fences still rise. Use `full` if something outside of the machine relies
 ///   on the locks.
+/// * The holders and waiters of a lock, multiplied by the number of their clients, can be 1,000,000 at most. Further requests fail
+///   with [`ErrorKind::Overloaded`].
 /// * On Linux, setting the wall clock has no effect. On other systems the store uses the wall clock, and has no notifications.
 /// * Containers with separate networks do not receive each other's notifications. Their waiters ask from time to time.
 ///

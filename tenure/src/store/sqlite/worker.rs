@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use rusqlite::{Connection, OptionalExtension, Transaction};
 use tokio::sync::oneshot;
 
+use super::batch;
 use super::clock::Clock;
 use super::file::File;
 use super::format::Format;
@@ -88,12 +89,9 @@ impl Worker {
             Ok(record) => record,
             Err(error) => return Ok(vec![Err(error); requests.len()]),
         };
-        let (mut record, mut replies) = (before.clone(), Vec::new());
-        for request in requests {
-            let (reply, of_this) = record.apply(&request.op, self.clock.now(), &self.inbox);
-            replies.push(Ok(reply));
-            notifications.extend(of_this);
-        }
+        let (mut record, ops): (_, Vec<_>) = (before.clone(), requests.iter().map(|request| &request.op).collect());
+        let (replies, of_these) = batch::apply(key, &mut record, &ops, self.clock.now(), &self.inbox);
+        notifications.extend(of_these);
         if record.expires <= self.clock.now() {
             tx.prepare_cached("DELETE FROM record WHERE name = ?1")?.execute([key.as_str()])?;
         } else if record != before {

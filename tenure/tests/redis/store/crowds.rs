@@ -5,6 +5,9 @@ use tenure::store::Store;
 
 use crate::*;
 
+#[path = "../../common/full_lock.rs"]
+mod full_lock;
+
 fn waiter(id: u128) -> Op {
     Op::Acquire(Acquire { ttl: secs(600), queue_ttl: secs(600), ..request(id) })
 }
@@ -72,6 +75,21 @@ async fn a_full_lock_refuses_new_requests_and_serves_those_that_it_has() {
         matches!(outcomes[..], [Outcome::Held { .. }, Outcome::Busy { ahead: 0, .. }, _, Outcome::Busy { .. }]),
         "{outcomes:?}"
     );
+}
+
+#[tokio::test]
+#[ignore = "long: cargo xtask ci long"]
+async fn long_a_full_lock_keeps_its_holders() {
+    let server = testkit::Redis::start();
+    let one_more = full_lock::keeps_its_holders(&server.url(), 100, Record::MAX_REQUESTS).await;
+    assert_eq!(one_more, Some(tenure::ErrorKind::Overloaded));
+}
+
+#[tokio::test]
+#[ignore = "long: cargo xtask ci long"]
+async fn long_a_full_lock_keeps_its_waiters() {
+    let server = testkit::Redis::start();
+    full_lock::keeps_its_waiters(&server.url()).await;
 }
 
 #[tokio::test]
