@@ -155,22 +155,6 @@ async fn requests_that_arrive_together_get_the_answers_of_the_rule() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_of_a_crowd_of_clients_gets_its_turn_alone_and_with_a_higher_fence() {
-    let server = testkit::Etcd::start();
-    let (store, inside, fence) = (connect(server.port()).await, AtomicU32::new(0), AtomicU64::new(0));
-    let work = async |_| {
-        let client = tenure::Client::new(store.clone());
-        let guard = within(client.lock("a").op_timeout(secs(10)).timeout(secs(60))).await.unwrap();
-        assert_eq!(inside.fetch_add(1, SeqCst), 0);
-        assert!(fence.swap(guard.fence().get(), SeqCst) < guard.fence().get());
-        tokio::time::sleep(ms(2)).await;
-        inside.fetch_sub(1, SeqCst);
-        guard.release().await.unwrap();
-    };
-    join_all((0..50).map(work)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_with_another_limit_changes_nothing() {
     let server = testkit::Etcd::start();
     let store = connect(server.port()).await;

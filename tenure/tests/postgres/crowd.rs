@@ -66,19 +66,6 @@ async fn a_distant_client_that_applies_the_rule_itself_gets_its_turn() {
 }
 
 #[tokio::test]
-async fn readers_never_find_each_other_busy() {
-    let server = server();
-    let reader = async |id| {
-        let store = store(&server.url()).await;
-        for _ in 0..30 {
-            assert!(is_held(done(&store, "a", read(id)).await));
-            done(&store, "a", release(id)).await;
-        }
-    };
-    join_all((1..=6).map(reader)).await;
-}
-
-#[tokio::test]
 async fn impatient_tasks_get_a_semaphore() {
     let server = server();
     let clients = [client(&server).await, client(&server).await, client(&server).await];

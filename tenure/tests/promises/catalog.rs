@@ -43,7 +43,7 @@ pub(crate) const ETCD_IS_LATE: &Exception = &Exception {
     stores: &[Etcd],
     during: None,
     effect: Effect::Late(Duration::from_secs(3)),
-    text: "etcd counts whole seconds, and two at least. So a hold or a waiter expires up to 3 s later there.",
+    text: "etcd counts whole seconds, and two at least. So a hold or a waiter expires up to 3 s later there. Each new leader of etcd also [begins all terms again](stores/etcd.md#limits).",
 };
 const NO_NETWORK: &Exception = &Exception {
     label: "no network",

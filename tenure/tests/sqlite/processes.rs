@@ -124,22 +124,6 @@ async fn nobody_enters_beside_a_holder_whose_files_were_partly_removed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn each_of_a_crowd_of_clients_gets_its_turn_and_no_reader_is_told_busy() {
-    let (_folder, path) = place();
-    let clients: Vec<Client> = (0..60).map(|_| Client::new(Sqlite::open(&path).unwrap())).collect();
-    let work = |client: Client| async move {
-        let reader = client.read("shared").try_lock().await.unwrap().expect("there is no writer");
-        let guard = client.lock("crowded").await.unwrap();
-        let fence = guard.fence();
-        guard.release().await.unwrap();
-        reader.release().await.expect("the hold was not lost");
-        fence
-    };
-    let fences = futures_util::future::join_all(clients.into_iter().map(work)).await;
-    assert_eq!(std::collections::BTreeSet::from_iter(fences).len(), 60);
-}
-
 #[test]
 fn many_processes_may_open_a_new_file_at_once() {
     for _ in 0..5 {

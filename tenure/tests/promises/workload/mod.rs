@@ -22,7 +22,7 @@ const AT_ONCE: usize = 4;
 
 pub(crate) async fn play(kind: Kind) {
     let world = World::new(Arc::new(Deployment::start(kind, None, LONGEST_TTL)), ETCD_IS_LATE.effect_on(kind, None));
-    // The last mixes are about verified transactions and lost replies, which these two are to cover for all.
+    // Two stores play all mixes. The others play the first four, to save time.
     let usual = if matches!(kind, Kind::Redis | Kind::Postgres) { round::MIXES.len() as u64 } else { 4 };
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let (first, rounds) = (number("TENURE_SEED").unwrap_or(0), number("TENURE_CASES").unwrap_or(usual));
