@@ -90,8 +90,9 @@ fn replicas_and_roles() {
     replica.pause();
     eventually("the replica lags", || {
         let info = master.command(&["INFO", "replication"]);
-        let lag =
-            info.lines().find_map(|line| line.strip_prefix("slave0:")?.rsplit_once("lag=")?.1.parse::<u64>().ok());
+        let lag = info.lines().find_map(|line| {
+            line.strip_prefix("slave0:")?.rsplit_once("lag=")?.1.split(',').next()?.parse::<u64>().ok()
+        });
         lag.is_some_and(|lag| lag >= 3)
     });
     doctor(&master.url()).has("warning", "replica-lag", "last seen");

@@ -18,6 +18,9 @@ use crate::base::error::{Error, ErrorKind, Result};
 /// The longest pause between two attempts to get the file: for a holder, and for a process that only asks for locks. So holders come
 /// first, and a crowd of waiters leaves the processor to the one that has the file.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// In a long wait, the pause grows to the time waited divided by these. Otherwise hundreds of holders that renew at the same moment
+/// would take the processor from the one that has the file, and none of them would get it in time.
+const SHARES: (u32, u32) = (8, 4);
 
 /// By how many bytes the write-ahead log grows before it is cut.
 const LOG_GROWS_BY: u64 = 8 << 20;
@@ -234,12 +237,13 @@ fn retry<T>(
     mut is_urgent: impl FnMut() -> bool,
     mut attempt: impl FnMut() -> rusqlite::Result<T>,
 ) -> rusqlite::Result<T> {
-    let (deadline, mut pause) = (env.now() + limit, Duration::from_micros(50));
+    let (begun, mut pause) = (env.now(), Duration::from_micros(50));
     loop {
         match attempt() {
-            Err(error) if is_busy(&error) && env.now() < deadline => {
-                env.pause(env.jitter(pause));
-                pause = (pause * 2).min(if is_urgent() { PAUSES.0 } else { PAUSES.1 });
+            Err(error) if is_busy(&error) && env.now() - begun < limit => {
+                env.pause(env.jitter(pause).min(begun + limit - env.now()));
+                let (longest, share) = if is_urgent() { (PAUSES.0, SHARES.0) } else { (PAUSES.1, SHARES.1) };
+                pause = (pause * 2).min(longest.max((env.now() - begun) / share));
             }
             done => return done,
         }
