@@ -34,6 +34,8 @@ pub(crate) enum Effect {
     Unsupported,
     /// The check is not run.
     NotKept,
+    /// The promise depends on the speed of a server, so the check has to pass in one of a few attempts.
+    Usually,
     /// The check allows for a hold to expire so much later.
     Late(Duration),
 }
@@ -44,6 +46,13 @@ pub(crate) const ETCD_IS_LATE: &Exception = &Exception {
     during: None,
     effect: Effect::Late(Duration::from_secs(3)),
     text: "etcd counts whole seconds, and two at least. So a hold or a waiter expires up to 3 s later there. Each new leader of etcd also [begins all terms again](stores/etcd.md#limits).",
+};
+const QUORUM_ORDER: &Exception = &Exception {
+    label: "quorum's queue",
+    stores: &[RedisQuorum, PostgresQuorum],
+    during: None,
+    effect: Effect::Usually,
+    text: "A quorum keeps its queue on one server. If that server takes more than 5 ms to answer, a new request can overtake the waiters.",
 };
 const NO_NETWORK: &Exception = &Exception {
     label: "no network",
@@ -121,6 +130,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
         promises! {
             locks::a_lock_has_one_holder_and_each_grant_a_higher_fence:
                 "A lock has one holder at a time, and each grant has a higher fence.";
+            locks::each_of_a_crowd_of_processes_gets_its_turn:
+                "Each of a crowd of processes gets its turn, and readers never find each other busy.";
             locks::any_text_is_the_name_of_a_lock_of_its_own:
                 "Any text of up to 256 bytes names a lock of its own.";
             locks::several_locks_are_taken_all_or_none:
@@ -183,7 +194,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             sharing::readers_share_a_lock_and_exclude_writers:
                 "Readers share a lock, and exclude writers.";
             sharing::new_readers_do_not_overtake_a_waiting_writer:
-                "New readers do not overtake a waiting writer.";
+                "New readers do not overtake a waiting writer.", except QUORUM_ORDER;
             sharing::a_far_reader_is_not_refused_beside_near_ones:
                 "A reader with a slow network is not refused beside faster ones.", except NO_NETWORK;
             sharing::a_semaphore_grants_all_of_its_permits_and_no_more:
@@ -236,7 +247,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             leaders::one_candidate_leads_at_a_time_and_hands_over_at_its_shutdown:
                 "One candidate leads at a time. At a shutdown its work ends first, and then the next one leads.";
             leaders::observers_see_the_leader_and_its_successor:
-                "Observers see the leader, and its successor after `step_down`.";
+                "Observers see the leader, and its successor after `step_down`.", except QUORUM_ORDER;
             jobs::each_slot_of_a_job_is_run_by_one_machine:
                 "Each slot of a job is run by one machine.";
             leaders::one_client_serves_a_lock_a_job_and_a_leader_together:

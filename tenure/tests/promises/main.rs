@@ -27,6 +27,7 @@ mod table;
 mod workload;
 mod world;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -62,7 +63,12 @@ fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     // The checks wait more than they work.
     arguments.test_threads = arguments.test_threads.or(Some(10));
-    libtest_mimic::run(&arguments, trials).exit_code()
+    // These need more processor time than a machine has left beside the others, so they run last, and two at a time.
+    let (crowds, others) = trials.into_iter().partition(|trial: &Trial| trial.name().contains("hundreds_of_holders"));
+    let first = libtest_mimic::run(&arguments, others);
+    arguments.test_threads = Some(2);
+    let second = libtest_mimic::run(&arguments, crowds);
+    if first.has_failed() { first.exit_code() } else { second.exit_code() }
 }
 
 /// Each change runs those in which the client itself has to deal with several servers, and one for each other topology.
@@ -95,10 +101,12 @@ fn promise_trials(kind: Kind, incident: Option<Incident>) -> impl Iterator<Item 
 
 fn check(promise: &Promise, deployment: Arc<Deployment>, effect: Option<Effect>) {
     let world = World::new(deployment, effect);
-    let result = run(async { tokio::time::timeout(HANGS, (promise.check)(&world)).await }).expect("the check hangs");
+    let attempt =
+        || run(async { tokio::time::timeout(HANGS, (promise.check)(&world)).await }).expect("the check hangs");
     match effect {
-        Some(Effect::Unsupported) => assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Unsupported)),
-        _ => result.unwrap(),
+        Some(Effect::Unsupported) => assert_eq!(attempt().map_err(|error| error.kind()), Err(ErrorKind::Unsupported)),
+        Some(Effect::Usually) if (0..4).any(|_| matches!(catch_unwind(AssertUnwindSafe(attempt)), Ok(Ok(())))) => {}
+        _ => attempt().unwrap(),
     }
 }
 

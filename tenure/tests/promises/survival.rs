@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::job::{Outcome, Skip};
-use tenure::{Client, Fence, Guard, Ticket};
+use tenure::{Client, EventKind, Fence, Guard, Ticket};
 use tokio::time::sleep;
 
 use crate::checks::jobs::rare_job;
@@ -34,6 +34,7 @@ pub(crate) async fn check(kind: Kind, incident: Incident) {
         assert!(matches!(run(&holder, job).await, Outcome::Succeeded));
     }
 
+    report_trouble(&holder);
     let held: Vec<_> = guards.iter().map(Guard::name).chain(tickets.iter().map(Ticket::name)).collect();
     let (contender, step, is_over) = (client(&world).await, client(&world).await, Cell::new(false));
     let happening = async {
@@ -69,6 +70,18 @@ async fn client(world: &World) -> Client {
     world.builder().await.ttl(TTL).queue_ttl(ms(3_000)).op_timeout(ms(3_000)).build().unwrap()
 }
 
+/// Prints what explains a hold that was lost.
+fn report_trouble(client: &Client) {
+    let mut events = client.events();
+    tokio::spawn(async move {
+        while let Some(event) = events.recv().await {
+            if matches!(event.kind, EventKind::Suspect { .. } | EventKind::Lost { .. }) {
+                eprintln!("{event}");
+            }
+        }
+    });
+}
+
 async fn blocking(world: &World, work: impl FnOnce(&Deployment) + Send + 'static) {
     let (deployment, (done, is_done)) = (world.deployment.clone(), tokio::sync::oneshot::channel());
     // The threads of `spawn_blocking` belong to a runtime, where `block_on` may not be called.
@@ -88,7 +101,7 @@ async fn contend(client: &Client, names: &[&str], is_over: &Cell<bool>) {
     let contenders = names.iter().map(async |name| {
         while !is_over.get() {
             let tried = client.lock(*name).try_lock().await;
-            assert!(!matches!(tried, Ok(Some(_))), "{name} has two holders");
+            assert!(!matches!(tried, Ok(Some(_))), "{name} was granted, so its holder has lost it or there are two");
             let waited = client.lock(*name).timeout(ms(1_500)).await;
             assert!(
                 waited.as_ref().is_err_and(|error| error.is_timeout() || error.is_transient()),
@@ -103,7 +116,9 @@ async fn contend(client: &Client, names: &[&str], is_over: &Cell<bool>) {
 async fn extend(client: &Client, tickets: &[Ticket], is_over: &Cell<bool>) {
     let pipelines = tickets.iter().map(async |ticket| {
         while !is_over.get() {
-            patiently(async || client.resume(ticket.clone()).await?.refresh().await).await.unwrap();
+            let refresh = async || client.resume(ticket.clone()).await?.refresh().await;
+            let report = |error: &tenure::Error| eprintln!("the lease {}: {error}", ticket.name());
+            patiently(async || refresh().await.inspect_err(report)).await.unwrap();
             sleep(TTL / 6).await;
         }
     });

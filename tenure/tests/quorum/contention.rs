@@ -85,5 +85,22 @@ async fn a_hold_that_only_one_node_has_keeps_nobody_out() {
         warm_up(&client).await;
         _ = nodes[left].apply_now(&key("a"), &stranger(7, secs(9), 1));
         assert!(client.lock("a").try_lock().await.unwrap().is_some(), "node {left}");
+        assert!(client.lock("a").lock().timeout(ms(200)).await.is_ok(), "node {left}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_that_asks_again_at_once_does_not_overtake_the_only_waiter() {
+    let nodes = nodes(3);
+    let (holder, waiter) = (Peer::of(&nodes, 1), Peer::of(&nodes, 2));
+    warm_up(&holder).await;
+    warm_up(&waiter).await;
+    // Its votes arrive after those of the holder.
+    waiter.links.iter().for_each(|link| link.delay(ms(4)));
+    let guard = holder.lock("a").lock().await.unwrap();
+    let waiting = tokio::spawn(waiter.lock("a").lock().into_future());
+    sleep(ms(200)).await;
+    guard.release().await.unwrap();
+    assert!(holder.lock("a").lock().timeout(ms(1_000)).await.is_err_and(|error| error.is_timeout()));
+    assert!(waiting.await.unwrap().unwrap().is_held());
 }

@@ -31,6 +31,9 @@ pub(super) const SLOW: Duration = Duration::from_millis(5);
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
 
+/// For so long a new request lets a holder go first whom only the home knows. After that it assumes that the home missed a release.
+const DEFERRAL: Duration = Duration::from_millis(100);
+
 /// Where the fence of a round comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bid {
@@ -49,7 +52,7 @@ impl Inner {
         let admission = admit(&self.preferred(key).arriving).await;
         let voters = self.voters_now(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
-        let (notified, home, granted) = {
+        let (notified, home, granted, has_deferred) = {
             let mut requests = self.requests();
             let request = requests.entry(op.id, self.env.now(), ttl);
             if request.is_over {
@@ -57,7 +60,7 @@ impl Inner {
             }
             request.is_unsent = false;
             request.acquire.get_or_insert_with(|| op.clone());
-            (request.take_notified(), request.home, request.fence)
+            (request.take_notified(), request.home, request.fence, std::mem::take(&mut request.has_deferred))
         };
         let mut ballot = Ballot { key, op, voters, nodes, home: None, admission };
         let mut fence = match granted.max(op.fence) {
@@ -70,6 +73,7 @@ impl Inner {
             // A home that is no longer a member is of no use: nobody else waits there.
             Some(home) if !op.queue_ttl.is_zero() && ballot.nodes.contains(&home) => match notified {
                 Some(notified) => (ballot.home, fence) = (Some(home), notified),
+                None if has_deferred => ballot.home = Some(home),
                 None => match self.ask_home(&ballot, home).await {
                     Ok(Reply { outcome: Outcome::Held { fence: granted, .. }, .. }) => {
                         (ballot.home, fence) = (Some(home), granted);
@@ -175,9 +179,11 @@ impl Inner {
         let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
         pending.admission = ballot.admission.clone();
         let votes = vec![Vote::Pending; self.node_count()];
-        let mut round = Round { ballot, fence, votes, is_slow: false, is_latest: false };
+        let is_new = self.requests().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
+        let may_defer = is_new && bid == Bid::First && !ballot.op.queue_ttl.is_zero();
+        let mut round = Round { ballot, fence, votes, is_slow: false, is_latest: false, may_defer };
         let (mut errors, slow_at) = (Vec::new(), self.env.now() + SLOW);
-        let decision = loop {
+        let mut decision = loop {
             round.is_slow = self.env.now() >= slow_at;
             if let Some(decision) = round.decide() {
                 break decision;
@@ -214,6 +220,12 @@ impl Inner {
         };
         // A slow node must not hold up the next requests.
         pending.admission = None;
+        if let Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) = &mut decision
+            && round.defers()
+        {
+            *retry_in = DEFERRAL.min(*retry_in);
+            self.requests().get(ballot.op.id).into_iter().for_each(|request| request.has_deferred = true);
+        }
         if let Decision::Granted(Reply { outcome: Outcome::Held { fence: agreed, .. }, .. }) = decision {
             // The nodes may have chosen the same fence by themselves.
             let is_owners = bid == Bid::First && ballot.op.owner.is_some() && agreed < fence;

@@ -50,6 +50,8 @@ pub(super) struct Request {
     pub(super) home: Option<usize>,
     /// How many rounds it has lost.
     pub(super) lost_rounds: u32,
+    /// It has let the holder of its home go first, whom other nodes did not know. Next time it votes, whatever the home says.
+    pub(super) has_deferred: bool,
     /// The fence of a grant that a node notified; zero: none.
     pub(super) notified: Arc<AtomicU64>,
     /// Those who watch it.
@@ -76,6 +78,7 @@ impl Request {
             held_until: Moment(0),
             home: None,
             lost_rounds: 0,
+            has_deferred: false,
             notified: Arc::default(),
             watchers: Vec::new(),
             is_lease: false,

@@ -111,6 +111,8 @@ pub(super) struct Round<'a> {
     pub(super) is_slow: bool,
     /// Whether enough nodes have said that they know no later fence.
     pub(super) is_latest: bool,
+    /// Whether this is the first round of a request that is willing to wait.
+    pub(super) may_defer: bool,
 }
 
 impl Round<'_> {
@@ -122,7 +124,7 @@ impl Round<'_> {
             return None;
         }
         // If only somebody holds the lock there, the others decide: the home may have missed the release.
-        let others_wait = home.is_some_and(|vote| vote.has_waiters());
+        let others_wait = home.is_some_and(|vote| vote.has_waiters()) || self.defers();
         let least = if self.is_latest { Trust::Holds } else { Trust::Full };
         if let Some((_, reply)) = self.agreed(least).filter(|_| !others_wait) {
             return Some(Decision::Granted(reply));
@@ -144,6 +146,13 @@ impl Round<'_> {
         let may_queue = matches!(home, Some(Vote::Pending)) && self.votes.iter().any(Vote::is_busy);
         let awaits_home = may_queue && (!self.ballot.op.queue_ttl.is_zero() || self.has_owner());
         (is_outbid || (is_refused && !awaits_home)).then(|| self.without_agreement())
+    }
+
+    /// Whether the request lets a holder go first whom only the home knows. That is usually the last waiter, who is about to vote.
+    pub(super) fn defers(&self) -> bool {
+        let home = self.ballot.home.map(|home| self.votes[home]);
+        let is_held_at_home = home.is_some_and(|vote| vote.is_busy() && !vote.has_waiters());
+        self.may_defer && is_held_at_home && self.votes.iter().any(|vote| vote.fence().is_some())
     }
 
     /// The fence under which enough nodes of at least that trust hold the lock, and their common answer.

@@ -30,6 +30,20 @@ pub(crate) async fn a_lock_has_one_holder_and_each_grant_a_higher_fence(world: &
     Ok(())
 }
 
+pub(crate) async fn each_of_a_crowd_of_processes_gets_its_turn(world: &World) -> Result<()> {
+    let (clients, shared, name) = (join_all((0..30).map(|_| world.client())).await, world.name(), world.name());
+    let is_inside = Cell::new(false);
+    let turns = clients.iter().map(async |client| {
+        let reader = client.read(&*shared).try_lock().await?.expect("there is no writer");
+        let guard = client.lock(&*name).queue_ttl(ms(6_000)).await?;
+        assert!(!is_inside.replace(true), "two holders");
+        sleep(ms(2)).await;
+        is_inside.set(false);
+        tokio::try_join!(guard.release(), reader.release())
+    });
+    try_join_all(turns).await.map(drop)
+}
+
 pub(crate) async fn any_text_is_the_name_of_a_lock_of_its_own(world: &World) -> Result<()> {
     let (ours, theirs, start) = world.pair().await;
     let ends = ["", "/", "/a", " ", "}{", "{a}", "'; --", "%_*?[", "\\", "\n", "é", "É", "日本"];

@@ -25,6 +25,7 @@ pub(crate) async fn new_readers_do_not_overtake_a_waiting_writer(world: &World) 
     let (ours, theirs, name) = world.pair().await;
     let (late, reader) = (world.client().await, ours.read(&*name).await?);
     let writer = queued(&theirs, theirs.write(&*name)).await;
+    assert!(late.read(&*name).try_lock().await?.is_none());
     let late_reader = queued(&late, late.read(&*name)).await;
     reader.release().await?;
     let writer = ended("the writer gets the lock", writer).await?;
