@@ -17,6 +17,8 @@ use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 pub(crate) struct Request {
     pub(crate) terms: Arc<Terms>,
     pub(crate) owner: Option<Owner>,
+    /// The owner may have other requests. That of a lease has none, unless the user has named it.
+    pub(crate) may_reenter: bool,
     /// How many requests the owner may have at once.
     pub(crate) reentry_limit: u32,
     pub(crate) meta: Bytes,
@@ -94,8 +96,17 @@ impl Request {
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         let of_the_hold = |request: &Self| {
             // These decide only how a task waits.
-            let Self { terms, meta, owner: _, reentry_limit: _, queue_ttl: _, retries: _, queueing: _, may_be_kept: _ } =
-                request;
+            let Self {
+                terms,
+                meta,
+                owner: _,
+                may_reenter: _,
+                reentry_limit: _,
+                queue_ttl: _,
+                retries: _,
+                queueing: _,
+                may_be_kept: _,
+            } = request;
             // The callers compare the key and the permits.
             let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for } = &**terms;
             (*ttl, *max_hold, *renewal, *op_timeout, *keep_for, meta.clone())

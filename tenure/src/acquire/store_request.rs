@@ -285,7 +285,7 @@ async fn apply_behind(
 ) -> Result<Reply> {
     let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
     let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
-    if request.owner.is_some() && request.reentry_limit > 1 {
+    if request.may_reenter {
         env.timeout(limit / 3, releases).await;
         return store.apply(key, op, end - env.now()).await;
     }

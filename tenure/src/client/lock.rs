@@ -181,13 +181,9 @@ impl Lock {
         within("term", term, TTL)?;
         let (max_hold, renewal, keep_for) = (None, Renewal::Off, Duration::ZERO);
         let terms = Terms { ttl: term, max_hold, renewal, keep_for, ..(*self.request.terms).clone() };
-        let (owner, reentry_limit) = match self.request.owner.clone() {
-            Some(owner) => (owner, self.request.reentry_limit),
-            None => (random_owner(&self.client), 1),
-        };
+        let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
         let queueing = if self.request.queueing == Queueing::PassOn { Queueing::On } else { self.request.queueing };
-        let request =
-            Request { terms: terms.into(), owner: Some(owner), reentry_limit, queueing, ..(*self.request).clone() };
+        let request = Request { terms: terms.into(), owner: Some(owner), queueing, ..(*self.request).clone() };
         Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None })
     }
 
@@ -345,6 +341,7 @@ impl LockBuilder {
         };
         let request = Request {
             terms: terms.into(),
+            may_reenter: owner.is_some(),
             owner,
             reentry_limit: options.reentrant.unwrap_or(REENTRY_LIMIT),
             meta: match &options.meta {

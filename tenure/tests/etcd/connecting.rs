@@ -119,6 +119,24 @@ async fn members_of_two_clusters_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn members_that_the_url_does_not_name_do_not_vouch_for_its_other_address() {
+    let (cluster, silent) = (testkit::Etcd::start_cluster(2), testkit::free_port());
+    let url = format!("etcd://127.0.0.1:{},127.0.0.1:{silent}?connect_timeout=30s", cluster[0].port());
+    refused(&url, ErrorKind::Unavailable, "may be a separate etcd").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_etcd_with_two_addresses_releases_its_locks() {
+    let server = testkit::Etcd::start_small();
+    let alias = testkit::Proxy::raw_to(server.port());
+    hold(&Etcd::connect(&server.url()).await.unwrap(), "a", 1).await;
+    server.fill();
+    let store = within(Etcd::connect(&format!("{},127.0.0.1:{}", server.url(), alias.port()))).await.unwrap();
+    done(&store, "a", release(1)).await;
+    assert_eq!(holders(&store, "a").await, []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_may_have_a_twin_grants_nothing() {
     let servers = testkit::Etcd::start_twins();
     let [one, alias, twin] = [0, 0, 1].map(|n| testkit::Proxy::raw_to(servers[n].port()));

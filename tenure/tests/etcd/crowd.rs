@@ -1,7 +1,5 @@
 //! Many clients on one lock, clients that are far away, and many locks.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
-
 use etcd_client::{Txn, TxnOp};
 use futures_util::future::join_all;
 use tenure::ErrorKind;

@@ -1,7 +1,7 @@
 //! Chooses a member of the URL, connects to it, and logs in.
 //!
 //! Separate clusters would each grant the same lock, and an address that does not answer may be such a cluster. So a client only uses
-//! a cluster that accounts for more than half of the URL's addresses: by the number of its members, or by the addresses that answer.
+//! a cluster that accounts for more than half of the URL's addresses: by those that it advertises, or by those that answer.
 
 use std::collections::HashSet;
 use std::io;
@@ -36,8 +36,8 @@ pub(super) struct Member {
 struct Identity {
     cluster: u64,
     member: u64,
-    /// How many members the cluster has.
-    size: usize,
+    /// How many addresses of the URL the cluster advertises as its own.
+    advertised: usize,
 }
 
 /// The cluster that a client has chosen.
@@ -104,7 +104,7 @@ fn may_grant(config: &Config, group: &[Member], before: Option<&Cluster>) -> boo
     let is_known = before.is_some_and(|before| group.iter().any(|member| before.addresses.contains(&member.address)));
     is_known
         || is_most(group.len())
-        || (is_most(identity.size) && before.is_none_or(|before| before.id == identity.cluster))
+        || (is_most(identity.advertised) && before.is_none_or(|before| before.id == identity.cluster))
 }
 
 fn none_may_grant(config: &Config, groups: &[Vec<Member>], failures: Vec<Error>) -> Error {
@@ -139,14 +139,21 @@ async fn add(config: &Config, groups: &mut Vec<Vec<Member>>, member: Member) -> 
 /// If the ids leave a doubt, one member grants a lease and the other revokes it. That takes no right and changes no key.
 async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result<bool> {
     let (ours, theirs) = (one.identity, other.identity);
-    if ours.cluster != theirs.cluster || (ours.member != theirs.member && ours.size >= config.members.len()) {
+    if ours.cluster != theirs.cluster || (ours.member != theirs.member && ours.advertised >= config.members.len()) {
         return Ok(ours.cluster == theirs.cluster);
     }
     let failed = |member: &Member, error| explain(&member.name, &config.prefix, error, ErrorKind::Unavailable);
     // The ids that etcd chooses could be those of a lease in the other cluster.
     let lease = (Env::system().bits() as i64 & i64::MAX) | 1;
     let (ttl, with_id) = (config.connect_timeout.as_secs() as i64 + 10, LeaseGrantOptions::new().with_id(lease));
-    one.client.lease_client().grant(ttl, Some(with_id)).await.map_err(|error| failed(one, error))?;
+    match one.client.lease_client().grant(ttl, Some(with_id)).await {
+        // If both are full, neither grants a lock. But holders must still be able to renew and release.
+        Err(error) if says(&error, "space exceeded") => {
+            let theirs = other.client.lease_client().grant(ttl, None).await;
+            return Ok(theirs.is_err_and(|error| says(&error, "space exceeded")));
+        }
+        granted => drop(granted.map_err(|error| failed(one, error))?),
+    }
     match other.client.lease_client().revoke(lease).await {
         Err(error) if says(&error, "lease not found") => Ok(false),
         revoked => revoked.map(|_| true).map_err(|error| failed(other, error)),
@@ -218,7 +225,9 @@ async fn greet(
     let (cluster, member) = reply.header().map_or((0, 0), |header| (header.cluster_id(), header.member_id()));
     // Without the list, only the addresses that answer count.
     let list = if config.members.len() > 1 { client.member_list().await.ok() } else { None };
-    Ok((client, Identity { cluster, member, size: list.map_or(1, |list| list.members().len()) }))
+    let urls: Vec<&String> = list.iter().flat_map(|list| list.members()).flat_map(|one| one.client_urls()).collect();
+    let is_advertised = |address: &&Address| urls.iter().any(|url| url.ends_with(&format!("://{address}")));
+    Ok((client, Identity { cluster, member, advertised: config.members.iter().filter(is_advertised).count() }))
 }
 
 async fn stream(config: &Config, address: &Address) -> Result<Box<dyn Stream>> {

@@ -25,9 +25,9 @@ use super::node::{Trust, too_few, with_reasons};
 use super::requests::State;
 use super::voters::Voters;
 use super::{Inner, unavailable};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Acquire, Entry, Micros, Outcome, Permits, Reply, RequestId, Role};
+use crate::record::{Acquire, Entry, Micros, Op, Outcome, Permits, Renew, Reply, RequestId, Role};
 use crate::store::Snapshot;
 
 /// What the nodes have of one request.
@@ -202,7 +202,7 @@ impl Inner {
         let voters = self.voters(&view, key, self.limit_of(id));
         self.insist(&voters);
         let mut silent = voters.nodes();
-        let read = |node: usize| async move { (node, self.record_at(node, key).await) };
+        let read = |node: usize| async move { (node, self.readable_record_at(node, key, id).await) };
         let mut pending: FuturesUnordered<_> = silent.iter().copied().map(read).collect();
         let mut survey = Survey { view, voters: voters.before_change(), seen: BTreeMap::new(), errors: Vec::new() };
         loop {
@@ -224,6 +224,18 @@ impl Inner {
                 Err(error) => survey.errors.push((node, error)),
             }
             survey.voters = self.voters(&survey.view, key, survey.limit()).before_change();
+        }
+    }
+
+    /// After an older `tenure migrate`, Postgres cannot read a lock with several holders until its next operation. So this makes one
+    /// that changes nothing.
+    async fn readable_record_at(&self, node: usize, key: &Key, id: RequestId) -> Result<Snapshot> {
+        match self.record_at(node, key).await {
+            Err(error) if error.kind() == ErrorKind::Missing => {
+                self.apply_at(node, key, &Op::Renew(Renew { id, ttl: Duration::from_micros(1), fence: 0 })).await?;
+                self.record_at(node, key).await
+            }
+            read => read,
         }
     }
 
