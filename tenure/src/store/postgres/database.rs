@@ -50,7 +50,9 @@ impl Database {
 
     /// Runs a statement whose writes the synchronous standbys must have, unless it turns `synchronous_commit` off.
     pub(super) async fn write(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        standby::confirm(self, self.run(priority, &self.complete(statement, true), parameters).await?).await
+        let rows = self.run(priority, &self.complete(statement, true), parameters).await?;
+        let ask = |position: String| async move { self.query(Priority::HOLDER, standby::LACKING, &[&position]).await };
+        standby::confirm(self.location(), rows, ask).await
     }
 
     pub(super) async fn write_one(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<String> {

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use tokio_postgres::error::DbError;
 
-use super::database::Database;
-use super::gate::Priority;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -23,7 +21,7 @@ pub(super) const MARK: &str = " || CASE WHEN current_setting('synchronous_standb
 
 /// Returns the position in the log, or the present end of the log, if too few standbys have it. A user without `pg_read_all_stats` only
 /// sees that a standby is connected.
-const LACKING: &str = "
+pub(super) const LACKING: &str = "
     SELECT wanted::text FROM coalesce(nullif($1, '')::pg_lsn, pg_current_wal_flush_lsn()) wanted,
         current_setting('synchronous_standby_names') names
     WHERE names <> '' AND coalesce(substring(names FROM '(?i)^ *(?:any|first)? *([0-9]+) *[(]')::int, 1) > (
@@ -33,8 +31,12 @@ const LACKING: &str = "
 /// The pauses, in milliseconds, in which the standbys may catch up with what others have written since the commit.
 const PAUSES: [u64; 8] = [1, 2, 4, 8, 16, 64, 128, 512];
 
-/// Removes the [`MARK`] from the rows. If it was there, waits until the standbys have all that was committed.
-pub(super) async fn confirm(database: &Database, mut rows: Vec<String>) -> Result<Vec<String>> {
+/// Removes the [`MARK`] from the rows. If it was there, waits until the standbys have all that was committed. `ask` runs
+/// [`LACKING`] with a position.
+pub(super) async fn confirm<F>(location: &str, mut rows: Vec<String>, ask: impl Fn(String) -> F) -> Result<Vec<String>>
+where
+    F: Future<Output = Result<Vec<String>>>,
+{
     let marked = rows.iter_mut().filter(|row| row.ends_with('!')).map(String::pop).count();
     if marked == 0 {
         return Ok(rows);
@@ -42,14 +44,13 @@ pub(super) async fn confirm(database: &Database, mut rows: Vec<String>) -> Resul
     let mut position = String::new();
     for pause in PAUSES {
         // The write was made, so no error may say that nothing has changed.
-        let lacking = database.query(Priority::HOLDER, LACKING, &[&position]).await;
-        let failed =
-            |error| Error::with_source(ErrorKind::NoReply, unconfirmed(database.location()).to_string(), error);
+        let lacking = ask(position).await;
+        let failed = |error| Error::with_source(ErrorKind::NoReply, unconfirmed(location).to_string(), error);
         let Some(lacking) = lacking.map_err(failed)?.pop() else { return Ok(rows) };
         position = lacking;
         Env::system().sleep(Duration::from_millis(pause)).await;
     }
-    Err(unconfirmed(database.location()))
+    Err(unconfirmed(location))
 }
 
 /// Whether this is the warning of a cancelled wait. Its text depends on the server's language.
