@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tenure::store::{self, Lazy, Memory, Quorum, Store};
+use tenure::store::{self, Memory, Quorum, Store};
 use tenure::{Result, block_on};
 use testkit::{Clock, Cluster, Etcd, Link, Postgres, Redis, SentinelGroup};
 
@@ -183,7 +183,12 @@ impl Deployment {
         for (name, url) in named.into_iter().map(|n| &nodes[n]) {
             let node = match store::open(url).await {
                 Ok(node) => node,
-                Err(_down) => Arc::new(Lazy::new(url)?),
+                // The builder only takes open stores, so this is one of a server that ends right away.
+                Err(_) if self.incident == Some(Incident::MinorityDown) && *name == self.member_name(0) => {
+                    let stand_in = Redis::start();
+                    store::open(&stand_in.url()).await?
+                }
+                Err(error) => return Err(error),
             };
             builder = builder.node(name, node);
         }

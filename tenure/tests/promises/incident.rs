@@ -112,7 +112,7 @@ async fn change_members(deployment: &Deployment, members: &[usize], progress: im
 /// Kills the first node when its replicas have all of its data, and promotes one of them.
 fn replace_the_master(group: &mut SentinelGroup) {
     assert_eq!(group.nodes[0].command(&["CLIENT", "PAUSE", "60000", "WRITE"]), "");
-    until_in_step(&group.nodes, 0);
+    group.nodes[1..].iter().for_each(|replica| until_in_step(&group.nodes[0], replica));
     group.nodes[0].kill();
     eventually("another node is the master", || {
         group.fail_over();
@@ -123,39 +123,38 @@ fn replace_the_master(group: &mut SentinelGroup) {
 fn restart_behind_sentinels(group: &mut SentinelGroup) {
     for replica in [1, 2] {
         group.nodes[replica].restart();
-        until_in_step(&group.nodes, 0);
+        until_in_step(&group.nodes[0], &group.nodes[replica]);
     }
     replace_the_master(group);
     group.nodes[0].restart();
-    until_in_step(&group.nodes, group.master());
+    until_in_step(&group.nodes[group.master()], &group.nodes[0]);
 }
 
-/// Waits until all other nodes follow the master, and have what it had when this was called.
-fn until_in_step(nodes: &[Redis], master: usize) {
-    // Sentinels close the connections of a node when they change its role.
-    let info = |node: &Redis| node.try_command(&["INFO", "replication"]).unwrap_or_default();
-    let number =
-        |node: &Redis, field: &str| info(node).lines().find_map(|line| line.strip_prefix(field)?.parse::<u64>().ok());
-    let (offset, port) = (number(&nodes[master], "master_repl_offset:"), nodes[master].port());
-    for replica in nodes.iter().filter(|node| node.port() != port) {
-        eventually("a replica is in step", || {
-            let is_linked = info(replica).contains("master_link_status:up");
-            is_linked
-                && number(replica, "master_port:") == Some(port.into())
-                && number(replica, "slave_repl_offset:") >= offset
-        });
-    }
-}
-
-/// A manual failover, which loses no write.
-fn promote(cluster: &Cluster, replica: usize) {
-    let is_master = |node: usize| cluster.nodes[node].command(&["INFO", "replication"]).contains("role:master");
-    eventually("the replica is a master", || {
-        cluster.nodes[replica].command(&["CLUSTER", "FAILOVER"]);
-        std::thread::sleep(std::time::Duration::from_millis(500));
-        is_master(replica)
+/// Waits until a replica follows the master, and has what the master had when this was called.
+fn until_in_step(master: &Redis, replica: &Redis) {
+    let number = |info: &str, field: &str| info.lines().find_map(|line| line.strip_prefix(field)?.parse::<u64>().ok());
+    let offset = number(&replication(master), "master_repl_offset:");
+    eventually("a replica is in step", || {
+        let info = replication(replica);
+        let follows =
+            info.contains("master_link_status:up") && number(&info, "master_port:") == Some(master.port().into());
+        follows && number(&info, "slave_repl_offset:") >= offset
     });
-    eventually("the old master is a replica", || !is_master(replica - 3));
+}
+
+/// Empty if the connection fails: Sentinels close those of a node when they change its role.
+fn replication(node: &Redis) -> String {
+    node.try_command(&["INFO", "replication"]).unwrap_or_default()
+}
+
+/// Makes a replica the master when it has all writes. An election could fail, and with our long node timeout not be repeated.
+fn promote(cluster: &Cluster, replica: usize) {
+    let (old, new) = (&cluster.nodes[replica - 3], &cluster.nodes[replica]);
+    assert_eq!(old.command(&["CLIENT", "PAUSE", "60000", "WRITE"]), "");
+    until_in_step(old, new);
+    assert_eq!(new.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]), "");
+    eventually("the old master is a replica", || replication(old).contains("role:slave"));
+    assert_eq!(old.command(&["CLIENT", "UNPAUSE"]), "");
     cluster.until_whole();
 }
 

@@ -32,7 +32,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::{Arguments, Conclusion, Trial};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenure::ErrorKind;
 
@@ -64,11 +64,15 @@ fn main() -> ExitCode {
     // The checks wait more than they work.
     arguments.test_threads = arguments.test_threads.or(Some(10));
     // These need more processor time than a machine has left beside the others, so they run last, and two at a time.
-    let (crowds, others) = trials.into_iter().partition(|trial: &Trial| trial.name().contains("hundreds_of_holders"));
-    let first = libtest_mimic::run(&arguments, others);
-    arguments.test_threads = Some(2);
-    let second = libtest_mimic::run(&arguments, crowds);
-    if first.has_failed() { first.exit_code() } else { second.exit_code() }
+    let is_crowd = |trial: &Trial| trial.name().contains("hundreds_of_holders") || trial.name().contains("a_crowd_of");
+    let (crowds, others): (Vec<_>, Vec<_>) = trials.into_iter().partition(is_crowd);
+    // These lose their holds if other checks stall the machine for some seconds.
+    let (survivals, others) =
+        others.into_iter().partition(|trial: &Trial| trial.name().contains("everything_survives"));
+    let in_parallel = arguments.test_threads;
+    let ends = [(others, in_parallel), (survivals, in_parallel), (crowds, Some(2))]
+        .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
+    if ends.iter().any(Conclusion::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 /// Each change runs those in which the client itself has to deal with several servers, and one for each other topology.

@@ -156,3 +156,16 @@ fn a_process_that_ends_after_its_release_leaves_nothing_at_a_slow_node() {
         assert!(is_clear(&nodes, "a"));
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn with_a_node_down_a_release_waits_for_all_that_the_next_request_needs() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    warm_up(&client).await;
+    nodes[0].fault(Fault::Refuse);
+    client.links[2].delay(ms(30));
+    for _ in 0..20 {
+        client.lock("a").try_lock().await.unwrap().expect("it was released").release().await.unwrap();
+        assert!(is_clear(&nodes[1..], "a"));
+    }
+}

@@ -194,9 +194,15 @@ impl Inner {
         let (mut last, mut errors) = (None, Vec::new());
         let is_free =
             |votes: &[Vote]| voters.agree(|node| matches!(votes[node], Vote::No(_)) || !asked.contains(&node));
+        // A node that is down may lack the lock, but cannot grant it to the next request.
+        let can_be_granted = |votes: &[Vote]| {
+            voters.agree(|node| {
+                matches!(votes[node], Vote::No(_)) || (!asked.contains(&node) && self.node(node).is_well())
+            })
+        };
         loop {
             // The next request should find the lock free at every node, but nobody waits for a slow one.
-            let answer = match last.is_some() && is_free(&votes) {
+            let answer = match last.is_some() && can_be_granted(&votes) {
                 true => self.env.timeout(SLOW, pending.next()).await.flatten(),
                 false => pending.next().await,
             };
