@@ -88,17 +88,23 @@ async fn a_hold_survives_a_new_password_and_a_cut_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_down_or_silent_defeats_nothing() {
     let members = testkit::Etcd::start_cluster(3);
-    let [one, other] = [0, 1].map(|n| testkit::Link::to(members[n].port()));
-    let url = format!("etcd://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{}", testkit::free_port(), one.port(), other.port());
-    one.cut(true, true);
-    let mut stores = futures_util::future::try_join_all((0..30).map(|_| Etcd::connect(&url))).await.unwrap();
-    stores.truncate(1);
-    hold(&stores[0], "a", 1).await;
+    // The cluster does not advertise the addresses of links, so more than half of them have to answer.
+    let [silent, first, second, third] = [0, 0, 1, 2].map(|n| testkit::Link::to(members[n].port()));
+    let ports = [testkit::free_port(), silent.port(), first.port(), second.port(), third.port()];
+    let url = format!("etcd://{}?connect_timeout=30s", ports.map(|port| format!("127.0.0.1:{port}")).join(","));
+    silent.cut(true, true);
+    futures_util::future::try_join_all((0..30).map(|_| Etcd::connect(&url))).await.unwrap();
 
-    one.heal();
-    other.cut(true, true);
-    assert!(tokio::time::timeout(ms(1_100), stores[0].ping()).await.is_err());
-    assert!(is_held(done(&stores[0], "a", renew(1)).await));
+    // A client uses the member that answers first.
+    second.delay(ms(300));
+    third.delay(ms(300));
+    let store = Etcd::connect(&url).await.unwrap();
+    hold(&store, "a", 1).await;
+    second.heal();
+    third.heal();
+    first.cut(true, true);
+    assert!(tokio::time::timeout(ms(1_100), store.ping()).await.is_err());
+    assert!(is_held(done(&store, "a", renew(1)).await));
 }
 
 #[tokio::test(flavor = "multi_thread")]
