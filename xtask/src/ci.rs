@@ -155,7 +155,11 @@ fn page() -> Outcome {
 
 /// The tests that take too long for each change: above all, each promise on each store after each incident.
 fn long() -> Outcome {
-    test::main(&["--", "--ignored", "long_"])
+    servers::ensure(true)?;
+    // A test with 10,000 holders needs a processor of its own. The promises choose their number of threads themselves.
+    let mut tests = cargo("test --workspace --all-features --no-fail-fast --tests -- --ignored long_");
+    run(tests.env("RUST_TEST_THREADS", "1"))?;
+    Ok(String::new())
 }
 
 /// Checks the libraries with the oldest compiler that `Cargo.toml` promises, if rustup can install it.
