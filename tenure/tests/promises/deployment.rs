@@ -177,7 +177,7 @@ impl Deployment {
     async fn members_through(&self, ports: &[u16]) -> Result<Quorum> {
         let nodes: Vec<_> = (0..ports.len()).map(|n| (self.member_name(n), self.server_url(ports[n]))).collect();
         let mut builder = if self.kind == Kind::Ring { Quorum::ring() } else { Quorum::builder() };
-        builder = builder.node_timeout(REPLY_TIMEOUT).longest_ttl(self.longest_ttl);
+        builder = builder.node_timeout(self.node_timeout()).longest_ttl(self.longest_ttl);
         builder = builder.members_ttl(MEMBERS_TTL).retention(MEMBERS_TTL);
         let named = self.named.lock().unwrap().clone();
         for (name, url) in named.into_iter().map(|n| &nodes[n]) {
@@ -197,6 +197,12 @@ impl Deployment {
             async move { store::open(&url).await }
         };
         builder.opener(open).build()
+    }
+
+    /// A quorum waits this long for a slow node, and renews nothing meanwhile if its members are due to be read. So it has to be a small
+    /// part of the ttl, as it is by default.
+    fn node_timeout(&self) -> Duration {
+        self.longest_ttl / 12
     }
 
     /// The name of a server among the members of a quorum or a ring.
@@ -220,7 +226,8 @@ impl Deployment {
         let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
         let redis = format!("response_timeout={REPLY_TIMEOUT:?}");
         let members = format!(
-            "node_timeout={REPLY_TIMEOUT:?}&longest_ttl={:?}&members_ttl={MEMBERS_TTL:?}&retention={MEMBERS_TTL:?}",
+            "node_timeout={:?}&longest_ttl={:?}&members_ttl={MEMBERS_TTL:?}&retention={MEMBERS_TTL:?}",
+            self.node_timeout(),
             self.longest_ttl
         );
         match self.kind {
