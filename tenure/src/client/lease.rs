@@ -11,6 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tenure_fence::Fence;
 use tracing::Span;
 
@@ -80,7 +81,14 @@ impl Lease {
     pub(crate) async fn new(held: HeldLock, request: &Request) -> Self {
         let client = held.client.clone();
         let (store, Terms { key, ttl: term, op_timeout, .. }) = (&client.store, &*request.terms);
-        store.env.timeout(*op_timeout, store.inner.hand_over(key, held.hold.shared.id)).await;
+        // A lease whose grant came late must not end during this wait. Timers count whole milliseconds.
+        let spare = held.hold.remaining(store.env.now()) / 4;
+        let hand_over = store.inner.hand_over(key, held.hold.shared.id);
+        if spare < Duration::from_millis(1) {
+            hand_over.now_or_never();
+        } else {
+            store.env.timeout(spare.min(*op_timeout), hand_over).await;
+        }
         let hold = held.into_hold();
         let (deadline, contact) = {
             let state = hold.shared.lock_state();
