@@ -134,7 +134,9 @@ impl StoreRequest {
                 queue_ttl = self.queue_ttl();
             }
             let op = request.op(self.id, queue_ttl);
-            let reply: BoxFuture<'_, _> = match self.renewals.releasing.answered(request.key()) {
+            // A request that is queued has its place, and later releases of this client cannot take it away.
+            let releases = if self.is_queued() { None } else { self.renewals.releasing.answered(request.key()) };
+            let reply: BoxFuture<'_, _> = match releases {
                 None => Box::pin(async move {
                     let _admitted = admitted;
                     store.apply(request.key(), &op, request.terms.op_timeout).await
