@@ -39,7 +39,7 @@ pub(crate) async fn check(kind: Kind, incident: Incident) {
     let (contender, step, is_over) = (client(&world).await, client(&world).await, Cell::new(false));
     let happening = async {
         blocking(&world, move |deployment| incident.happen(deployment)).await;
-        // Whatever was not renewed since the incident has expired after this.
+        // After this time, each hold that was not renewed since the incident has expired.
         sleep(TTL).await;
         is_over.set(true);
     };

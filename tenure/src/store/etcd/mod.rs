@@ -69,7 +69,7 @@ mod worker;
 ///
 /// # Fences
 ///
-/// Fences are times, which never go back. They rise whatever the clients' clocks say.
+/// Fences are times, which never go back. They rise even if the clients' clocks are wrong.
 ///
 /// # Limits
 ///

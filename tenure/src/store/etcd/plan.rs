@@ -80,7 +80,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Keeps the request's lease if that lasts for the ttl. Otherwise a new one ends no sooner, because both count whole seconds.
-    /// The reply promises only what etcd is certain to keep, whatever the clients' clocks say.
+    /// The reply promises only what etcd is certain to keep, even if the clients' clocks are wrong.
     pub(super) fn compare(&mut self, lease: LeaseTime) {
         let Self { lock, id, record, ttl, .. } = self;
         let mut entries = record.holders.iter_mut().chain(&mut record.queue);

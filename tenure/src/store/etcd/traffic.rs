@@ -25,7 +25,7 @@ pub(super) struct Traffic {
     crowds: std::sync::Mutex<HashMap<Key, Weak<Crowd>>>,
 }
 
-/// What the operations on one lock share.
+/// The state that the operations on one lock share.
 #[derive(Default)]
 pub(super) struct Crowd {
     /// The last read of the whole lock, and when it began.

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::base::key::Key;
 use crate::record::Op;
 
-/// What decides a statement's turn if all connections are busy.
+/// Decides when a statement runs if all connections are busy.
 #[derive(Clone, Copy)]
 pub(super) struct Priority {
     /// A renewal or a release. One connection is kept for these.

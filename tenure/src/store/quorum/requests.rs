@@ -50,7 +50,7 @@ pub(super) struct Request {
     pub(super) home: Option<usize>,
     /// How many rounds it has lost.
     pub(super) lost_rounds: u32,
-    /// It has let the holder of its home go first, whom other nodes did not know. Next time it votes, whatever the home says.
+    /// The request has deferred to a holder that only its home knew. Its next attempt votes even if the home is still busy.
     pub(super) has_deferred: bool,
     /// The fence of a grant that a node notified; zero: none.
     pub(super) notified: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! `Client::close` at the end of `main`: whatever it does not wait for is lost with the process.
+//! `Client::close` at the end of `main`: work that it does not wait for is lost with the process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
