@@ -65,3 +65,44 @@ async fn if_too_few_nodes_that_know_the_owner_answer_the_fence_is_a_later_one() 
     assert!(later > fence);
     assert_eq!(enter(&far_away(&nodes, 3).await, 3).await, later);
 }
+
+/// A request of the owner, who may have only one.
+fn only_request(n: u128) -> Acquire {
+    Acquire { id: id(n), ttl: secs(8), owner: Some(Owner::new("owner")), owner_limit: 1, ..request(n) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_missed_a_release_does_not_put_the_owner_at_its_limit() {
+    for behind in 0..3 {
+        let nodes = nodes(3);
+        let client = far_away(&nodes, 1).await;
+        nodes[behind].apply_now(&key("a"), &Op::Acquire(only_request(1)));
+        let guard = try_lock(&Peer::of(&nodes, 2), "a").await;
+        let reply = client.quorum.apply(&key("a"), &Op::Acquire(only_request(2))).await.unwrap();
+        assert!(matches!(reply.outcome, Outcome::Busy { .. }), "{reply:?}");
+        guard.release().await.unwrap();
+        granted(&client.quorum, &Op::Acquire(only_request(3))).await;
+        let reply = client.quorum.apply(&key("a"), &Op::Acquire(only_request(4))).await.unwrap();
+        assert_eq!(reply.outcome, Outcome::Refused(tenure::record::Refusal::OwnerLimit));
+    }
+}
+
+/// A semaphore of two permits needs all three nodes. So one node can refuse an attempt that overtook the release of the last one.
+#[test]
+fn an_earlier_attempt_of_a_request_does_not_put_its_owner_at_its_limit() {
+    seeds(12, |seed| async move {
+        let nodes = nodes(3);
+        let client = far_away(&nodes, seed).await;
+        client.delay(ms(40));
+        let permits = |count| tenure::record::Permits::new(count, 2).unwrap();
+        let holder = Acquire { id: id(1), ttl: secs(2), permits: permits(2), ..request(1) };
+        nodes[seed as usize % 3].apply_now(&key("a"), &Op::Acquire(holder));
+        let op = Op::Acquire(Acquire { permits: permits(1), queue_ttl: secs(1), ..only_request(2) });
+        loop {
+            match client.quorum.apply(&key("a"), &op).await.unwrap().outcome {
+                Outcome::Held { .. } => break,
+                outcome => assert!(matches!(outcome, Outcome::Busy { .. }), "{outcome:?}"),
+            }
+        }
+    });
+}

@@ -169,3 +169,28 @@ async fn with_a_node_down_a_release_waits_for_all_that_the_next_request_needs() 
         assert!(is_clear(&nodes[1..], "a"));
     }
 }
+
+/// Over a pool of connections, a release can overtake the request that gives the hold to a further node.
+#[tokio::test(start_paused = true)]
+async fn a_release_does_not_count_a_node_at_which_it_overtook_the_request() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    let guard = try_lock(&client, "a").await;
+    let last = nodes.iter().position(|node| node.crowd("a").0 == 0).unwrap();
+    let (further, slow) = (&client.links[last], &client.links[(last + 1) % 3]);
+    guard.release().await.unwrap();
+    sleep(ms(10)).await;
+
+    further.delay(ms(40));
+    let guard = try_lock(&client, "a").await;
+    sleep(ms(2)).await;
+    further.delay(ms(0));
+    slow.delay(ms(120));
+    let slow_again = async {
+        sleep(ms(4)).await;
+        further.delay(ms(100));
+    };
+    tokio::join!(guard.release(), slow_again).0.unwrap();
+    sleep(ms(40)).await;
+    assert!(Peer::of(&nodes, 2).lock("a").try_lock().await.unwrap().is_some());
+}

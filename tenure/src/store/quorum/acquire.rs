@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use super::ask::{Answer, admit};
 use super::node::{Trust, with_reasons};
 use super::requests::State;
-use super::votes::{Ballot, Decision, Round, Vote, is_remembered};
+use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit, is_remembered};
 use super::{Inner, unavailable};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
@@ -242,7 +242,14 @@ impl Inner {
 
     fn count(&self, round: &mut Round<'_>, (node, reply): &Answer, errors: &mut Vec<String>) {
         errors.extend(reply.as_ref().err().map(ToString::to_string));
-        let vote = Vote::of(reply, |now| self.trust(*node, now, round.ballot.op.retention));
+        let mut vote = Vote::of(reply, |now| self.trust(*node, now, round.ballot.op.retention));
+        // The node may be counting an earlier attempt of this very request, whose release is on its way.
+        if let Vote::No(reply) = &mut vote
+            && is_at_owner_limit(reply)
+            && self.requests().get(round.ballot.op.id).is_some_and(|request| request.has_given_up_at(*node))
+        {
+            reply.outcome = BUSY_FOR_A_MOMENT;
+        }
         if let Vote::Yes { trust: Trust::None, .. } = vote {
             errors.push(self.has_no_vote(*node));
         }

@@ -162,7 +162,7 @@ impl Inner {
         if is_holder {
             self.insist(&voters);
         }
-        let (ops, was_held) = {
+        let (ops, was_held, unanswered) = {
             let (mut requests, now) = (self.requests(), self.env.now());
             let request = requests.entry(op.id, now, self.longest_ttl.max(op.tombstone));
             request.is_over = true;
@@ -186,7 +186,9 @@ impl Inner {
                 let (tombstone, fence) = (op.tombstone.max(late), op.fence.max(request.fence));
                 (node, Op::Release(Release { id: request.id_at(node), tombstone, fence }))
             };
-            (nodes.into_iter().map(release).collect::<Vec<_>>(), request.held_until > now)
+            let unanswered: Vec<usize> =
+                nodes.iter().copied().filter(|node| request.state(*node) == State::Asked).collect();
+            (nodes.into_iter().map(release).collect::<Vec<_>>(), request.held_until > now, unanswered)
         };
         let asked: Vec<usize> = ops.iter().map(|(node, _)| *node).collect();
         let mut pending = self.send(key, ops);
@@ -194,10 +196,12 @@ impl Inner {
         let (mut last, mut errors) = (None, Vec::new());
         let is_free =
             |votes: &[Vote]| voters.agree(|node| matches!(votes[node], Vote::No(_)) || !asked.contains(&node));
-        // A node that is down may lack the lock, but cannot grant it to the next request.
         let can_be_granted = |votes: &[Vote]| {
-            voters.agree(|node| {
-                matches!(votes[node], Vote::No(_)) || (!asked.contains(&node) && self.node(node).is_well())
+            voters.agree(|node| match votes[node] {
+                // The release may have overtaken the request, which then takes the lock at this node for a moment.
+                vote @ Vote::No(_) => !(unanswered.contains(&node) && vote.was() == Some(Role::None)),
+                // A node that is down may lack the lock, but cannot grant it to the next request.
+                _ => !asked.contains(&node) && self.node(node).is_well(),
             })
         };
         loop {

@@ -104,6 +104,11 @@ impl Request {
         self.id.attempt(self.attempts.get(node).map_or(0, |attempt| attempt.number))
     }
 
+    /// Whether an earlier attempt was made at that node.
+    pub(super) fn has_given_up_at(&self, node: usize) -> bool {
+        self.id_at(node) != self.id
+    }
+
     pub(super) fn state(&self, node: usize) -> State {
         self.attempts.get(node).map(|attempt| attempt.state).unwrap_or_default()
     }

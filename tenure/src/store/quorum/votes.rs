@@ -9,6 +9,9 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Acquire, Outcome, Refusal, Reply, Role, micros};
 
+/// The answer where a node may be refusing a request only because it has not heard of a release yet.
+pub(super) const BUSY_FOR_A_MOMENT: Outcome = Outcome::Busy { ahead: 0, retry_in: Duration::from_millis(4) };
+
 /// One request, and the nodes that decide about it.
 pub(super) struct Ballot<'a> {
     pub(super) key: &'a Key,
@@ -171,7 +174,13 @@ impl Round<'_> {
         if self.is_held_under_any_fence() && !self.votes.iter().any(goes_first) {
             return Decision::Outbid(self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default());
         }
+        // A minority may have missed the release of the owner's last hold.
+        let allows_owner = |node: usize| !matches!(&self.votes[node], Vote::No(reply) if is_at_owner_limit(reply));
+        let is_owner_allowed = self.ballot.voters.agree(allows_owner);
         let reply = |node: usize| match self.votes[node] {
+            Vote::No(reply) if is_owner_allowed && is_at_owner_limit(&reply) => {
+                Some(Reply { outcome: BUSY_FOR_A_MOMENT, ..reply })
+            }
             Vote::No(reply) => Some(reply),
             _ => None,
         };
@@ -232,6 +241,10 @@ impl Round<'_> {
     fn is_held_under_any_fence(&self) -> bool {
         self.ballot.voters.agree(|node| matches!(self.votes[node], Vote::Yes { trust, .. } if trust > Trust::None))
     }
+}
+
+pub(super) fn is_at_owner_limit(reply: &Reply) -> bool {
+    reply.outcome == Outcome::Refused(Refusal::OwnerLimit)
 }
 
 /// Whether nodes still remember the fences that were granted after this one, and so refuse this one.
