@@ -203,3 +203,16 @@ async fn a_silent_node_does_not_stop_a_client_with_a_short_op_timeout() {
     let lock = Peer::of(&nodes, 2).locks.lock("a").ttl(secs(5)).op_timeout(LIMIT / 2).timeout(secs(5)).await;
     assert!(lock.unwrap().is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn requests_share_one_reading_of_the_members_that_takes_longer_than_the_members_ttl() {
+    let nodes = nodes(3);
+    let client = Peer::knowing(&nodes, &nodes, 1, |builder| builder.members_ttl(ms(50)));
+    warm_up(&client).await;
+    client.delay(ms(100));
+    sleep(secs(1)).await;
+    let start = Instant::now();
+    let names: Vec<String> = (0..40).map(|n| format!("lock {n}")).collect();
+    let _guards = futures_util::future::join_all(names.iter().map(|name| try_lock(&client, name))).await;
+    assert!(start.elapsed() < secs(2), "each request read the members: {:?}", start.elapsed());
+}

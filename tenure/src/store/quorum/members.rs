@@ -203,11 +203,13 @@ impl Inner {
         Ok(view)
     }
 
-    /// Reads the members, unless somebody has done so less than `age` ago.
+    /// Reads the members, unless somebody began to do so less than `age` ago, or after this call. So on a slow network the callers
+    /// that wait together share one reading.
     pub(super) async fn read_members(self: &Arc<Self>, age: Duration) -> Result<Arc<View>> {
+        let called = self.env.now();
         let _reading = self.reading.lock().await;
         let mut view = self.view();
-        if view.read_at.is_some_and(|read_at| self.env.now() - read_at < age) {
+        if view.read_at.is_some_and(|read_at| self.env.now() - read_at < age || read_at > called) {
             return Ok(view);
         }
         let (key, options_key) = (&members_key(), &options_key());
