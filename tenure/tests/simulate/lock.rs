@@ -74,7 +74,8 @@ pub(crate) struct Held {
 pub(crate) struct Wait {
     pub(crate) call: u64,
     pub(crate) process: usize,
-    pub(crate) since: Instant,
+    /// From when on later requests must not overtake it; `None` if it waits in its process, where others cannot see it.
+    pub(crate) ordered_from: Option<Instant>,
     /// Since when its process has had a place in the queue, if it queues for its tasks.
     pub(crate) place_since: Option<Instant>,
     /// Later requests that were granted earlier, and when.

@@ -12,6 +12,9 @@ use crate::lock::{Held, Lock, Method, Requester, Wait};
 use crate::scenario::Weather;
 use crate::task::TICKS;
 
+/// So many tasks of a process are queued in the store for a busy lock that is not a plain mutex.
+const NARROW_FRONT: usize = 4;
+
 /// A request that is under way until this is dropped.
 pub(crate) struct Pending {
     history: Arc<History>,
@@ -33,7 +36,15 @@ impl Pending {
         // A task that waits goes on with the place of the one before.
         let before = lock.waiting.iter().filter(|wait| is_local && wait.process == who.process);
         let place_since = is_local.then(|| before.filter_map(|wait| wait.place_since).min().unwrap_or(since));
-        lock.waiting.push(Wait { call, process: who.process, since, place_since, overtaken: Vec::new() });
+        let ahead_in_process = lock.waiting.iter().filter(|wait| wait.process == who.process).count();
+        let ordered_from = match who.owner {
+            _ if is_local => Some(since),
+            _ if history.scenario.locks[who.lock].local_queue && ahead_in_process >= NARROW_FRONT => None,
+            // An owner first waits for the answer to its client's last release.
+            Some(_) => Some(since + 2 * history.scenario.trip()),
+            None => Some(since),
+        };
+        lock.waiting.push(Wait { call, process: who.process, ordered_from, place_since, overtaken: Vec::new() });
         Self { history: history.clone(), call, who, since }
     }
 
@@ -110,7 +121,7 @@ impl Pending {
     /// * Exclusive requests of one process are granted in their order. As the process has one of them in the store's queue at a
     ///   time, others may be granted in between: each as often as there are tasks in that process. If that one gives up, the next
     ///   one has its place.
-    /// * All other requests are in the store's queue themselves. Nothing overtakes them, except tasks that pass a hold on
+    /// * The first few other requests of a process are in the store's queue themselves. Nothing overtakes them, except tasks that pass a hold on
     ///   within their process, until it is notified that others want the lock.
     fn in_turn(&self, lock: &mut Lock) -> Option<String> {
         let scenario = &self.history.scenario;
@@ -141,7 +152,8 @@ impl Pending {
             (wait.place_since.is_some(), wait.place_since.map_or(since, |place| place.min(since)));
         for wait in &mut lock.waiting {
             let shares_place = wait.process == process && wait.place_since.is_some();
-            let is_earlier = wait.since < if shares_place { since } else { place_since };
+            let is_earlier =
+                wait.ordered_from.is_some_and(|from| from < if shares_place { since } else { place_since });
             if is_earlier && self.who.owner.is_none() {
                 wait.overtaken.push((self.who, now));
             }
