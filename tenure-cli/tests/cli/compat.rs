@@ -1,6 +1,6 @@
 //! The command still has the flags, exit codes, JSON fields, variables and metrics of each release.
 //!
-//! `compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the latest release for them.
+//! `dev/compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the latest release for them.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -56,7 +56,7 @@ const REPLACED: &[&str] = &[
 ];
 
 fn fixture(release: &str) -> String {
-    format!("{}/../compat/fixtures/{release}/command.txt", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../dev/compat/fixtures/{release}/command.txt", env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]

@@ -33,7 +33,7 @@
 //! the log and the record say so. The record is then kept until somebody [removes](Coordinator::remove) it.
 //!
 //! The protocol follows Mohan, Lindsay and Obermarck, *Transaction management in the R\* distributed database
-//! management system* (1986), with fences and tombstones instead of sessions. The project's `models/` check it with
+//! management system* (1986), with fences and tombstones instead of sessions. The project's `dev/models/` check it with
 //! every order of events.
 
 mod order;

@@ -12,7 +12,7 @@ use tokio_postgres::{AsyncMessage, NoTls};
 use crate::chart::Line;
 use crate::servers::Servers;
 
-const JAVA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../benchmarks/peers/java");
+const JAVA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/benchmarks/peers/java");
 
 pub(crate) struct Redisson {
     jars: TempDir,

@@ -1,7 +1,7 @@
 //! Today's library beside the releases.
 //!
 //! * `names.rs` uses the deprecated names.
-//! * `stored.rs` opens what the releases stored, from `compat/fixtures`.
+//! * `stored.rs` opens what the releases stored, from `dev/compat/fixtures`.
 //! * `parsers.rs` gives random input to the parsers of tickets and records.
 //! * `fleet.rs` shares locks with running releases, which `cargo xtask compat` builds.
 

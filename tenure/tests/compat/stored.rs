@@ -34,7 +34,7 @@ struct Fixture {
 }
 
 fn path(release: &str, store: &str) -> PathBuf {
-    format!("{}/../compat/fixtures/{release}/{store}.json", env!("CARGO_MANIFEST_DIR")).into()
+    format!("{}/../dev/compat/fixtures/{release}/{store}.json", env!("CARGO_MANIFEST_DIR")).into()
 }
 
 impl Fixture {

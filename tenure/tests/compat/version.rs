@@ -8,7 +8,7 @@ use std::thread::spawn;
 use std::time::Duration;
 
 #[allow(dead_code, reason = "it also runs by itself")]
-#[path = "../../../compat/worker.rs"]
+#[path = "../../../dev/compat/worker.rs"]
 mod worker;
 
 pub(crate) const FIRST: &str = "2261b23";
@@ -28,7 +28,7 @@ pub(crate) fn tenure(release: &str, url: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A running `compat/worker.rs`: a process of a release, or a thread with today's library.
+/// A running `dev/compat/worker.rs`: a process of a release, or a thread with today's library.
 pub(crate) struct Worker {
     pub(crate) version: &'static str,
     lines: Sender<String>,

@@ -25,7 +25,7 @@ const EARLIER: &str = include_str!("b513435.sql");
 /// The migration of the first release with the rule in the server.
 static LATEST: LazyLock<String> = LazyLock::new(|| {
     let fixture: serde_json::Value =
-        serde_json::from_str(include_str!("../../../compat/fixtures/5b34e3f/postgres.json")).unwrap();
+        serde_json::from_str(include_str!("../../../dev/compat/fixtures/5b34e3f/postgres.json")).unwrap();
     let lines = fixture["rows"].as_array().unwrap().iter().flat_map(|line| line.as_str());
     lines.filter(|line| !line.starts_with("INSERT INTO")).collect::<Vec<_>>().join("\n")
 });

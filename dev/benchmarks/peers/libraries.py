@@ -63,7 +63,7 @@ LIBRARIES = {
 def version(name):
     language, package, _ = LIBRARIES[name]
     if not package:
-        return re.search(r'version = "(.*)"', (HERE / "../../Cargo.toml").read_text())[1]
+        return re.search(r'version = "(.*)"', (HERE / "../../../Cargo.toml").read_text())[1]
     manifest = (HERE / LANGUAGES[language].manifest).read_text()
     return re.search(rf"\b{package}\b.*?(\d+\.\d[.\d]*)", manifest, re.DOTALL)[1]
 

@@ -31,7 +31,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
         _ => {
             build(LATEST)?;
             test("--test compat --test cli -- --ignored record_fixtures")
-                .map(|()| format!("wrote compat/fixtures/{LATEST}"))
+                .map(|()| format!("wrote dev/compat/fixtures/{LATEST}"))
         }
     };
     let outcomes: Vec<Outcome> = parts.iter().map(run_part).collect();
@@ -69,10 +69,10 @@ fn mark_version(workspace: &Path, mark: &str) -> Result<(), String> {
     fs::write(path, manifest.replacen(version, &marked, 1)).map_err(failed)
 }
 
-/// Builds the command of a release and `compat/worker.rs` with it, into its folder `bin`.
+/// Builds the command of a release and `dev/compat/worker.rs` with it, into its folder `bin`.
 fn build(release: &str) -> Result<(), String> {
     let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
-    copy_tree(Path::new("compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
+    copy_tree(Path::new("dev/compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
     let mut build = cargo("build --quiet --package tenure-cli --all-features --bins --config profile.dev.debug=false");
     build.args(["--config", "profile.dev.package.\"*\".opt-level=0"]).env("CARGO_INCREMENTAL", "0");
     run(build.arg("--manifest-path").arg(folder.join("Cargo.toml")).arg("--target-dir").arg(&target))?;
@@ -108,6 +108,8 @@ fn old_programs() -> Result<usize, String> {
     let _ = fs::remove_dir_all(&copy);
     copy_tree(Path::new("."), &copy).map_err(failed)?;
     mark_version(&copy, "api")?;
+    // The release's tests include files from its own folders.
+    copy_tree(&old.join("compat"), &copy.join("compat")).map_err(failed)?;
     let mut targets = Vec::new();
     for (library, kind) in LIBRARIES.into_iter().flat_map(|library| [(library, "example"), (library, "test")]) {
         let folder = format!("{library}/{kind}s");
@@ -131,6 +133,9 @@ fn old_programs() -> Result<usize, String> {
     run(check("Cargo.toml").args(["--workspace", "--all-features"]).args(&targets))?;
     fs::remove_dir_all(copy.join("examples")).map_err(failed)?;
     copy_tree(&old.join("examples"), &copy.join("examples")).map_err(failed)?;
+    let manifest = copy.join("examples/Cargo.toml");
+    let moved = fs::read_to_string(&manifest).map_err(failed)?.replace("\"../testkit\"", "\"../dev/testkit\"");
+    fs::write(manifest, moved).map_err(failed)?;
     run(&mut check("examples/Cargo.toml"))?;
     Ok(targets.len() + fs::read_dir(old.join("examples/src/bin")).map_err(failed)?.count())
 }

@@ -7,7 +7,7 @@ from matplotlib import pyplot
 
 from libraries import HERE, LIBRARIES
 
-PAGE = HERE / "../../docs/benchmarks.md"
+PAGE = HERE / "../../../docs/benchmarks.md"
 BEGIN, END = "<!-- Written by `cargo xtask bench --peers`: begin -->\n", "<!-- end -->\n"
 
 # The names of the numbers, and whether more is better.
@@ -158,4 +158,4 @@ def write(results):
     before, _, rest = text.partition(BEGIN)
     _, _, after = rest.partition(END)
     PAGE.write_text(before + BEGIN + "\n" + "\n".join(tables(results)) + "\n\n" + END + after)
-    print("Wrote docs/benchmarks.md, and its results and charts in benchmarks/peers.")
+    print("Wrote docs/benchmarks.md, and its results and charts in dev/benchmarks/peers.")

@@ -1,6 +1,6 @@
 //! `cargo xtask bench --peers` compares tenure with other lock libraries, and `cargo xtask interop` shares locks with them.
 //!
-//! The programs in `benchmarks/peers` do the work. This file only prepares Python for them.
+//! The programs in `dev/benchmarks/peers` do the work. This file only prepares Python for them.
 
 use std::path::{Path, absolute};
 
@@ -25,8 +25,8 @@ pub(crate) fn main(program: &str, args: &[&str]) -> Outcome {
         "install",
         "--quiet",
         "--requirement",
-        "benchmarks/peers/requirements.txt",
+        "dev/benchmarks/peers/requirements.txt",
     ]))?;
-    run(command(&python).arg(format!("benchmarks/peers/{program}")).args(args).env("BUILD", &build))?;
+    run(command(&python).arg(format!("dev/benchmarks/peers/{program}")).args(args).env("BUILD", &build))?;
     Ok("see docs/benchmarks.md and docs/migrate.md".to_owned())
 }

@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn every_bug_still_has_its_place() {
-        std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).unwrap();
+        std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).unwrap();
         let bugs = Bug::all().unwrap();
         assert!(bugs.len() >= 12, "{}", bugs.len());
         let lost: Vec<String> = bugs.iter().filter_map(|bug| bug.plant().err()).collect();

@@ -44,7 +44,7 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask compat [api] [fixtures] [fleet] [--record]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
-      from the git history. With --record the latest release writes its folder in compat/fixtures.
+      from the git history. With --record the latest release writes its folder in dev/compat/fixtures.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
   cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]
@@ -83,7 +83,8 @@ Examples:
 type Outcome = Result<String, String>;
 
 fn main() -> ExitCode {
-    std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).expect("the workspace is where it was built");
+    std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+        .expect("the workspace is where it was built");
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let outcome = match args.as_slice() {
