@@ -27,12 +27,12 @@ pub(crate) struct HeldLock {
     pub(crate) client: Arc<ClientCore>,
     pub(crate) owner: Option<Owner>,
     pub(crate) hold: Hold,
-    /// Its number at the front of the queue of this process.
-    number: Option<u64>,
+    /// For a mutex, the number of its task at the front of the local queue.
+    task: Option<u64>,
     stage: Stage,
     /// How the hold was lost before it was released.
     lost: Option<Loss>,
-    /// The span of the hold, which ends when the release is certain.
+    /// The span of the hold, which ends when the store has answered the release.
     span: Span,
 }
 
@@ -45,8 +45,8 @@ enum Stage {
 }
 
 impl HeldLock {
-    pub(crate) fn new(client: Arc<ClientCore>, owner: Option<Owner>, hold: Hold, number: Option<u64>) -> Self {
-        Self { client, owner, hold, number, stage: Stage::Held, lost: None, span: Span::none() }
+    pub(crate) fn new(client: Arc<ClientCore>, owner: Option<Owner>, hold: Hold, task: Option<u64>) -> Self {
+        Self { client, owner, hold, task, stage: Stage::Held, lost: None, span: Span::none() }
     }
 
     /// A guard without a lock, as a fallback handler may choose: nothing is renewed or released.
@@ -83,7 +83,7 @@ impl HeldLock {
             self.report(true);
             return None;
         }
-        if self.number.is_some_and(|number| client.queue.pass_on(&client.renewals, number, &self.hold)) {
+        if self.task.is_some_and(|task| client.queue.release(&client.renewals, task, &self.hold)) {
             return None;
         }
         match client.renewals.end(&self.hold) {

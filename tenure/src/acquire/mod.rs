@@ -1,25 +1,46 @@
-//! Acquiring and releasing a lock: the request, the wait, the queue of this process, and shared holds.
+//! Acquiring and releasing a lock. It uses `base`, `record`, `telemetry`, `store` and `hold`.
 //!
-//! It uses `base`, `record`, `telemetry`, `store` and `hold`.
+//! | an ordinary lock | |
+//! | --- | --- |
+//! | `wait.rs` | the steps from the call to the hold; begin here |
+//! | `local_queue/` | the tasks of this process that want the same lock |
+//! | `request.rs`, `store_request.rs` | what a lock asks for, and one such request on its way to the store |
+//! | `held_lock.rs` | the release |
+//! | `patience.rs`, `report.rs` | timeouts and retries; events and metrics |
+//!
+//! | a special case, which a reader can skip | |
+//! | --- | --- |
+//! | an owner or a crowd of readers shares a hold | `sharing.rs` |
+//! | an owner must not wait in the local queue | `Acquisition::ask_early` |
+//! | the process keeps a released lock (`keep_for`) | `hold/renewal_task/keeping.rs` |
+//! | other libraries need to find the lock free | `local_queue/pause.rs` |
+//! | the store fails | `outage.rs` |
+//! | a request could overtake a release of the same client | `own_releases.rs` |
+//! | a flood of requests | `request_limit.rs` |
+//! | the client is closed; the release of a lease got no reply | `closing.rs`, `unanswered.rs` |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::acquire::admission::Admission;
 use crate::acquire::closing::Closing;
 use crate::acquire::local_queue::LocalQueue;
+use crate::acquire::request_limit::RequestLimit;
 use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::renewal_task::RenewalTask;
 use crate::store::client_store::ClientStore;
 
-mod admission;
 mod closing;
 pub(crate) mod held_lock;
 pub(crate) mod local_queue;
+pub(crate) mod outage;
+mod own_releases;
+mod patience;
+mod report;
 pub(crate) mod request;
+mod request_limit;
 pub(crate) mod sharing;
 mod store_request;
 mod unanswered;
@@ -35,7 +56,7 @@ pub(crate) struct ClientCore {
     pub(crate) renewals: Arc<RenewalTask>,
     pub(crate) queue: Arc<LocalQueue>,
     pub(crate) sharing: Sharing,
-    admission: Admission,
+    request_limit: RequestLimit,
     pub(crate) unanswered: UnansweredReleases,
     pub(crate) closing: Closing,
 }
@@ -44,8 +65,15 @@ impl ClientCore {
     pub(crate) fn new(store: ClientStore) -> Self {
         let (store, queue) = (Arc::new(store), Arc::<LocalQueue>::default());
         let renewals = RenewalTask::new(store.clone(), queue.clone());
-        let (sharing, admission, unanswered, closing) = Default::default();
-        Self { store, renewals, queue, sharing, admission, unanswered, closing }
+        Self {
+            store,
+            renewals,
+            queue,
+            sharing: Sharing::default(),
+            request_limit: RequestLimit::default(),
+            unanswered: UnansweredReleases::default(),
+            closing: Closing::default(),
+        }
     }
 
     /// # Errors

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
-use crate::hold::hold::{NEVER, Renewal, Terms};
+use crate::hold::hold::{Renewal, Terms};
 use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 
 /// What one lock asks the store for. It is built once. Each acquisition sends it with an id, which no other acquisition uses at the same time.
@@ -22,25 +22,15 @@ pub(crate) struct Request {
     /// How many requests the owner may have at once.
     pub(crate) reentry_limit: u32,
     pub(crate) meta: Bytes,
-    /// How long a place in the store's queue lasts.
+    /// How long an entry in the store's queue lasts.
     pub(crate) queue_ttl: Duration,
     pub(crate) retries: Option<Retries>,
-    pub(crate) queueing: Queueing,
-    /// A process may keep the lock although nobody uses it.
+    /// The task queues behind the other tasks of its process. Otherwise each task asks the store.
+    pub(crate) local_queue: bool,
+    /// The task may get the hold of the task before it, and pass it on to the next one.
+    pub(crate) may_pass_on: bool,
+    /// Another process may be keeping the lock (`keep_for`) although nobody uses it.
     pub(crate) may_be_kept: bool,
-}
-
-/// How a task waits for the other tasks of its process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Queueing {
-    /// Each task asks the store.
-    Off,
-    /// A few tasks ask the store, and the others wait behind them.
-    On,
-    /// The same for an owner that may hold the lock already.
-    Owner,
-    /// One task asks the store, and may pass its hold on.
-    PassOn,
 }
 
 /// Makes the delays between the attempts of one wait, after which it gives up.
@@ -48,24 +38,6 @@ pub(crate) enum Queueing {
 pub(crate) struct Retries(pub(crate) Arc<dyn Fn() -> Delays + Send + Sync>);
 
 pub(crate) type Delays = Box<dyn Iterator<Item = Duration> + Send>;
-
-/// When the user's policy asks again during one wait.
-pub(crate) struct RetryTimes {
-    delays: Option<Delays>,
-    at: Moment,
-}
-
-impl RetryTimes {
-    /// The next time after `now`; `None` if the retries are used up.
-    pub(crate) fn next(&mut self, now: Moment) -> Option<Moment> {
-        let Some(delays) = &mut self.delays else { return Some(NEVER) };
-        if self.at <= now {
-            // Without any delay it would ask as fast as the store answers.
-            self.at = now + delays.next()?.max(Duration::from_millis(1));
-        }
-        Some(self.at)
-    }
-}
 
 impl Request {
     pub(crate) fn key(&self) -> &Key {
@@ -104,7 +76,8 @@ impl Request {
                 reentry_limit: _,
                 queue_ttl: _,
                 retries: _,
-                queueing: _,
+                local_queue: _,
+                may_pass_on: _,
                 may_be_kept: _,
             } = request;
             // The callers compare the key and the permits.
@@ -114,15 +87,10 @@ impl Request {
         std::ptr::eq(self, other) || of_the_hold(self) == of_the_hold(other)
     }
 
-    /// Whether one task may go on with what the other has asked of the store.
+    /// Whether one task may inherit the request that the other has sent to the store.
     pub(crate) fn asks_the_same(&self, other: &Self) -> bool {
         let is_same_owner = self.owner == other.owner && self.reentry_limit == other.reentry_limit;
         is_same_owner && self.terms.permits == other.terms.permits && self.is_like(other)
-    }
-
-    /// When the user's policy asks again.
-    pub(crate) fn retry_times(&self) -> RetryTimes {
-        RetryTimes { delays: self.retries.as_ref().map(|retries| retries.0()), at: Moment::default() }
     }
 
     /// Whether guards may share one hold: one that is renewed, and does not end by `max_hold` under the others.

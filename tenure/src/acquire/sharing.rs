@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use crate::acquire::request::{Queueing, Request};
+use crate::acquire::request::Request;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -97,7 +97,7 @@ impl Sharing {
 
 /// With whom a request may share a hold.
 fn group_of(request: &Request) -> Option<(Key, Option<Owner>)> {
-    let is_reader = request.terms.permits == Permits::SHARED && request.queueing != Queueing::Off;
+    let is_reader = request.terms.permits == Permits::SHARED && request.local_queue;
     (is_reader || request.owner.is_some()).then(|| (request.key().clone(), request.owner.clone()))
 }
 

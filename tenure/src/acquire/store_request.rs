@@ -11,7 +11,7 @@
 //! Only a reply of the store makes a hold. A notification may be late or false, so it only ends the rest.
 //!
 //! All operations have the same id. So when a reply is lost, the next one finds out what happened. If a task gives up, the next
-//! one of its process goes on with the request, in any state. A request that is dropped is released in the background.
+//! one of its process inherits the request, in any state. A request that is dropped is released in the background.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,18 +22,18 @@ use tenure_fence::Fence;
 use tokio::runtime;
 use tracing::Span;
 
-use crate::acquire::admission::Admission;
+use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
+use crate::acquire::request_limit::RequestLimit;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
-use crate::hold::hold::{Contact, Granted};
+use crate::hold::hold::{Contact, Granted, NEVER};
 use crate::hold::renewal_task::RenewalTask;
 use crate::hold::renewal_task::pending_release::PendingRelease;
-use crate::record::{Op, Outcome, Reply, RequestId};
+use crate::record::{Outcome, Reply, RequestId};
 use crate::store::Watch;
-use crate::store::client_store::ClientStore;
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
 const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -50,7 +50,7 @@ pub(crate) struct StoreRequest {
     pub(crate) sent: Moment,
     /// How many waiters are ahead of it, if it is in the store's queue.
     ahead: Option<u32>,
-    /// An operation got no reply, and may still reach the store.
+    /// An operation got no reply, so the store may have carried it out, or may still do so.
     is_ambiguous: bool,
     /// A notification ended its last rest.
     pub(crate) was_notified: bool,
@@ -89,6 +89,8 @@ pub(crate) enum Answer {
     },
     /// The store failed. Asking again may help.
     Failed(Error),
+    /// The task's own timeout came first, and the store is not to blame.
+    TimedOut,
 }
 
 impl StoreRequest {
@@ -109,7 +111,7 @@ impl StoreRequest {
         }
     }
 
-    /// Asks the store, or waits for the answer to the operation that is under way.
+    /// Asks the store, unless an operation is under way already, and waits for the answer until `give_up`.
     ///
     /// # Errors
     ///
@@ -118,14 +120,24 @@ impl StoreRequest {
     /// # Cancel safety
     ///
     /// An operation that was sent stays under way.
-    pub(crate) async fn ask(&mut self, admission: &Admission, if_busy: IfBusy) -> Result<Answer> {
+    pub(crate) async fn ask(&mut self, limit: &RequestLimit, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
+        let store = self.renewals.store.clone();
+        tokio::select! {
+            biased;
+            answer = self.send_and_receive(limit, if_busy) => return answer,
+            () = store.env.sleep_until(give_up), if give_up < NEVER => {}
+        }
+        Ok(self.is_sent().then(|| store.overdue(self.sent)).flatten().map_or(Answer::TimedOut, Answer::Failed))
+    }
+
+    async fn send_and_receive(&mut self, limit: &RequestLimit, if_busy: IfBusy) -> Result<Answer> {
         loop {
             if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
                 let (queue_ttl, reply) = (*queue_ttl, reply.await);
                 return self.answer(queue_ttl, reply);
             }
             let (store, request) = (self.renewals.store.clone(), self.request.clone());
-            let admitted = admission.admit(store.inner.node_of(request.key()), &store.env).await;
+            let slot = limit.slot(store.inner.node_of(request.key()), &store.env).await;
             self.sent = store.env.now();
             let mut queue_ttl = Duration::ZERO;
             if if_busy == IfBusy::Queue {
@@ -134,16 +146,16 @@ impl StoreRequest {
                 queue_ttl = self.queue_ttl();
             }
             let op = request.op(self.id, queue_ttl);
-            // A request that is queued has its place, and later releases of this client cannot take it away.
+            // A request that is queued has its position, and later releases of this client cannot take it away.
             let releases = if self.is_queued() { None } else { self.renewals.releasing.answered(request.key()) };
             let reply: BoxFuture<'_, _> = match releases {
                 None => Box::pin(async move {
-                    let _admitted = admitted;
+                    let _slot = slot;
                     store.apply(request.key(), &op, request.terms.op_timeout).await
                 }),
                 Some(releases) => Box::pin(async move {
-                    let _admitted = admitted;
-                    apply_behind(releases, &store, &request, &op, if_busy).await
+                    let _slot = slot;
+                    apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await
                 }),
             };
             self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
@@ -172,7 +184,7 @@ impl StoreRequest {
         if let State::Resting { until } = self.state { Some(until) } else { None }
     }
 
-    pub(crate) fn is_sent(&self) -> bool {
+    fn is_sent(&self) -> bool {
         matches!(self.state, State::Sent { .. })
     }
 
@@ -181,12 +193,12 @@ impl StoreRequest {
         self.ahead.is_some()
     }
 
-    /// Whether the store may have something of it that another task can go on with.
+    /// Whether the store may have an entry for it, so that another task can inherit it.
     pub(crate) fn is_open(&self) -> bool {
-        !matches!(self.state, State::Over) && (self.ahead.is_some() || self.is_late())
+        !matches!(self.state, State::Over) && (self.ahead.is_some() || self.may_reach_store())
     }
 
-    /// Another task goes on with it.
+    /// Another task inherits it.
     pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Span) {
         (self.request, self.span) = (request, span);
         if matches!(self.state, State::Sent { runtime, .. } if runtime != env::runtime_id()) {
@@ -254,8 +266,8 @@ impl StoreRequest {
         wanted.min(terms.ttl)
     }
 
-    /// The pause before a queued request is sent again. The first in the queue asks when somebody's time has passed, because then
-    /// nobody may be left who would notify it.
+    /// The pause before a queued request is sent again. The first waiter also asks when the holder's ttl ends, because a
+    /// holder that has died causes no notification.
     fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
         let poll = ((self.sent - self.begun) / 8).clamp(POLL.0, POLL.1);
@@ -267,49 +279,16 @@ impl StoreRequest {
         }
     }
 
-    /// Whether an operation may still reach the store.
-    fn is_late(&self) -> bool {
+    /// Whether an operation is under way, or got no reply.
+    fn may_reach_store(&self) -> bool {
         self.is_ambiguous || self.is_sent()
-    }
-}
-
-/// Asks for a lock while `releases` of this client are on their way to it, which the request may overtake.
-///
-/// Usually it does not, or it is queued and granted a moment later. So it is sent at once, and sent again behind the releases only
-/// if the answer would end the acquisition. But an owner that may enter the lock again waits first: it would get the fence of its
-/// old hold. Releases get a third of the `op_timeout`, so that all of this fits into that time.
-async fn apply_behind(
-    releases: impl Future<Output = ()>,
-    store: &ClientStore,
-    request: &Request,
-    op: &Op,
-    if_busy: IfBusy,
-) -> Result<Reply> {
-    let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
-    let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
-    if request.may_reenter {
-        env.timeout(limit / 3, releases).await;
-        return store.apply(key, op, end - env.now()).await;
-    }
-    let first = store.apply(key, op, limit).await?;
-    let is_final = match first.outcome {
-        Outcome::Busy { .. } => if_busy == IfBusy::Leave || request.retries.is_some(),
-        outcome => matches!(outcome, Outcome::Refused(_)),
-    };
-    if !is_final || env.now() >= wait_until || env.timeout(wait_until - env.now(), releases).await.is_none() {
-        return Ok(first);
-    }
-    match store.apply(key, op, end - env.now()).await {
-        // The store has done nothing, so the first answer stands.
-        Err(error) if !error.is_ambiguous() => Ok(first),
-        second => second,
     }
 }
 
 impl Drop for StoreRequest {
     fn drop(&mut self) {
-        let is_late = self.is_late();
-        if self.ahead.is_none() && !is_late {
+        let may_reach_store = self.may_reach_store();
+        if self.ahead.is_none() && !may_reach_store {
             return;
         }
         // The store has to see the end of the operation under way before the release.
@@ -320,8 +299,8 @@ impl Drop for StoreRequest {
             terms: terms.clone(),
             id: self.id,
             fence: Fence::NONE,
-            tombstone: if is_late { longest } else { Duration::ZERO },
-            expires: now + if is_late { longest } else { self.queue_ttl() },
+            tombstone: if may_reach_store { longest } else { Duration::ZERO },
+            expires: now + if may_reach_store { longest } else { self.queue_ttl() },
             give_up: now + longest + terms.op_timeout,
             held: None,
             after: self.span.clone(),

@@ -1,263 +1,236 @@
-//! The life of an acquisition, from the call to the hold.
+//! One acquisition, from the call to the hold. [`Acquisition::wait`] is the ordinary wait.
 //!
-//! 1. An owner that already holds the lock shares its hold, and so does a crowd of readers.
-//! 2. Tasks of this process queue for each other. The task before may pass its hold on, and then the store is not asked.
-//! 3. A task at the front asks the store. The store grants the lock, or queues the request.
-//! 4. After a notification, or after some time, the task asks again.
+//! A waiting task asks the store at these times:
+//!
+//! * once, as soon as it is at the front of its local queue;
+//! * when the store notifies it of its grant;
+//! * before its entry in the store's queue expires, and when the holder's ttl ends (see `StoreRequest::pause`);
+//! * after a short backoff if the store has failed, and when the user's policy for retries says so.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tracing::Instrument;
+
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
-use crate::acquire::local_queue::{Outage, Place, Stage, Turn};
-use crate::acquire::request::{Queueing, Request, RetryTimes};
+use crate::acquire::local_queue::{Next, Position};
+use crate::acquire::outage::Outage;
+use crate::acquire::patience::{Patience, gave_up};
+use crate::acquire::report::Report;
+use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
 use crate::base::env::Moment;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::hold::hold::{Granted, Hold, NEVER};
-use crate::telemetry::event::EventKind;
-use crate::telemetry::metrics::Gauge;
-use crate::telemetry::span::LockSpan;
 
-/// How long a task waits.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    pub(crate) give_up: Moment,
-    /// The longest outage of the store that it waits through.
-    pub(crate) outage: Option<Duration>,
-}
-
-/// An outage that lasts for so long is reported.
-pub(crate) const LONG_OUTAGE: Duration = Duration::from_secs(10);
-/// How long a process may take to release a lock that it only keeps.
+/// How long another process may take to release a lock that it only keeps.
 const KEPT_PAUSE: Duration = Duration::from_millis(2);
 
-pub(crate) struct Acquisition<'a> {
-    client: &'a Arc<ClientCore>,
-    request: &'a Arc<Request>,
-    begun: Moment,
-    /// When the clock was read last.
-    now: Moment,
-    /// Its place in the queue of this process.
-    place: Option<Place>,
-    /// Its request to the store, once it has one.
-    asking: Option<Box<StoreRequest>>,
-    /// How the store has failed it since its last answer.
-    outage: Option<Arc<Outage>>,
-    /// The store has answered that the lock is busy.
-    was_busy: bool,
-    reported: Reported,
-    pub(crate) span: LockSpan,
+/// Waits until the lock is granted, at the latest until `give_up`, and through no longer outage than `longest_outage`.
+pub(crate) async fn wait(
+    client: &Arc<ClientCore>,
+    request: &Arc<Request>,
+    give_up: Moment,
+    longest_outage: Option<Duration>,
+) -> Result<HeldLock> {
+    client.check_open()?;
+    let mut acquisition = Acquisition::new(client, request);
+    let span = acquisition.report.span();
+    let held = acquisition.wait(give_up, longest_outage).instrument(span).await;
+    held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))
 }
 
-/// What events and metrics know of an acquisition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reported {
-    Nothing,
-    Waiting,
-    Over,
+/// Takes the lock if it is free now.
+pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
+    client.check_open()?;
+    let mut acquisition = Acquisition::new(client, request);
+    let span = acquisition.report.span();
+    let held = acquisition.try_lock().instrument(span).await;
+    if !matches!(held, Ok(Some(_))) {
+        acquisition.report.not_acquired(held.as_ref().err().map(Error::kind));
+    }
+    held
+}
+
+/// When it is dropped, the next task of this process takes its position and its request.
+struct Acquisition<'a> {
+    client: &'a Arc<ClientCore>,
+    request: &'a Arc<Request>,
+    /// When the clock was read last.
+    now: Moment,
+    /// Its position in the local queue, if it uses that.
+    position: Option<Position>,
+    /// Its request to the store, once it has one.
+    asking: Option<Box<StoreRequest>>,
+    /// The store has answered that the lock is busy.
+    was_busy: bool,
+    outage: Outage,
+    report: Report<'a>,
 }
 
 impl<'a> Acquisition<'a> {
-    pub(crate) fn new(client: &'a Arc<ClientCore>, request: &'a Arc<Request>) -> Self {
-        let now = client.store.env.now();
-        let span = LockSpan::begin(request.key(), request.terms.permits, client.store.kind);
-        Self {
-            client,
-            request,
-            begun: now,
-            now,
-            place: None,
-            asking: None,
-            outage: None,
-            was_busy: false,
-            reported: Reported::Nothing,
-            span,
-        }
+    fn new(client: &'a Arc<ClientCore>, request: &'a Arc<Request>) -> Self {
+        let (report, outage) = (Report::begin(&client.store, request), Outage::default());
+        Self { client, request, now: report.begun, position: None, asking: None, was_busy: false, outage, report }
     }
 
-    /// Waits until the lock is granted.
-    pub(crate) async fn wait(&mut self, patience: Patience) -> Result<HeldLock> {
-        let (client, request) = (self.client, self.request);
+    /// The steps that a free lock does not need are in boxes, because `malloc` is slower for futures of more than a kilobyte.
+    async fn wait(&mut self, give_up: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
+        // 1. An owner that holds the lock already shares its hold, and so does a crowd of readers.
         if let Some(held) = self.share()? {
             return Ok(held);
         }
-        let mut retries = request.retry_times();
-        self.place = (request.queueing != Queueing::Off).then(|| client.queue.join(request, self.now));
-        let may_ask = self.place.as_ref().is_none_or(|place| matches!(place.stage, Stage::Front(at) if at <= self.now));
-        // What a free lock does not need is in boxes, because `malloc` is slower for futures of more than a kilobyte.
-        if !may_ask && let Some(held) = Box::pin(self.wait_for_turn(patience, &mut retries)).await? {
+        // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
+        let mut patience = Patience::new(self.request, give_up, longest_outage);
+        self.position = self.request.local_queue.then(|| self.client.queue.join(self.request, self.now));
+        let may_ask = self.asks_from().is_some_and(|from| from <= self.now);
+        if !may_ask && let Some(held) = Box::pin(self.wait_in_process(&mut patience)).await? {
             return Ok(held);
         }
+        // 3. The task asks the store, which grants the lock or queues the request. Then it rests, and asks again.
         loop {
-            client.check_open().map_err(|error| self.fail(error))?;
-            // The task before may have asked just now.
+            self.client.check_open()?;
+            // An inherited request may have been sent a moment ago.
             if self.asking().rests_until().is_none() {
-                match self.ask(IfBusy::Queue, patience.give_up).await? {
-                    Some(Answer::Granted(granted)) => return Ok(self.granted(granted)),
-                    Some(Answer::Busy { ahead }) => self.waits(ahead),
-                    Some(Answer::Failed(_)) | None => {}
+                match self.ask(IfBusy::Queue, give_up).await? {
+                    Answer::Granted(granted) => return Ok(self.begin_hold(granted)),
+                    Answer::Busy { ahead } => self.report.waiting(ahead),
+                    Answer::Failed(_) | Answer::TimedOut => {}
                 }
             }
-            Box::pin(self.rest(patience, &mut retries)).await?;
+            Box::pin(self.rest(&mut patience)).await?;
         }
     }
 
-    /// Takes the lock if it is free now.
-    pub(crate) async fn try_lock(&mut self) -> Result<Option<HeldLock>> {
-        let (client, request) = (self.client, self.request);
+    /// The same steps without waiting.
+    async fn try_lock(&mut self) -> Result<Option<HeldLock>> {
         if let Some(held) = self.share()? {
             return Ok(Some(held));
         }
-        self.place = (request.queueing == Queueing::PassOn).then(|| client.queue.join(request, self.now));
-        if let Some(place @ Place { stage: Stage::Offered(_), .. }) = &mut self.place
-            && let Some(Turn::Hold(kept)) = Box::pin(client.queue.turn(&client.renewals, request, place)).await
-        {
-            return Ok(Some(self.take_over(kept).await));
+        self.position = self.request.may_pass_on.then(|| self.client.queue.join(self.request, self.now));
+        if let Some(held) = self.take_kept_hold().await {
+            return Ok(Some(held));
         }
-        let mut answer = match self.place.as_ref().is_some_and(Place::is_excluded) {
-            // One request of another task may fail. If requests fail for longer than one may take, it is the store.
-            true => {
-                let outage =
-                    self.outage_of_the_queue().filter(|outage| self.now - outage.since >= request.terms.op_timeout);
-                outage.map(|outage| Answer::Failed(outage.error.clone()))
-            }
-            false => self.ask(IfBusy::Leave, NEVER).await?,
+        if self.position.as_ref().is_some_and(Position::is_excluded) {
+            return self.check_store_works().map(|()| None);
+        }
+        let answer = match self.ask(IfBusy::Leave, NEVER).await? {
+            Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
+            answer => answer,
         };
-        if matches!(answer, Some(Answer::Busy { .. })) && request.may_be_kept {
-            // The holder might just be keeping the lock. It has been notified that we want it.
-            client.store.env.sleep(KEPT_PAUSE).await;
-            answer = self.ask(IfBusy::Leave, NEVER).await?;
-        }
         match answer {
-            Some(Answer::Granted(granted)) => Ok(Some(self.granted(granted))),
-            Some(Answer::Failed(error)) => Err(self.fail(error)),
-            Some(Answer::Busy { .. }) | None => {
-                self.end(EventKind::NotAcquired { waited: self.waited(), error: None });
-                Ok(None)
-            }
+            Answer::Granted(granted) => Ok(Some(self.begin_hold(granted))),
+            Answer::Failed(error) => Err(error),
+            Answer::Busy { .. } | Answer::TimedOut => Ok(None),
         }
     }
 
-    // -- in the process --------------------------------------------------------------------------------------------------
+    // -- 1. sharing a hold -----------------------------------------------------------------------------------------------
 
-    /// Shares a hold that other guards of this client have.
     fn share(&mut self) -> Result<Option<HeldLock>> {
-        let hold = self.client.sharing.enter(self.request, self.begun, self.now).map_err(|error| self.fail(error))?;
-        Ok(hold.map(|hold| self.won(hold, false)))
+        let hold = self.client.sharing.enter(self.request, self.report.begun, self.now)?;
+        Ok(hold.map(|hold| self.acquired(hold, false)))
     }
 
-    /// Waits until this task is at the front of its process and may ask the store. It may get the lock before.
-    async fn wait_for_turn(&mut self, patience: Patience, retries: &mut RetryTimes) -> Result<Option<HeldLock>> {
-        let (client, request) = (self.client, self.request);
-        // An owner may hold the lock in another process. It must not wait behind tasks that wait for it.
-        let mut try_at = if request.queueing == Queueing::Owner { self.now } else { NEVER };
-        while self.place.as_ref().is_some_and(|place| !place.is_at_front()) {
-            let retry_at = retries.next(self.now);
-            if try_at <= self.now || retry_at.is_none() {
-                match self.ask(IfBusy::Leave, patience.give_up).await? {
-                    Some(Answer::Granted(granted)) => return Ok(Some(self.granted(granted))),
-                    // The store puts it first: a reader that wants to write.
-                    Some(Answer::Busy { ahead: 0 }) if retry_at.is_some() => self.leave(),
-                    _ => try_at = self.now + request.queue_ttl.max(self.now - self.begun),
+    // -- 2. in the local queue -------------------------------------------------------------------------------------------
+
+    /// From when on the task may ask the store; `None` while it has to wait for other tasks.
+    fn asks_from(&self) -> Option<Moment> {
+        self.position.as_ref().map_or(Some(self.now), Position::asks_from)
+    }
+
+    /// Waits until the task may ask the store. It may get the lock before.
+    async fn wait_in_process(&mut self, patience: &mut Patience) -> Result<Option<HeldLock>> {
+        let mut early_at = if self.request.may_reenter { self.now } else { NEVER };
+        while self.asks_from().is_none() {
+            let retry_at = patience.next_retry(self.now);
+            if early_at <= self.now || retry_at.is_none() {
+                if let Some(held) = self.ask_early(patience.give_up, retry_at.is_some()).await? {
+                    return Ok(Some(held));
                 }
+                early_at = self.now + self.request.queue_ttl.max(self.now - self.report.begun);
             }
-            let Some(retry_at) = retry_at else { return Err(self.give_up()) };
-            if let Some(hold) = self.next_turn(retry_at.min(try_at).min(patience.give_up)).await {
-                return Ok(Some(self.take_over(hold).await));
+            let retry_at = retry_at.ok_or_else(|| self.give_up())?;
+            if let Some(hold) = self.wait_for_front(retry_at.min(early_at).min(patience.give_up)).await {
+                return Ok(Some(self.take(hold).await));
             }
-            client.check_open().map_err(|error| self.fail(error))?;
+            self.client.check_open()?;
             if let Some(held) = self.share()? {
                 return Ok(Some(held));
             }
-            self.outage = self.outage_of_the_queue();
+            self.outage = self.outage_of_the_front();
             self.check(patience)?;
         }
-        // Others have to get a chance first, unless this task cannot wait for so long.
-        if let Some(Place { stage: Stage::Front(ask_at), .. }) = self.place
-            && ask_at < patience.give_up
+        // The process may be leaving the lock free for other libraries. A task that cannot wait for so long asks at once.
+        if let Some(from) = self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < patience.give_up)
         {
-            client.store.env.sleep_until(ask_at).await;
-            self.now = client.store.env.now();
+            self.client.store.env.sleep_until(from).await;
+            self.now = self.client.store.env.now();
         }
         Ok(None)
     }
 
-    /// Waits for the task's turn, at the latest until `latest`. Returns the hold that the task before has passed on.
-    async fn next_turn(&mut self, latest: Moment) -> Option<Hold> {
-        let (client, request) = (self.client, self.request);
-        if let Stage::Waits { ahead, .. } = self.place.as_ref()?.stage {
-            self.waits(ahead);
+    /// Waits until the task is at the front, at the latest until `latest`. Returns the hold if one was passed on to it.
+    async fn wait_for_front(&mut self, latest: Moment) -> Option<Hold> {
+        let (client, request, position) = (self.client, self.request, self.position.as_mut()?);
+        if let Some(ahead) = position.ahead() {
+            self.report.waiting(ahead);
         }
-        let place = self.place.as_mut()?;
-        let turn = tokio::select! {
+        let next = tokio::select! {
             biased;
-            turn = client.queue.turn(&client.renewals, request, place) => turn,
+            next = client.queue.next(&client.renewals, request, position) => next,
             () = client.store.env.sleep_until(latest.min(self.now + request.queue_ttl)) => None,
             () = client.closed() => None,
         };
         self.now = client.store.env.now();
-        match turn {
-            Some(Turn::Hold(hold)) => return Some(hold),
-            Some(Turn::Ask(Some(open))) => self.asking.insert(open).adopt(request.clone(), self.span.span.clone()),
-            Some(Turn::Ask(None)) => {}
+        match next {
+            Some(Next::Take(hold)) => return Some(hold),
+            Some(Next::Ask(Some(inherited))) => {
+                self.asking.insert(inherited).adopt(request.clone(), self.report.span())
+            }
+            Some(Next::Ask(None)) => {}
             None => client.queue.expire(request.key(), self.now),
         }
         None
     }
 
-    /// Takes the hold that another task of this process had before.
-    async fn take_over(&mut self, hold: Hold) -> HeldLock {
-        let held = self.won(hold, false);
-        // The store's later grants must have later fences.
+    /// Takes a hold that was passed on.
+    async fn take(&mut self, hold: Hold) -> HeldLock {
+        let held = self.acquired(hold, false);
+        // The store's later grants must have later fences, so its clock has to pass this one.
         let ready_at = held.hold.shared.lock_state().fence_is_passed_at();
         self.client.store.env.sleep_until(ready_at).await;
         held
     }
 
-    /// Leaves the queue of this process. The next task goes on with its request.
-    fn leave(&mut self) {
-        if let Some(place) = self.place.take() {
-            let open = self.asking.take_if(|asking| asking.is_open());
-            self.client.queue.leave(&self.client.renewals, self.request.key(), place, open);
+    fn leave_local_queue(&mut self) {
+        if let Some(position) = self.position.take() {
+            let mut unused = self.asking.take_if(|asking| asking.is_open());
+            self.client.queue.leave(&self.client.renewals, self.request.key(), position, &mut unused);
         }
     }
 
-    // -- in the store ----------------------------------------------------------------------------------------------------
+    // -- 3. at the store -------------------------------------------------------------------------------------------------
 
     fn asking(&mut self) -> &mut StoreRequest {
-        let Self { client, request, now, span, asking, .. } = self;
+        let Self { client, request, now, report, asking, .. } = self;
         asking.get_or_insert_with(|| {
-            StoreRequest::new(client.renewals.clone(), Arc::clone(request), *now, span.span.clone()).into()
+            StoreRequest::new(client.renewals.clone(), Arc::clone(request), *now, report.span()).into()
         })
     }
 
-    /// Asks the store once. `None` if the wait ends before the answer.
+    /// Asks the store once.
     ///
     /// # Errors
     ///
     /// Those after which asking again cannot help.
-    async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Option<Answer>> {
+    async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
         let (client, give_up) = (self.client, give_up.max(self.now + Duration::from_millis(1)));
-        let (store, asking) = (&client.store, self.asking());
-        let answer = tokio::select! {
-            biased;
-            answer = asking.ask(&client.admission, if_busy) => Some(answer),
-            () = store.env.sleep_until(give_up), if give_up < NEVER => None,
-        };
-        let (sent, is_sent) = (asking.sent, asking.is_sent());
-        self.now = store.env.now();
-        let answer = answer.transpose().map_err(|error| self.fail(error))?;
-        self.was_busy |= matches!(answer, Some(Answer::Busy { .. }));
-        match &answer {
-            Some(Answer::Granted(_) | Answer::Busy { .. }) => self.outage = None,
-            Some(Answer::Failed(error)) => self.record_outage(sent, error.clone()),
-            None => match is_sent.then(|| store.overdue(sent)).flatten() {
-                Some(error) => self.record_outage(sent, error),
-                None => self.outage = self.outage.take().or_else(|| self.outage_of_the_queue()),
-            },
-        }
+        let answer = self.asking().ask(&client.request_limit, if_busy, give_up).await?;
+        self.now = client.store.env.now();
+        self.was_busy |= matches!(answer, Answer::Busy { .. });
+        self.track_outage(&answer);
         Ok(answer)
     }
 
@@ -266,14 +239,13 @@ impl<'a> Acquisition<'a> {
     /// # Errors
     ///
     /// When the wait is over.
-    async fn rest(&mut self, patience: Patience, retries: &mut RetryTimes) -> Result<()> {
-        let client = self.client;
-        let (env, ask_at) = (&client.store.env, self.asking().rests_until());
-        if let (Some(place), Some(asking)) = (&self.place, &self.asking) {
-            self.client.queue.asks_at(asking, place, ask_at.unwrap_or(self.now), self.outage.as_ref());
+    async fn rest(&mut self, patience: &mut Patience) -> Result<()> {
+        let (client, env) = (self.client, &self.client.store.env);
+        if let (Some(position), Some(asking)) = (&self.position, &self.asking) {
+            client.queue.not_granted(position, asking, asking.rests_until().unwrap_or(self.now), &self.outage);
         }
         self.check(patience)?;
-        let Some(retry_at) = retries.next(self.now) else { return Err(self.give_up()) };
+        let retry_at = patience.next_retry(self.now).ok_or_else(|| self.give_up())?;
         tokio::select! {
             biased;
             () = self.asking().rest(retry_at) => {}
@@ -284,110 +256,103 @@ impl<'a> Acquisition<'a> {
         self.check(patience)
     }
 
-    /// Begins the hold that the store granted.
-    fn granted(&mut self, granted: Granted) -> HeldLock {
+    /// Begins the hold that the store has granted. The renewal task renews it from now on.
+    fn begin_hold(&mut self, granted: Granted) -> HeldLock {
         let hold = self.client.renewals.hold(self.request.terms.clone(), granted);
         self.client.sharing.share(self.request, &hold);
         let notified = self.asking().was_notified;
-        self.won(hold, notified)
-    }
-
-    fn outage_of_the_queue(&self) -> Option<Arc<Outage>> {
-        self.client.queue.outage(self.request.key(), self.place.as_ref()?)
-    }
-
-    /// Adds the failure of a request that was sent then to the outage so far. Another task may have seen it begin.
-    fn record_outage(&mut self, sent: Moment, error: Error) {
-        let outage = self.outage.take().or_else(|| self.outage_of_the_queue());
-        let (since, last) = outage.map_or((sent, sent), |outage| (outage.since, outage.last));
-        let lasted = self.now - since;
-        if lasted >= LONG_OUTAGE && last - since < LONG_OUTAGE {
-            self.report(EventKind::Unavailable { lasted, error: error.to_string() });
-        }
-        self.outage = Some(Arc::new(Outage { since, last: self.now, error }));
+        self.acquired(hold, notified)
     }
 
     // -- the end ---------------------------------------------------------------------------------------------------------
 
     /// Ends the acquisition with a hold, which the store granted, or another task passed on or shares.
-    fn won(&mut self, hold: Hold, notified: bool) -> HeldLock {
-        self.end(EventKind::Acquired { fence: hold.fence, waited: self.now - self.begun, notified });
-        hold.shared.begin_span(|| self.span.hold(self.request.key(), self.request.terms.permits, hold.fence));
-        let number =
-            self.place.take_if(|place| self.client.queue.holds(self.request, place, &hold)).map(|place| place.number);
-        HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, number)
+    fn acquired(&mut self, hold: Hold, notified: bool) -> HeldLock {
+        self.report.acquired(&hold, notified, self.now);
+        let task = self.position.take().and_then(|position| {
+            let mut unused = self.asking.take_if(|asking| asking.is_open());
+            self.client.queue.granted(position, self.request, &hold, &mut unused, self.now)
+        });
+        HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task)
     }
 
-    /// # Errors
-    ///
-    /// When the time for the wait has passed, or the store has failed for too long.
-    fn check(&mut self, patience: Patience) -> Result<()> {
-        let lasted = self.outage.as_ref().map_or(Duration::ZERO, |outage| self.now - outage.since);
-        let is_over = self.now >= patience.give_up || patience.outage.is_some_and(|longest| lasted >= longest);
-        if is_over { Err(self.give_up()) } else { Ok(()) }
+    fn check(&self, patience: &Patience) -> Result<()> {
+        if patience.is_over(&self.outage, self.now) { Err(self.give_up()) } else { Ok(()) }
     }
 
-    /// Ends the wait: the lock was busy, the time was too short for an answer, or the store failed in the end.
-    fn give_up(&mut self) -> Error {
-        let whole_ms = |time: Duration| Duration::from_millis(time.as_millis() as u64);
+    fn give_up(&self) -> Error {
         let key = self.request.key();
-        let Some(Outage { since, error, .. }) = self.outage.as_deref() else {
-            let waited = whole_ms(self.now - self.begun);
-            let message =
-                match self.was_busy || self.place.as_ref().is_some_and(|place| self.client.queue.is_busy(key, place)) {
-                    true => format!("the lock {key:?} was busy for all of {waited:?}"),
-                    false => format!(
-                        "the lock {key:?} may be free, but the store had not answered after {waited:?}. Allow more time"
-                    ),
-                };
-            return self.fail(Error::new(ErrorKind::Timeout, message));
-        };
-        let lasted = whole_ms(self.now - *since);
-        let message =
-            format!("the lock {key:?} could not be taken, because the store has failed for {lasted:?}: {error}");
-        self.fail(Error::with_source(ErrorKind::Unavailable, message, error.clone()))
+        let is_behind_a_holder =
+            self.position.as_ref().is_some_and(|position| self.client.queue.is_busy(key, position));
+        gave_up(key, self.now - self.report.begun, self.outage.lasted(self.now), self.was_busy || is_behind_a_holder)
     }
 
-    /// Ends the acquisition with an error.
-    fn fail(&mut self, error: Error) -> Error {
-        self.end(EventKind::NotAcquired { waited: self.waited(), error: Some(error.kind()) });
-        error
+    // -- special cases, which an ordinary wait does not need -------------------------------------------------------------
+
+    /// Owners and last retries: asks the store although the task is not at the front.
+    ///
+    /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it. A task whose
+    /// retries are used up asks once before it gives up.
+    async fn ask_early(&mut self, give_up: Moment, goes_on: bool) -> Result<Option<HeldLock>> {
+        match self.ask(IfBusy::Leave, give_up).await? {
+            Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
+            // The store would queue this request ahead of all others, as it does if the owner reads and now wants to write. So the
+            // task does not wait in the local queue either.
+            Answer::Busy { ahead: 0 } if goes_on => self.leave_local_queue(),
+            _ => {}
+        }
+        Ok(None)
     }
 
-    /// Reports once that it waits.
-    fn waits(&mut self, ahead: u32) {
-        if std::mem::replace(&mut self.reported, Reported::Waiting) == Reported::Nothing {
-            self.count_waiting(1);
-            self.report(EventKind::Waiting { ahead });
+    /// `keep_for`: takes the hold that this process keeps, if there is one.
+    async fn take_kept_hold(&mut self) -> Option<HeldLock> {
+        let position = self.position.as_mut().filter(|position| position.is_offered_a_hold())?;
+        match Box::pin(self.client.queue.next(&self.client.renewals, self.request, position)).await? {
+            Next::Take(hold) => Some(self.take(hold).await),
+            Next::Ask(_) => None,
         }
     }
 
-    fn end(&mut self, event: EventKind) {
-        if std::mem::replace(&mut self.reported, Reported::Over) == Reported::Waiting {
-            self.count_waiting(-1);
+    /// `keep_for`: another process might just be keeping the lock. The store has notified it that we want the lock.
+    async fn ask_again_for_kept_lock(&mut self) -> Result<Answer> {
+        self.client.store.env.sleep(KEPT_PAUSE).await;
+        self.ask(IfBusy::Leave, NEVER).await
+    }
+
+    /// Outages: notes whether the store has answered.
+    fn track_outage(&mut self, answer: &Answer) {
+        if matches!(answer, Answer::Granted(_) | Answer::Busy { .. }) {
+            self.outage = Outage::default();
+            return;
         }
-        self.report(event);
+        self.outage.inherit(self.outage_of_the_front());
+        let sent = self.asking().sent;
+        if let Answer::Failed(error) = answer
+            && let Some(event) = self.outage.add(error, sent, self.now)
+        {
+            self.report.event(event);
+        }
     }
 
-    fn count_waiting(&self, change: i64) {
-        self.client.store.telemetry.add(self.request.key(), self.request.terms.permits, Gauge::Waiting, change);
+    /// Outages: a task that does not ask the store fails if the tasks at the front have failed for longer than one request may take.
+    fn check_store_works(&self) -> Result<()> {
+        match self.outage_of_the_front().lasted(self.now) {
+            Some((lasted, error)) if lasted >= self.request.terms.op_timeout => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 
-    fn report(&self, event: EventKind) {
-        let telemetry = &self.client.store.telemetry;
-        telemetry.report(self.request.key(), self.request.terms.permits, &self.span.span, event);
-    }
-
-    fn waited(&self) -> Duration {
-        self.client.store.env.now() - self.begun
+    fn outage_of_the_front(&self) -> Outage {
+        self.position
+            .as_ref()
+            .map(|position| self.client.queue.outage(self.request.key(), position))
+            .unwrap_or_default()
     }
 }
 
 impl Drop for Acquisition<'_> {
     fn drop(&mut self) {
-        if self.reported != Reported::Over {
-            self.end(EventKind::Cancelled { waited: self.waited() });
-        }
-        self.leave();
+        self.report.dropped();
+        self.leave_local_queue();
     }
 }

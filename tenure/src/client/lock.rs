@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tracing::Instrument;
 
 use self::fallback::{Handler, fall_back};
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
-use crate::acquire::request::{Queueing, Request};
-use crate::acquire::wait::{Acquisition, LONG_OUTAGE, Patience};
+use crate::acquire::outage::LONG_OUTAGE;
+use crate::acquire::request::Request;
+use crate::acquire::wait;
 use crate::base::env::Moment;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
@@ -126,20 +126,14 @@ impl Lock {
     }
 
     /// Waits for the lock without asking the fallback handler.
-    pub(crate) async fn wait(&self, give_up: Moment) -> Result<HeldLock> {
-        self.client.check_open()?;
-        let outage = self.fallback.as_ref().map(|_| self.request.terms.ttl.max(LONG_OUTAGE));
-        let mut acquisition = Acquisition::new(&self.client, &self.request);
-        let span = acquisition.span.span.clone();
-        acquisition.wait(Patience { give_up, outage }).instrument(span).await
+    pub(crate) fn wait(&self, give_up: Moment) -> impl Future<Output = Result<HeldLock>> {
+        let longest_outage = self.fallback.as_ref().map(|_| self.request.terms.ttl.max(LONG_OUTAGE));
+        wait::wait(&self.client, &self.request, give_up, longest_outage)
     }
 
     /// Tries once without asking the fallback handler.
-    pub(crate) async fn try_once(&self) -> Result<Option<HeldLock>> {
-        self.client.check_open()?;
-        let mut acquisition = Acquisition::new(&self.client, &self.request);
-        let span = acquisition.span.span.clone();
-        acquisition.try_lock().instrument(span).await
+    pub(crate) fn try_once(&self) -> impl Future<Output = Result<Option<HeldLock>>> {
+        wait::try_lock(&self.client, &self.request)
     }
 
     /// Waits until the lock is granted as a [`Lease`], for a term of 10 ms to 7 days. [`Wait::timeout`] limits the wait.
@@ -182,8 +176,8 @@ impl Lock {
         let (max_hold, renewal, keep_for) = (None, Renewal::Off, Duration::ZERO);
         let terms = Terms { ttl: term, max_hold, renewal, keep_for, ..(*self.request.terms).clone() };
         let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
-        let queueing = if self.request.queueing == Queueing::PassOn { Queueing::On } else { self.request.queueing };
-        let request = Request { terms: terms.into(), owner: Some(owner), queueing, ..(*self.request).clone() };
+        let request =
+            Request { terms: terms.into(), owner: Some(owner), may_pass_on: false, ..(*self.request).clone() };
         Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None })
     }
 
@@ -321,15 +315,10 @@ impl LockBuilder {
         }
         let owner = owner.or_else(|| options.reentrant.map(|_| random_owner(&client)));
         let capabilities = client.store.inner.capabilities();
-        let is_mutex = permits == Permits::EXCLUSIVE && options.retries.is_none();
-        let queueing = match &owner {
-            _ if !options.local_queue => Queueing::Off,
-            Some(_) => Queueing::Owner,
-            None if is_mutex && capabilities.queue && capabilities.fence => Queueing::PassOn,
-            None => Queueing::On,
-        };
+        let is_plain_mutex = permits == Permits::EXCLUSIVE && owner.is_none() && options.retries.is_none();
+        let may_pass_on = is_plain_mutex && options.local_queue && capabilities.queue && capabilities.fence;
         // Other holds are never kept, and need their whole ttl from the start.
-        let may_keep = queueing == Queueing::PassOn && options.renewal != Renewal::Off;
+        let may_keep = may_pass_on && options.renewal != Renewal::Off;
         let terms = Terms {
             key,
             permits,
@@ -350,7 +339,8 @@ impl LockBuilder {
             },
             queue_ttl: options.queue_ttl,
             retries: options.retries.clone(),
-            queueing,
+            local_queue: options.local_queue,
+            may_pass_on,
             may_be_kept: !options.keep_for.is_zero(),
         };
         Ok(Lock { client, request: request.into(), fallback: options.fallback.clone() })

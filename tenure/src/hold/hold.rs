@@ -8,8 +8,14 @@
 //!             the next one succeeded
 //! ```
 //!
-//! A hold survives being passed on to another task of this process. Its fence rises, and each [`Hold`] with an earlier fence
-//! is over.
+//! A hold is *certain* until its deadline, which is a little earlier than its expiry in the store. A hold that is not certain is lost.
+//!
+//! Three more words describe what happens to the hold of a mutex when its task has finished:
+//!
+//! * It is *passed on* if the next task of this process gets it without the store. Its fence rises, and each [`Hold`] with an earlier
+//!   fence is over.
+//! * It is *kept* if no task waits, and the option `keep_for` lets the process have it ready for a later task.
+//! * It is *wanted* once another process has asked for the lock. A wanted hold is neither passed on nor kept, but released.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -26,7 +32,7 @@ use crate::base::sync::{Mutex, MutexGuard, Notify};
 use crate::record::{Micros, Permits, Reply, RequestId};
 use crate::telemetry::span::{self, HoldSpan};
 
-/// How a hold stands.
+/// The state of a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HoldState {
@@ -98,7 +104,7 @@ pub(crate) struct State {
     /// How many renewals may still reach the store.
     pub(crate) renewals: u32,
     pub(crate) user: User,
-    /// Its place in the schedule.
+    /// When the schedule has the renewal task look at it.
     pub(crate) look_at: Moment,
     /// Counts the renewals that failed in a row.
     pub(crate) backoff: Backoff,
@@ -154,7 +160,7 @@ pub(crate) enum End {
     Lost(Loss),
 }
 
-/// The store's clock when it last told it.
+/// A reading of the store's clock, from its latest reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contact {
     pub(crate) now: Micros,
@@ -169,7 +175,7 @@ pub(crate) struct Granted {
     pub(crate) now: Moment,
     pub(crate) deadline: Moment,
     pub(crate) ambiguous: bool,
-    /// `None` if the store did not tell its time.
+    /// `None` if the reply did not have the store's time.
     pub(crate) contact: Option<Contact>,
     /// Others are queued in the store.
     pub(crate) is_wanted: bool,
@@ -181,17 +187,17 @@ pub(crate) const TTL: (Duration, Duration) = (Duration::from_millis(10), Duratio
 
 /// How long the tasks of a process may pass a lock on, if the store notifies the holder that others want it. Programs without
 /// tenure take the same locks by polling, and nobody notifies of them.
-pub(crate) const LOCAL_TURN: Duration = Duration::from_secs(5);
+pub(crate) const LONGEST_PASSING: Duration = Duration::from_secs(5);
 /// The same if the store has no such notifications.
-pub(crate) const UNNOTIFIED_TURN: Duration = Duration::from_millis(100);
+pub(crate) const LONGEST_UNNOTIFIED_PASSING: Duration = Duration::from_millis(100);
 
 /// How far the fence may be ahead of the store's clock when a hold is passed on, in microseconds: the next task waits until the
 /// clock has passed it. It is further ahead if that clock was set back.
 const EARLY: Micros = 3_000;
 
 impl Hold {
-    /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `turn`.
-    pub(crate) fn new(terms: Arc<Terms>, granted: Granted, estimate: Estimate, serial: u64, turn: Duration) -> Self {
+    /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `passing`.
+    pub(crate) fn new(terms: Arc<Terms>, granted: Granted, estimate: Estimate, serial: u64, passing: Duration) -> Self {
         let Granted { id, fence, now, deadline, ambiguous, contact, is_wanted } = granted;
         let mut state = State {
             fence,
@@ -216,7 +222,7 @@ impl Hold {
         }
         let (state, changed) = (Mutex::new(state), Notify::new());
         let shared =
-            SharedHold { terms, id, granted: fence, ambiguous, serial, pass_until: now + turn, state, changed };
+            SharedHold { terms, id, granted: fence, ambiguous, serial, pass_until: now + passing, state, changed };
         Self { shared: shared.into(), fence, since: now }
     }
 
@@ -290,7 +296,7 @@ impl SharedHold {
     }
 
     /// Whether this process has had the lock for so long that others should have a chance.
-    pub(crate) fn is_turn_over(&self, now: Moment) -> bool {
+    pub(crate) fn has_been_passed_on_for_long(&self, now: Moment) -> bool {
         now >= self.pass_until
     }
 
@@ -447,7 +453,7 @@ impl Contact {
         (reply.now > 0).then_some(Self { now: reply.now, at })
     }
 
-    /// The store's clock is at least there at `now`.
+    /// The earliest time that the store's clock can show at `now`.
     pub(crate) fn clock(&self, now: Moment) -> Micros {
         // Two clocks may drift apart by a hundredth. A store may count in milliseconds.
         let since = now - self.at;

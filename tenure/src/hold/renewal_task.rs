@@ -10,6 +10,7 @@
 //! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards are gone and
 //! everything is released. If its runtime ends before, the next hold starts it again in another runtime.
 
+mod keeping;
 mod passing;
 pub(crate) mod pending_release;
 mod releasing;
@@ -36,7 +37,9 @@ use self::schedule::{Schedule, Work};
 use crate::base::env::{self, Moment};
 use crate::base::loss::Loss;
 use crate::base::sync::{Mutex, MutexGuard, Notify};
-use crate::hold::hold::{End, Granted, Hold, LOCAL_TURN, NEVER, SharedHold, State, Terms, UNNOTIFIED_TURN};
+use crate::hold::hold::{
+    End, Granted, Hold, LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING, NEVER, SharedHold, State, Terms,
+};
 use crate::record::RequestId;
 use crate::store::HoldListener;
 use crate::store::client_store::ClientStore;
@@ -79,10 +82,17 @@ impl RenewalTask {
     pub(crate) fn new(store: Arc<ClientStore>, on_end: Arc<dyn OnEnd>) -> Arc<Self> {
         Arc::new_cyclic(|task: &Weak<Self>| {
             let notifies_holders = store.inner.listen(task.clone());
-            let (schedule, wake, all_released) = (Mutex::default(), Notify::new(), Notify::new());
-            let wanted_early = Mutex::new(None);
-            let (is_closed, releasing) = (AtomicBool::new(false), Arc::default());
-            Self { store, schedule, wake, notifies_holders, wanted_early, is_closed, all_released, releasing, on_end }
+            Self {
+                store,
+                schedule: Mutex::default(),
+                wake: Notify::new(),
+                notifies_holders,
+                wanted_early: Mutex::new(None),
+                is_closed: AtomicBool::new(false),
+                all_released: Notify::new(),
+                releasing: Arc::default(),
+                on_end,
+            }
         })
     }
 
@@ -90,9 +100,9 @@ impl RenewalTask {
     pub(crate) fn hold(self: &Arc<Self>, terms: Arc<Terms>, granted: Granted) -> Hold {
         let estimate = self.store.health.estimate();
         let mut schedule = self.schedule();
-        let turn = if self.notifies_holders { LOCAL_TURN } else { UNNOTIFIED_TURN };
+        let passing = if self.notifies_holders { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
         let is_wanted = self.wanted_early().take_if(|id| *id == granted.id).is_some() || granted.is_wanted;
-        let hold = Hold::new(terms, Granted { is_wanted, ..granted }, estimate, schedule.next_serial(), turn);
+        let hold = Hold::new(terms, Granted { is_wanted, ..granted }, estimate, schedule.next_serial(), passing);
         let due = schedule.add(&hold.shared);
         self.wake_at(schedule, due);
         self.count(&hold.shared, 1);
@@ -221,7 +231,7 @@ impl RenewalTask {
         }
     }
 
-    /// Releases in the background, until that is certain or everything has expired by itself.
+    /// Releases in the background, until the store has answered or the hold has expired.
     ///
     /// It is sent before this returns, unless many are under way. So the lock is free also if the caller then blocks its thread.
     pub(crate) fn release(self: &Arc<Self>, mut release: PendingRelease) {

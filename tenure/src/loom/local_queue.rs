@@ -12,7 +12,7 @@ use std::task::Poll;
 use loom::future::block_on;
 use loom::thread;
 
-use super::{Place, Turn};
+use super::{Next, Position};
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
@@ -26,24 +26,24 @@ use crate::world::World;
 struct Task {
     client: Arc<ClientCore>,
     request: Arc<Request>,
-    place: Option<Place>,
+    position: Option<Position>,
 }
 
 impl Task {
     fn join(world: &World) -> Self {
         let (client, request) = (world.client().clone(), world.request().clone());
-        let place = Some(client.queue.join(&request, world.now()));
-        Self { client, request, place }
+        let position = Some(client.queue.join(&request, world.now()));
+        Self { client, request, position }
     }
 
-    async fn turn(&mut self) -> Turn {
-        let (client, place) = (&self.client, self.place.as_mut().unwrap());
-        while !place.is_at_front() {
-            if let Some(turn) = client.queue.turn(&client.renewals, &self.request, place).await {
+    async fn turn(&mut self) -> Next {
+        let (client, position) = (&self.client, self.position.as_mut().unwrap());
+        while position.asks_from().is_none() {
+            if let Some(turn) = client.queue.next(&client.renewals, &self.request, position).await {
                 return turn;
             }
         }
-        Turn::Ask(None)
+        Next::Ask(None)
     }
 
     /// Whether it has its turn, without waiting for it.
@@ -57,17 +57,17 @@ impl Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        self.client.queue.leave(&self.client.renewals, self.request.key(), self.place.take().unwrap(), None);
+        self.client.queue.leave(&self.client.renewals, self.request.key(), self.position.take().unwrap(), &mut None);
     }
 }
 
 /// A lock that is held by the task at the front.
 fn held(world: &World) -> HeldLock {
     let (client, hold) = (world.client(), world.hold(world.request()));
-    let place = client.queue.join(world.request(), world.now());
-    assert!(place.is_at_front());
-    client.queue.holds(world.request(), &place, &hold);
-    HeldLock::new(client.clone(), None, hold, Some(place.number))
+    let position = client.queue.join(world.request(), world.now());
+    assert!(position.asks_from().is_some());
+    let task = client.queue.granted(position, world.request(), &hold, &mut None, world.now());
+    HeldLock::new(client.clone(), None, hold, task)
 }
 
 fn is_empty(world: &World) -> bool {
@@ -84,7 +84,7 @@ fn model_a_task_that_joins_while_the_front_leaves_gets_its_turn() {
         let front = Task::join(world);
         let leaving = thread::spawn(move || drop(front));
         let mut task = Task::join(world);
-        assert!(matches!(block_on(task.turn()), Turn::Ask(_)));
+        assert!(matches!(block_on(task.turn()), Next::Ask(_)));
         leaving.join().unwrap();
         drop(task);
         assert!(is_empty(world));
@@ -101,8 +101,8 @@ fn model_a_task_that_leaves_passes_its_turn_on() {
         release.join().unwrap();
         leaving.join().unwrap();
         match turn {
-            Turn::Hold(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
-            Turn::Ask(_) => assert_eq!(world.pending_releases(), 1),
+            Next::Take(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
+            Next::Ask(_) => assert_eq!(world.pending_releases(), 1),
         }
         drop(third);
         assert!(is_empty(world));
@@ -119,8 +119,8 @@ fn model_a_hold_that_was_passed_on_is_accepted_or_released() {
         let turn = block_on(next.turn());
         too_late.join().unwrap();
         match turn {
-            Turn::Hold(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
-            Turn::Ask(_) => assert_eq!(world.pending_releases(), 1),
+            Next::Take(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
+            Next::Ask(_) => assert_eq!(world.pending_releases(), 1),
         }
         drop(next);
         assert!(is_empty(world));
@@ -138,8 +138,8 @@ fn model_a_hold_whose_next_task_leaves_is_passed_on_or_released_once() {
         let turn = block_on(behind.turn());
         too_late.join().unwrap();
         match turn {
-            Turn::Hold(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
-            Turn::Ask(_) => assert_eq!(world.pending_releases(), 1),
+            Next::Take(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
+            Next::Ask(_) => assert_eq!(world.pending_releases(), 1),
         }
         drop(behind);
         assert!(is_empty(world));
@@ -164,7 +164,7 @@ fn model_only_one_task_has_the_turn_to_ask() {
             }
             drop(third);
         });
-        assert!(matches!(block_on(second.turn()), Turn::Ask(_)));
+        assert!(matches!(block_on(second.turn()), Next::Ask(_)));
         assert_eq!(at_front.fetch_add(1, SeqCst), 0, "two are at the front");
         impatient.join().unwrap();
     });
@@ -184,7 +184,7 @@ fn model_a_task_that_gets_a_lost_hold_learns_of_the_loss() {
         let turn = block_on(next.turn());
         renewal.join().unwrap();
         release.join().unwrap();
-        if let Turn::Hold(hold) = turn {
+        if let Next::Take(hold) = turn {
             assert_eq!(hold.end(), Some(End::Lost(Loss::Gone)));
         }
     });

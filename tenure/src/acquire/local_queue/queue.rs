@@ -1,186 +1,221 @@
-//! One local queue: the tasks at its front, and those behind them.
+//! One local queue as a state machine: an [`Event`] goes in, and [`Action`]s come out. It has no channels, and reads no clock.
+//!
+//! The *front* is the few tasks that deal with the store. All other tasks wait behind them, in the order in which they came.
+//!
+//! ```text
+//!               Joined, and the front has room
+//!      ┌───────────────────────────────────────────────┐
+//!      │       ┌─────────┐   the front has room    ┌────▼───┐   Granted    ┌─────────┐   PassedOn    ┌──────┐
+//!   ───┴──────▶│ waiting │────────────────────────▶│ asking │─────────────▶│ holding │──────────────▶│ kept │
+//!    Joined    └────┬────┘      Action::Ask        └────────┘  (a mutex)   └────▲────┘               └──┬───┘
+//!                   │                                                           │     Action::Take      │
+//!                   └───────────────────────────────────────────────────────────┴───────────────────────┘
+//!                                                                    the first task that waits or joins takes a kept hold
+//!
+//!   waiting  ends with Left
+//!   asking   ends with Left, with Granted if the lock is no mutex, and with TimePassed if the task was silent for too long
+//!   holding  ends with Left and HoldEnded
+//!   kept     ends with HoldEnded
+//! ```
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::OccupiedEntry;
-use std::sync::Arc;
+use std::time::Duration;
 
-use smallvec::SmallVec;
-use tokio::sync::oneshot;
+use smallvec::{SmallVec, smallvec};
 
-use crate::acquire::request::Request;
-use crate::acquire::sharing::FEW_READERS;
-use crate::acquire::store_request::StoreRequest;
 use crate::base::env::Moment;
-use crate::base::error::Error;
-use crate::hold::hold::{Hold, SharedHold};
-use crate::record::Permits;
 
-/// How many tasks of [`Lane::Others`] ask the store at once while the lock is busy. More waiters in the store make each of its
-/// operations dearer.
+/// The width of the front while the lock is busy. More waiters in the store would make each of its operations dearer.
 const NARROW: u32 = 4;
-/// After a grant with nobody queued in the store, as many tasks ask as the lock has room for, up to this number. So a crowd gets a
-/// free lock in a few round trips.
-const OPEN: u32 = 256;
+/// The greatest width of an open front.
+const WIDEST: u32 = 256;
 
-/// A lock has up to two local queues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
-    /// Exclusive requests with the same options. One task is at the front. It stays there while it holds the lock, and may pass
-    /// its hold on.
-    Mutex,
-    /// All other requests. Several tasks are at the front, and each leaves with its grant.
-    Others,
+/// The number of a task. A task that came later has a higher one.
+pub(super) type Task = u64;
+
+/// The tasks of one process that want the same lock. `H` stands for a hold, which the queue only hands from task to task.
+#[derive(Debug)]
+pub(super) struct Queue<H> {
+    /// A mutex has one task at the front, which stays there while it holds the lock. Any other task leaves with its grant.
+    is_mutex: bool,
+    width: Width,
+    front: SmallVec<[Front<H>; 1]>,
+    /// With the time within which each task has to accept an action.
+    waiting: BTreeMap<Task, Duration>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Width {
+    Narrow,
+    /// The store's queue was empty at the last grant. So as many tasks ask as the lock has room for, and a crowd gets a free lock in
+    /// a few round trips.
+    Open(u32),
 }
 
 #[derive(Debug)]
-pub(super) struct Queue {
-    lane: Lane,
-    /// How many tasks may be at the front.
-    width: u32,
-    /// The store has queued a request, and not granted one since that found the queue empty.
-    was_busy: bool,
-    /// The request of its first task.
-    pub(super) request: Arc<Request>,
-    pub(super) front: SmallVec<[Front; 1]>,
-    /// By their numbers.
-    pub(super) waiting: BTreeMap<u64, Waiter>,
-    /// Since when the tasks of this process have had the lock without a pause.
-    pub(super) busy_since: Moment,
-    /// Until then no task asks the store, so that others can take the lock.
-    pub(super) free_until: Moment,
-    pub(super) outage: Option<Arc<Outage>>,
+enum Front<H> {
+    Asking { task: Task, until: Moment },
+    Holding { task: Task, hold: H },
+    Kept(H),
 }
 
+/// `until` is the time by which a task has to be heard of again, because its future might never be polled again.
 #[derive(Debug)]
-pub(super) enum Front {
-    /// The task asks the store. It counts as abandoned if it does not ask again by `until`.
-    Asks { number: u64, until: Moment },
-    /// The task has this hold, or was offered it.
-    Holds { number: u64, hold: Arc<SharedHold> },
-    /// The process keeps this hold for its next task.
-    Kept(Arc<SharedHold>),
+pub(super) enum Event<H> {
+    /// A task wants the lock. `until` applies if it may ask the store at once.
+    Joined {
+        task: Task,
+        accepts_within: Duration,
+        until: Moment,
+    },
+    /// A task has accepted [`Action::Ask`].
+    Accepted {
+        task: Task,
+        until: Moment,
+    },
+    /// A task did not get the lock, and will ask again.
+    NotGranted {
+        task: Task,
+        until: Moment,
+    },
+    /// A task got the lock. If nobody is queued in the store, `room` says how many such tasks can hold the lock together.
+    Granted {
+        task: Task,
+        hold: H,
+        room: Option<u32>,
+    },
+    /// The holder of a mutex has finished, and the next task of this process may have its hold.
+    PassedOn(H),
+    /// A task gave up, or released the lock in the store.
+    Left(Task),
+    /// The hold at the front was lost, or no task accepted it in time.
+    HoldEnded,
+    TimePassed,
 }
 
-#[derive(Debug)]
-pub(super) struct Waiter {
-    pub(super) request: Arc<Request>,
-    pub(super) turn: oneshot::Sender<Turn>,
+/// What a task does when it reaches the front.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action<H> {
+    /// It asks the store.
+    Ask(Task),
+    /// It takes the hold of an earlier task.
+    Take(Task, H),
 }
 
-/// What a task gets when it is next.
-#[derive(Debug)]
-pub(crate) enum Turn {
-    /// It asks the store, and goes on with the request of the task before, if there is one.
-    Ask(Option<Box<StoreRequest>>),
-    /// It gets the hold of the task before.
-    Hold(Hold),
-}
-
-/// Since when the store has failed the requests for a lock, and how.
-#[derive(Clone, Debug)]
-pub(crate) struct Outage {
-    pub(crate) since: Moment,
-    /// When the last request failed.
-    pub(crate) last: Moment,
-    pub(crate) error: Error,
-}
-
-impl Queue {
-    pub(super) fn new(lane: Lane, request: Arc<Request>, now: Moment) -> Self {
-        let width = if lane == Lane::Mutex { 1 } else { NARROW };
-        let (front, waiting) = (SmallVec::new(), BTreeMap::new());
-        let free_until = Moment::default();
-        Self { lane, width, was_busy: false, request, front, waiting, busy_since: now, free_until, outage: None }
+impl<H: Clone> Queue<H> {
+    pub(super) fn new(is_mutex: bool) -> Self {
+        Self { is_mutex, width: Width::Narrow, front: SmallVec::new(), waiting: BTreeMap::new() }
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.front.len() < self.width as usize
-    }
-
-    pub(super) fn is_at_front(&self, number: u64) -> bool {
-        self.front.iter().any(|front| front.is(number))
-    }
-
-    pub(super) fn front_of(&mut self, number: u64) -> Option<&mut Front> {
-        self.front.iter_mut().find(|front| front.is(number))
-    }
-
-    /// A task got the lock.
-    pub(super) fn holds(&mut self, number: u64, request: &Request, hold: &Hold) {
-        self.outage = None;
-        match (self.lane, self.front_of(number)) {
-            (Lane::Mutex, Some(front)) => *front = Front::Holds { number, hold: hold.shared.clone() },
-            (Lane::Others, Some(_)) if !hold.shared.lock_state().is_wanted => {
-                (self.width, self.was_busy) = (open_width(request), false);
+    /// Changes the queue. Returns the actions of the tasks that reach the front.
+    pub(super) fn handle(&mut self, event: Event<H>, now: Moment) -> SmallVec<[Action<H>; 1]> {
+        match event {
+            Event::Joined { task, until, .. } if self.has_room() => {
+                self.front.push(Front::Asking { task, until });
+                return smallvec![Action::Ask(task)];
             }
-            _ => {}
+            Event::Joined { task, accepts_within, .. } => _ = self.waiting.insert(task, accepts_within),
+            Event::Accepted { task, until } => self.set(task, Front::Asking { task, until }),
+            Event::NotGranted { task, until } if self.is_at_front(task) => {
+                self.set(task, Front::Asking { task, until });
+                self.width = Width::Narrow;
+            }
+            Event::NotGranted { .. } => {}
+            Event::Granted { task, hold, .. } if self.is_mutex => self.set(task, Front::Holding { task, hold }),
+            Event::Granted { task, room, .. } => {
+                self.width = room.filter(|_| self.is_at_front(task)).map_or(self.width, Width::Open);
+                self.remove(task);
+            }
+            Event::PassedOn(hold) => self.front = smallvec![Front::Kept(hold)],
+            Event::Left(task) => self.remove(task),
+            Event::HoldEnded => self.front.retain(|front| front.hold().is_none()),
+            Event::TimePassed => {
+                self.front.retain(|front| !matches!(front, Front::Asking { until, .. } if *until <= now))
+            }
         }
+        self.advance(now)
     }
 
-    /// A task did not get the lock: the store has queued its request, or has that outage, or has not answered in time.
-    pub(super) fn not_granted(&mut self, is_queued: bool, outage: Option<Arc<Outage>>) {
-        self.width = self.width.min(NARROW);
-        self.was_busy |= is_queued;
-        self.outage = outage;
-    }
-
-    /// Whether its tasks wait for another holder, and not only for the store's answers.
-    pub(super) fn is_busy(&self) -> bool {
-        self.was_busy || self.front.iter().any(|front| front.hold().is_some())
-    }
-
-    pub(super) fn remove(&mut self, number: u64) {
-        self.front.retain(|front| !front.is(number));
-        self.waiting.remove(&number);
-    }
-
-    /// The first waiter that has not gone away.
-    pub(super) fn next_waiter(&mut self) -> Option<OccupiedEntry<'_, u64, Waiter>> {
-        while let Some(gone) = self.waiting.first_entry().filter(|next| next.get().turn.is_closed()) {
-            gone.remove();
-        }
-        self.waiting.first_entry()
-    }
-
-    /// Sends the next tasks to the front while it has room. The first that asks for the same takes the `open` request.
-    pub(super) fn advance(&mut self, now: Moment, open: &mut Option<Box<StoreRequest>>) {
-        while self.has_room()
-            && let Some((number, Waiter { request, turn })) = self.waiting.pop_first()
+    /// Moves the next tasks to the front.
+    fn advance(&mut self, now: Moment) -> SmallVec<[Action<H>; 1]> {
+        if let [Front::Kept(hold)] = &self.front[..]
+            && let Some((task, _)) = self.waiting.pop_first()
         {
-            match turn.send(Turn::Ask(open.take_if(|open| open.request.asks_the_same(&request)))) {
-                Ok(()) => self.front.push(Front::Asks { number, until: now + request.queue_ttl }),
-                Err(Turn::Ask(Some(unclaimed))) => *open = Some(unclaimed),
-                Err(_) => {}
-            }
+            let hold = hold.clone();
+            self.front[0] = Front::Holding { task, hold: hold.clone() };
+            return smallvec![Action::Take(task, hold)];
+        }
+        let mut actions = SmallVec::new();
+        while self.has_room()
+            && let Some((task, accepts_within)) = self.waiting.pop_first()
+        {
+            self.front.push(Front::Asking { task, until: now + accepts_within });
+            actions.push(Action::Ask(task));
+        }
+        actions
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.front.is_empty()
+    }
+
+    pub(super) fn is_at_front(&self, task: Task) -> bool {
+        self.front.iter().any(|front| front.is_of(task))
+    }
+
+    /// How many tasks wait behind the front.
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// The time within which the first waiting task has to accept a hold; `None` if no task waits.
+    pub(super) fn next_accepts_within(&self) -> Option<Duration> {
+        self.waiting.values().next().copied()
+    }
+
+    /// The hold at the front, which a task has or the process keeps.
+    pub(super) fn hold(&self) -> Option<&H> {
+        self.front.first()?.hold()
+    }
+
+    pub(super) fn is_kept(&self) -> bool {
+        matches!(self.front[..], [Front::Kept(_)])
+    }
+
+    fn has_room(&self) -> bool {
+        let width = match self.width {
+            _ if self.is_mutex => 1,
+            Width::Narrow => NARROW,
+            Width::Open(room) => room.clamp(NARROW, WIDEST),
+        };
+        self.front.len() < width as usize
+    }
+
+    /// Changes the state of a task, unless it has lost its position at the front.
+    fn set(&mut self, task: Task, state: Front<H>) {
+        if let Some(front) = self.front.iter_mut().find(|front| front.is_of(task)) {
+            *front = state;
         }
     }
+
+    fn remove(&mut self, task: Task) {
+        self.front.retain(|front| !front.is_of(task));
+        self.waiting.remove(&task);
+    }
 }
 
-fn open_width(request: &Request) -> u32 {
-    let permits = request.terms.permits;
-    // Further readers share the holds of the first ones.
-    let share_holds = permits == Permits::SHARED && request.owner.is_none() && request.can_be_shared();
-    let room = if share_holds { FEW_READERS as u32 } else { permits.limit() / permits.count() };
-    room.clamp(NARROW, OPEN)
-}
-
-impl Front {
-    fn is(&self, task: u64) -> bool {
-        matches!(self, Self::Asks { number, .. } | Self::Holds { number, .. } if *number == task)
+impl<H> Front<H> {
+    fn is_of(&self, other: Task) -> bool {
+        matches!(self, Self::Asking { task, .. } | Self::Holding { task, .. } if *task == other)
     }
 
-    pub(super) fn hold(&self) -> Option<&Arc<SharedHold>> {
+    fn hold(&self) -> Option<&H> {
         match self {
-            Self::Asks { .. } => None,
-            Self::Holds { hold, .. } | Self::Kept(hold) => Some(hold),
-        }
-    }
-
-    /// Until when it may stay at the front.
-    pub(super) fn until(&self) -> Moment {
-        match self {
-            Self::Asks { until, .. } => *until,
-            Self::Holds { hold, .. } | Self::Kept(hold) => hold.lock_state().deadline,
+            Self::Asking { .. } => None,
+            Self::Holding { hold, .. } | Self::Kept(hold) => Some(hold),
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

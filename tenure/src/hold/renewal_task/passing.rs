@@ -1,4 +1,4 @@
-//! A hold between two tasks of this process: passed on or kept, and then accepted or declined.
+//! A hold between two tasks of this process: passed on, and then accepted or declined.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,36 +15,24 @@ use crate::telemetry::event::EventKind;
 const PASSES_IN_ETCD: u64 = 999;
 
 impl RenewalTask {
-    /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time. `None` if the
+    /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time. False if the
     /// store has to decide who is next.
-    pub(crate) fn pass_on(self: &Arc<Self>, hold: &Hold, accept_within: Duration) -> Option<Hold> {
+    pub(crate) fn pass_on(self: &Arc<Self>, hold: &Hold, accept_within: Duration) -> bool {
         self.pass(hold, |now| User::Offered { until: now + accept_within })
     }
 
-    fn pass(self: &Arc<Self>, hold: &Hold, next: impl FnOnce(Moment) -> User) -> Option<Hold> {
+    pub(super) fn pass(self: &Arc<Self>, hold: &Hold, next: impl FnOnce(Moment) -> User) -> bool {
         let shared = &hold.shared;
-        let (fence, since, span) = self.update(shared, |state, now| {
+        let passed = self.update(shared, |state, now| {
             let has_fence = self.store.kind != "etcd" || state.fence.get() - shared.granted.get() < PASSES_IN_ETCD;
-            let may_pass = has_fence && !self.is_closed.load(Ordering::Acquire) && !shared.is_turn_over(now);
+            let may_pass =
+                has_fence && !self.is_closed.load(Ordering::Acquire) && !shared.has_been_passed_on_for_long(now);
             let is_passed = may_pass && state.pass_on(&shared.terms, now, next(now));
             is_passed.then(|| (state.fence, state.since, state.end_span()))
-        })?;
+        });
+        let Some((fence, since, span)) = passed else { return false };
         self.report(shared, &span, EventKind::PassedOn { held: since - hold.since, fence });
-        Some(Hold { shared: shared.clone(), fence, since })
-    }
-
-    /// Keeps a released hold for the next task of this process, which needs the time to renew it. `None` if others may want it,
-    /// or if the store would have it for too long after a crash.
-    pub(crate) fn keep(self: &Arc<Self>, hold: &Hold) -> Option<Hold> {
-        let (left, keep_for) = (hold.remaining(self.store.env.now()), hold.shared.terms.keep_for);
-        let time = left.checked_sub(keep_for / 3).filter(|_| left <= keep_for)?;
-        self.pass(hold, |now| User::Kept { until: now + time })
-    }
-
-    /// Releases all holds that this process only keeps.
-    pub(crate) fn release_kept(self: &Arc<Self>) {
-        let kept: Vec<_> = self.schedule().holds().filter(|hold| hold.lock_state().user.is_kept()).cloned().collect();
-        kept.iter().for_each(|hold| self.decline(&hold.current()));
+        true
     }
 
     /// Renews a hold that was passed on, if more than a twentieth of its ttl is used up: a guard starts with its whole ttl. If that

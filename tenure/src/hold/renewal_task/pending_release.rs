@@ -1,6 +1,6 @@
 //! Releases in the background: of holds whose guards were dropped, and of requests that nobody waits for any more.
 //!
-//! A release is repeated until its reply is certain, or until what it releases has expired.
+//! A release is repeated until the store has answered it, or until what it releases has expired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::record::{Op, Outcome, Release, Reply, RequestId, Role};
 use crate::telemetry::event::EventKind;
 use tenure_fence::Fence;
 
-/// A release that is not certain yet.
+/// A release that the store has not answered yet.
 #[derive(Debug)]
 pub(crate) struct PendingRelease {
     pub(crate) terms: Arc<Terms>,

@@ -82,8 +82,8 @@ impl RenewalTask {
     /// What follows from the reply to a renewal.
     pub(crate) fn renewed(self: &Arc<Self>, hold: &Arc<SharedHold>, attempt: Attempt, reply: Result<Reply>) {
         let (estimate, env) = (self.store.health.estimate(), &self.store.env);
-        let is_certain = !reply.as_ref().is_err_and(Error::is_ambiguous);
-        hold.lock_state().renewals -= u32::from(is_certain);
+        let may_reach_store = reply.as_ref().is_err_and(Error::is_ambiguous);
+        hold.lock_state().renewals -= u32::from(!may_reach_store);
         let news = self.update(hold, |state, now| match reply {
             _ if state.end.is_some() => None,
             Ok(reply @ Reply { outcome: Outcome::Held { waiting, .. }, .. }) => {

@@ -26,7 +26,7 @@ pub(crate) struct Schedule {
     /// What is due at each node, by [`Store::node_of`](crate::store::Store::node_of).
     nodes: BTreeMap<usize, Node>,
     last_serial: u64,
-    /// How many releases are not certain yet, waiting or under way.
+    /// How many releases are not answered yet, waiting or under way.
     pub(crate) pending_releases: usize,
     /// When the store has dropped all that they release by itself.
     pub(crate) releases_expire: Moment,

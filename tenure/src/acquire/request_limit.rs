@@ -19,7 +19,7 @@ const NODES: usize = 8;
 const STALL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
-pub(crate) struct Admission([Arc<Node>; NODES]);
+pub(crate) struct RequestLimit([Arc<Node>; NODES]);
 
 #[derive(Debug)]
 struct Node {
@@ -28,18 +28,18 @@ struct Node {
 }
 
 /// A request counts as under way until this is dropped.
-pub(crate) struct Admitted(Arc<Node>);
+pub(crate) struct Slot(Arc<Node>);
 
-impl Admission {
+impl RequestLimit {
     /// Waits until the node has room for a request. `None` if the limit was lifted.
-    pub(crate) async fn admit(&self, node: usize, env: &Env) -> Option<Admitted> {
+    pub(crate) async fn slot(&self, node: usize, env: &Env) -> Option<Slot> {
         let node = &self.0[node % NODES];
         match node.room.try_acquire() {
             Ok(permit) => permit.forget(),
             // In a box, so that the future of a free lock stays small.
             Err(_) => Box::pin(node.wait_for_room(env)).await?,
         }
-        Some(Admitted(node.clone()))
+        Some(Slot(node.clone()))
     }
 }
 
@@ -63,7 +63,7 @@ impl Default for Node {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for Slot {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Relaxed);
         self.0.room.add_permits(1);

@@ -1,0 +1,36 @@
+//! A special case: the pause for other libraries.
+//!
+//! On Redis, programs without tenure can take the same locks. They are in no queue, and only ask from time to time. So when the tasks
+//! of this process have had a mutex for long, the next one waits a moment before it asks the store.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crate::base::env::Moment;
+use crate::base::key::Key;
+use crate::hold::hold::LONGEST_PASSING;
+
+/// This is longer than other programs usually wait before they ask again.
+const PAUSE: Duration = Duration::from_millis(350);
+
+/// The mutexes that this process leaves free, and until when.
+#[derive(Debug, Default)]
+pub(super) struct Pauses(HashMap<Key, Moment>);
+
+impl Pauses {
+    /// Begins a pause if it is due. Several tasks have had the lock one after the other since `held_since`, and now release it.
+    pub(super) fn begin_if_due(&mut self, key: &Key, held_since: Moment, now: Moment) {
+        if now - held_since < LONGEST_PASSING {
+            return;
+        }
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|_, end| *end > now);
+        }
+        self.0.insert(key.clone(), now + PAUSE);
+    }
+
+    /// The time from which a task may ask for that mutex. It is in the past if there is no pause.
+    pub(super) fn end(&self, key: &Key) -> Moment {
+        self.0.get(key).copied().unwrap_or_default()
+    }
+}

@@ -1,0 +1,39 @@
+//! A special case: a task drops its guard and asks for the lock again, while the release is still on its way.
+
+use crate::acquire::request::Request;
+use crate::base::error::Result;
+use crate::record::{Op, Outcome, Reply};
+use crate::store::client_store::ClientStore;
+
+/// Asks for a lock while `releases` of this client are on their way to it, which the request may overtake.
+///
+/// Usually it does not, or it is queued and granted a moment later. So it is sent at once, and sent again behind the releases only
+/// if the answer would end the acquisition. But an owner that may enter the lock again waits first: it would get the fence of its
+/// old hold. Releases get a third of the `op_timeout`, so that all of this fits into that time.
+pub(super) async fn apply_behind(
+    releases: impl Future<Output = ()>,
+    store: &ClientStore,
+    request: &Request,
+    op: &Op,
+    waits: bool,
+) -> Result<Reply> {
+    let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
+    let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
+    if request.may_reenter {
+        env.timeout(limit / 3, releases).await;
+        return store.apply(key, op, end - env.now()).await;
+    }
+    let first = store.apply(key, op, limit).await?;
+    let is_final = match first.outcome {
+        Outcome::Busy { .. } => !waits || request.retries.is_some(),
+        outcome => matches!(outcome, Outcome::Refused(_)),
+    };
+    if !is_final || env.now() >= wait_until || env.timeout(wait_until - env.now(), releases).await.is_none() {
+        return Ok(first);
+    }
+    match store.apply(key, op, end - env.now()).await {
+        // The store has done nothing, so the first answer stands.
+        Err(error) if !error.is_ambiguous() => Ok(first),
+        second => second,
+    }
+}

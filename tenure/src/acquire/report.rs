@@ -1,0 +1,79 @@
+//! The events, metrics and span of one acquisition. Nothing here decides anything.
+
+use std::time::Duration;
+
+use tracing::Span;
+
+use crate::acquire::request::Request;
+use crate::base::env::Moment;
+use crate::base::error::ErrorKind;
+use crate::hold::hold::Hold;
+use crate::store::client_store::ClientStore;
+use crate::telemetry::event::EventKind;
+use crate::telemetry::metrics::Gauge;
+use crate::telemetry::span::LockSpan;
+
+pub(crate) struct Report<'a> {
+    store: &'a ClientStore,
+    request: &'a Request,
+    pub(crate) begun: Moment,
+    is_waiting: bool,
+    is_over: bool,
+    span: LockSpan,
+}
+
+impl<'a> Report<'a> {
+    pub(crate) fn begin(store: &'a ClientStore, request: &'a Request) -> Self {
+        let (begun, span) = (store.env.now(), LockSpan::begin(request.key(), request.terms.permits, store.kind));
+        Self { store, request, begun, is_waiting: false, is_over: false, span }
+    }
+
+    pub(crate) fn span(&self) -> Span {
+        self.span.span.clone()
+    }
+
+    /// Reports that the task waits. Only the first call counts.
+    pub(crate) fn waiting(&mut self, ahead: u32) {
+        if !std::mem::replace(&mut self.is_waiting, true) {
+            self.count_waiting(1);
+            self.event(EventKind::Waiting { ahead });
+        }
+    }
+
+    pub(crate) fn acquired(&mut self, hold: &Hold, notified: bool, now: Moment) {
+        self.end(EventKind::Acquired { fence: hold.fence, waited: now - self.begun, notified });
+        hold.shared.begin_span(|| self.span.hold(self.request.key(), self.request.terms.permits, hold.fence));
+    }
+
+    /// Without an error, the lock was busy and the task did not want to wait.
+    pub(crate) fn not_acquired(&mut self, error: Option<ErrorKind>) {
+        self.end(EventKind::NotAcquired { waited: self.waited(), error });
+    }
+
+    /// Reports that the future was dropped, unless another end was reported.
+    pub(crate) fn dropped(&mut self) {
+        if !self.is_over {
+            self.end(EventKind::Cancelled { waited: self.waited() });
+        }
+    }
+
+    pub(crate) fn event(&self, event: EventKind) {
+        self.store.telemetry.report(self.request.key(), self.request.terms.permits, &self.span.span, event);
+    }
+
+    fn end(&mut self, event: EventKind) {
+        self.is_over = true;
+        if std::mem::take(&mut self.is_waiting) {
+            self.count_waiting(-1);
+        }
+        self.event(event);
+    }
+
+    fn count_waiting(&self, change: i64) {
+        self.store.telemetry.add(self.request.key(), self.request.terms.permits, Gauge::Waiting, change);
+    }
+
+    fn waited(&self) -> Duration {
+        self.store.env.now() - self.begun
+    }
+}
