@@ -1,0 +1,111 @@
+//! The HTTP server of the exporter and of `tenure ui`. It limits the number of connections, and the size and time of a request.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http_body_util::Full;
+use hyper::StatusCode;
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::shared::clock;
+use crate::shared::exit::{Failure, Result, SYSTEM};
+
+/// How many connections are served at the same time.
+const CONNECTIONS: usize = 64;
+/// How long a client may take to send its request, and again to read the response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest request, in bytes. No body is ever read.
+const LONGEST_REQUEST: usize = 16 * 1024;
+
+pub(crate) type Request = hyper::Request<Incoming>;
+pub(crate) type Response = hyper::Response<Full<Bytes>>;
+
+pub(crate) struct Server {
+    listener: TcpListener,
+    pub(crate) address: SocketAddr,
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Server {
+    pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
+        let listen_for = |kind| signal(kind).map_err(|error| Failure::system("cannot listen for signals", error));
+        let (interrupt, terminate) = (listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?);
+        let listener = TcpListener::bind(address).await.map_err(|error| cannot_listen(address, &error))?;
+        let address = listener.local_addr().map_err(|error| Failure::system("cannot read the port", error))?;
+        Ok(Self { listener, address, interrupt, terminate })
+    }
+
+    /// Answers requests and runs `reads`, until the process is interrupted. An answer may take as long as `limit`.
+    pub(crate) async fn serve(
+        mut self,
+        answer: impl AsyncFn(Request) -> Response,
+        limit: Duration,
+        reads: impl Future<Output = Infallible>,
+    ) {
+        let (mut connections, mut reads) = (FuturesUnordered::new(), pin!(reads));
+        let limit = limit + 2 * CLIENT_TIMEOUT;
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.interrupt.recv() => return,
+                _ = self.terminate.recv() => return,
+                never = &mut reads => match never {},
+                Some(_) = connections.next() => {}
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
+                    Ok((stream, _)) => connections.push(clock::timeout(limit, serve_connection(stream, &answer))),
+                    // For example because of too many open files. Try again soon.
+                    Err(_) => clock::sleep(Duration::from_millis(100)).await,
+                },
+            }
+        }
+    }
+}
+
+async fn serve_connection(stream: TcpStream, answer: &impl AsyncFn(Request) -> Response) {
+    let mut server = http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(LONGEST_REQUEST);
+    // Clients that keep their connections would use up the limit.
+    server.keep_alive(false).half_close(true);
+    let answer = service_fn(|request| async move { Ok::<_, Infallible>(answer(request).await) });
+    let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+}
+
+pub(crate) fn respond(kind: &'static str, body: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(Full::new(body.into()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+/// A response with one line of text.
+pub(crate) fn message(status: StatusCode, text: &str) -> Response {
+    let mut response = respond("text/plain; charset=utf-8", format!("{text}\n"));
+    *response.status_mut() = status;
+    response
+}
+
+pub(crate) fn wrong_method(allowed: &'static str) -> Response {
+    let mut response = message(StatusCode::METHOD_NOT_ALLOWED, &format!("use {allowed}"));
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Failure {
+    let fix = match error.kind() {
+        std::io::ErrorKind::AddrInUse => "another program uses this port: give another one with --listen",
+        std::io::ErrorKind::PermissionDenied => "ports below 1024 need root: give a higher one with --listen",
+        _ => "give an address of this machine with --listen, as in 127.0.0.1:PORT",
+    };
+    Failure::new(SYSTEM, format!("cannot listen on {address} ({error}): {fix}"))
+}

@@ -1,0 +1,169 @@
+//! From the store's URL to a granted lock: connect, wait, and leave the queue if the wait ends without the lock.
+
+use std::time::Duration;
+
+use tenure::{Client, Guard, Lock, LockBuilder};
+
+use super::report::{Event, Reporter};
+use super::request::Request;
+use super::waiting;
+use crate::shared::clock::{self, ms};
+use crate::shared::duration;
+use crate::shared::exit::{End, Failure, Result, STORE};
+use crate::shared::process::signals::Signals;
+use crate::shared::store::Choice;
+use crate::shared::view::lock::holders;
+
+/// The longest time for which a dead waiter blocks the queue.
+const QUEUE_TTL: Duration = Duration::from_secs(3);
+/// How long we try to leave the queue, or to ask who holds the lock, before we exit.
+const LAST_WORDS: Duration = Duration::from_millis(500);
+/// The store gets at least this long to accept a connection, however short --wait is.
+const CONNECT: Duration = Duration::from_secs(1);
+/// The shortest and the longest pause before we connect again.
+const RECONNECT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The store gets this long to grant a free lock, even if connecting has used up --wait.
+const GRANT: Duration = Duration::from_millis(500);
+
+/// Why a subcommand ends before it has the lock.
+#[derive(Debug)]
+pub(crate) enum Stop {
+    /// Nothing is left to report.
+    End(End),
+    Failure(Failure),
+}
+
+impl<E: Into<Failure>> From<E> for Stop {
+    fn from(error: E) -> Self {
+        Self::Failure(error.into())
+    }
+}
+
+impl Stop {
+    pub(crate) fn end(self) -> Result<End> {
+        match self {
+            Self::End(end) => Ok(end),
+            Self::Failure(failure) => Err(failure),
+        }
+    }
+}
+
+/// The output of `future`, unless a signal ends us first.
+pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Future<Output = T>) -> Result<T, Stop> {
+    tokio::select! {
+        biased;
+        signal = signals.next_fatal() => Err(Stop::End(End::Signal(signal as i32))),
+        output = future => Ok(output),
+    }
+}
+
+/// Opens the store. With a limit for the wait, it tries until then. Without one it tries once: a misspelt host must not hang.
+pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
+    reporter.say(&Event::Store(store.name()));
+    if store.is_default() {
+        reporter.say(&Event::MachineOnly { ignored: store.ignored().map(str::to_owned) });
+    }
+    let Some(wait) = wait.filter(|wait| !wait.is_zero()) else { return store.open().await };
+    let (limit, mut pause, mut cause) = (wait.max(CONNECT), RECONNECT.0, None);
+    let connect = async {
+        let mut is_reported = false;
+        loop {
+            let error = match store.open().await {
+                Err(failure) if failure.is_transient => cause.insert(failure.message),
+                Ok(client) if is_reported => {
+                    reporter.say(&Event::StoreUp);
+                    return Ok(client);
+                }
+                opened => return opened,
+            };
+            if pause == RECONNECT.1 && !std::mem::replace(&mut is_reported, true) {
+                reporter.say(&Event::StoreDown { error: error.clone() });
+            }
+            clock::sleep(pause).await;
+            pause = (pause * 2).min(RECONNECT.1);
+        }
+    };
+    let opened = clock::timeout(limit, connect).await;
+    opened.unwrap_or_else(|| {
+        let (limit, cause) = (duration::text(limit), cause.map(|cause| format!(": {cause}")).unwrap_or_default());
+        Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{cause}")))
+    })
+}
+
+/// How much of the wait is left after connecting took `spent`.
+pub(crate) fn left(wait: Option<Duration>, spent: Duration) -> Option<Duration> {
+    wait.map(|wait| wait.saturating_sub(spent).max(wait.min(GRANT)))
+}
+
+/// The lock as the options describe it.
+pub(crate) fn lock(client: &Client, request: &Request, ttl: Duration) -> LockBuilder {
+    let name = request.name.as_str();
+    let builder = match request.slots {
+        Some(limit) => client.semaphore(name, limit),
+        None if request.shared => client.read(name),
+        None => client.lock(name),
+    };
+    builder.ttl(ttl).queue_ttl(queue_ttl(ttl))
+}
+
+/// A process that dies while it waits must not delay the others longer than one that dies while it holds.
+fn queue_ttl(ttl: Duration) -> Duration {
+    ttl.min(QUEUE_TTL)
+}
+
+/// Reports the wait until `acquire` has the lock. `None` or a timeout say that the lock is busy.
+pub(crate) async fn wait_for<T>(
+    acquire: impl Future<Output = tenure::Result<Option<T>>>,
+    client: &Client,
+    request: &Request,
+    ttl: Duration,
+    reporter: Reporter<'_>,
+    signals: &mut Signals,
+) -> Result<T, Stop> {
+    let name = &request.name;
+    let acquired = tokio::select! {
+        biased;
+        acquired = unless_signalled(signals, acquire) => acquired,
+        never = waiting::report(client, name, reporter) => match never {},
+    };
+    if let Ok(Ok(Some(held))) = acquired {
+        return Ok(held);
+    }
+    // Further signals do not shorten this: timeout(1) sends each signal twice.
+    let has_left = clock::timeout(LAST_WORDS, client.close()).await.is_some();
+    if !has_left {
+        reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(ttl)), ttl_ms: ms(ttl) });
+    }
+    Err(match acquired? {
+        Err(error) if !error.is_timeout() => error.into(),
+        _ if has_left => {
+            let held_by = clock::timeout(LAST_WORDS, holders(client, name)).await;
+            reporter.say(&Event::Busy { held_by: held_by.and_then(Result::ok).unwrap_or_default() });
+            Stop::End(End::Code(request.busy_code))
+        }
+        // The exit code for a busy lock would hide that the store has failed.
+        _ => Failure::new(STORE, format!("{name} was busy, and then the store stopped answering")).into(),
+    })
+}
+
+/// Acquires the lock for at least `least`; `None` if it is busy.
+pub(crate) async fn guard(lock: &Lock, wait: Option<Duration>, least: Duration) -> tenure::Result<Option<Guard>> {
+    let start = clock::now();
+    loop {
+        let acquired = match wait {
+            Some(Duration::ZERO) => lock.try_lock().await,
+            Some(limit) => lock.lock().timeout(limit.saturating_sub(clock::now() - start)).await.map(Some),
+            None => lock.lock().await.map(Some),
+        };
+        let Some(guard) = acquired? else { return Ok(None) };
+        // A slow reply, or a pause of this process, may have used up most of the ttl.
+        if guard.remaining() >= least {
+            return Ok(Some(guard));
+        }
+        match guard.refresh().await {
+            // It expired before we could renew it: try again.
+            Err(error) if error.is_lost() => {}
+            _ => return Ok(Some(guard)),
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! What `tenure run` reports on stderr, as text or as JSON lines.
+
+use std::io::{self, IsTerminal, Write, stderr};
+use std::sync::mpsc::{Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use nix::sys::signal::{SigSet, Signal};
+use serde::Serialize;
+
+use super::request::Request;
+use crate::shared::duration;
+use crate::shared::output::Output;
+use crate::shared::store::StoreName;
+use crate::shared::view::lock::by;
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "event", rename_all = "kebab-case")]
+pub(crate) enum Event {
+    /// Which store is used.
+    Store(StoreName),
+    /// No store is configured, so a file of this user is used. `ignored` names a setting that was probably meant to give one.
+    MachineOnly {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ignored: Option<String>,
+    },
+    /// `tenure try` found the lock free.
+    Free,
+    /// The lock is busy, and we do not wait any longer.
+    Busy { held_by: Vec<String> },
+    /// We wait for the lock.
+    Waiting { held_by: Vec<String>, held_ms: Option<u64>, ahead: usize },
+    /// The lock is held by a command that this one runs under.
+    Nested { fence: u64 },
+    /// The store has failed for some time while we wait.
+    StoreDown { error: String },
+    /// The store answers again.
+    StoreUp,
+    /// We no longer wait, but could not tell the store.
+    StillQueued { queue_ttl_ms: u64, ttl_ms: u64 },
+    /// We hold the lock.
+    Acquired { fence: u64, waited_ms: u64, deadline_ms: u64 },
+    /// The store has another schedule for the job.
+    OtherSchedule { message: String },
+    /// The job's slot is not ours to run.
+    Skipped { slot: String, reason: String },
+    /// An attempt at the job's slot is ours.
+    Began { slot: String, attempt: u32 },
+    /// The store has not taken the job's result yet.
+    Recording,
+    /// The job's result could not be written.
+    NotRecorded { error: String },
+    /// Renewals fail, and the lock expires soon.
+    RenewalFailing { remaining_ms: u64 },
+    /// The lock was lost.
+    Lost { reason: String },
+    /// The command was ended because the lock was lost, or was about to expire.
+    Stopped { command: String, reason: String },
+    /// The command is ended because of `--max-hold`.
+    MaxHold { held_ms: u64 },
+    /// The command's processes were sent a signal.
+    SignalSent { signal: &'static str },
+    /// A signal has ended the command, but processes that it started still run.
+    ProcessesLeft { command: String },
+    /// The lock was released. If it was not held any more, it had been lost. Older scripts read `was_ours`.
+    Released { held_ms: u64, was_held: bool, was_ours: bool },
+    /// The lock could not be released, so it will expire.
+    ReleaseFailed { error: String },
+}
+
+/// Who wants to know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Level {
+    /// Those who gave --verbose or --json.
+    Info,
+    /// Everybody but those who gave --quiet.
+    Warning,
+    Error,
+}
+
+/// Reports the events of one run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reporter<'a> {
+    name: &'a str,
+    least: Level,
+    pub(crate) out: Output,
+    /// Where to send lines instead of writing them.
+    pub(crate) writer: Option<&'a Sender<String>>,
+}
+
+/// Starts a thread that writes lines to stderr until the sender is dropped.
+///
+/// A paused terminal or a full pipe blocks it, but not the main thread, which must stop the command in time.
+pub(crate) fn start_writer() -> io::Result<(Sender<String>, JoinHandle<()>)> {
+    let (sender, lines) = channel::<String>();
+    let thread = thread::Builder::new().spawn(move || {
+        // After `stty tostop`, this signal would suspend us.
+        let _ = SigSet::from(Signal::SIGTTOU).thread_block();
+        lines.into_iter().for_each(|line| _ = writeln!(stderr(), "{line}"));
+    })?;
+    Ok((sender, thread))
+}
+
+impl<'a> Reporter<'a> {
+    pub(crate) fn new(options: &'a Request, out: Output) -> Self {
+        let least = match () {
+            () if options.quiet => Level::Error,
+            () if options.verbose || out.json => Level::Info,
+            () => Level::Warning,
+        };
+        Self { name: &options.name, least, out, writer: None }
+    }
+
+    /// Whether to draw a line on the terminal over and over.
+    pub(crate) fn may_draw(self) -> bool {
+        self.least < Level::Error && !self.out.json && stderr().is_terminal()
+    }
+
+    pub(crate) fn say(self, event: &Event) {
+        self.say_at(event.level(), event);
+    }
+
+    pub(crate) fn say_at(self, level: Level, event: &Event) {
+        #[derive(Serialize)]
+        struct Line<'a> {
+            #[serde(flatten)]
+            event: &'a Event,
+            name: &'a str,
+        }
+        if level < self.least {
+            return;
+        }
+        let (event, text) = (Line { event, name: self.name }, event.text(self.name));
+        match self.writer {
+            Some(writer) => _ = writer.send(self.out.line(&event, &text)),
+            None => self.out.report(&event, &text),
+        }
+    }
+}
+
+impl Event {
+    fn level(&self) -> Level {
+        match self {
+            Event::Nested { .. } | Event::RenewalFailing { .. } | Event::ReleaseFailed { .. } => Level::Error,
+            Event::Lost { .. } | Event::Stopped { .. } | Event::Released { was_held: false, .. } => Level::Error,
+            Event::Store(_) | Event::Free | Event::Waiting { .. } | Event::Acquired { .. } => Level::Info,
+            Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
+            Event::Skipped { .. } | Event::Began { .. } => Level::Info,
+            Event::OtherSchedule { .. } | Event::NotRecorded { .. } => Level::Error,
+            Event::MachineOnly { ignored: Some(_) } => Level::Error,
+            _ => Level::Warning,
+        }
+    }
+
+    /// One line for people.
+    pub(crate) fn text(&self, name: &str) -> String {
+        let time = |ms: &u64| duration::text(Duration::from_millis(*ms));
+        match self {
+            Event::Store(store) => format!("using {store}"),
+            Event::MachineOnly { ignored } => format!(
+                "no store configured: this lock only excludes your own processes on this machine{}; see `tenure --help`",
+                ignored.as_ref().map(|why| format!(", because {why}")).unwrap_or_default()
+            ),
+            Event::Free => format!("{name} is free"),
+            Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
+            Event::Busy { held_by } => format!("{name} is busy: held{}", by(held_by)),
+            Event::Waiting { held_by, held_ms, ahead } => {
+                let place = if *ahead == 0 { "we are next".to_owned() } else { format!("{ahead} ahead of us") };
+                let held_for = held_ms.as_ref().map(|held_ms| format!(" for {}", time(held_ms))).unwrap_or_default();
+                match held_by.as_slice() {
+                    [] => format!("waiting for {name}: {place}, and nobody holds it"),
+                    _ => format!("waiting for {name}: {place}, held{held_for}{}", by(held_by)),
+                }
+            }
+            Event::Nested { fence } => format!(
+                "{name} is held, with fence {fence}, by a command that started this one, so this waits for itself; use \
+                 another name, or -n"
+            ),
+            Event::StoreDown { error } => format!("the store is down; still waiting for {name}: {error}"),
+            Event::StoreUp => format!("the store is back; still waiting for {name}"),
+            Event::StillQueued { queue_ttl_ms, ttl_ms } => format!(
+                "the store does not answer: our queue entry for {name} expires within {}; if the store grants the lock before \
+                 that, it expires within {}",
+                time(queue_ttl_ms),
+                time(ttl_ms)
+            ),
+            Event::Acquired { fence, waited_ms, .. } => {
+                format!("acquired {name} with fence {fence} after {}", time(waited_ms))
+            }
+            Event::OtherSchedule { message } => message.clone(),
+            Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
+            Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
+            Event::Recording => format!("the store does not answer; still trying to record the result of {name}"),
+            Event::NotRecorded { error } => {
+                format!("cannot record the result of {name}, so it counts as interrupted: {error}")
+            }
+            Event::RenewalFailing { remaining_ms } => {
+                format!("cannot renew {name}; the lock expires in {}", time(remaining_ms))
+            }
+            Event::Lost { reason } => format!("lost the lock \"{name}\": {reason}"),
+            Event::Stopped { command, reason } => {
+                format!("lost the lock \"{name}\", so {command} was stopped: {reason}")
+            }
+            Event::MaxHold { held_ms } => format!("{name} was held for {}: ending the command", time(held_ms)),
+            Event::SignalSent { signal } => format!("sent {signal} to the command's processes"),
+            Event::ProcessesLeft { command } => {
+                format!(
+                    "{command} has ended, but processes that it started have not: {name} is held until they end; Ctrl-C sends \
+                     them TERM"
+                )
+            }
+            Event::Released { held_ms, was_held: true, .. } => format!("released {name} after {}", time(held_ms)),
+            Event::Released { held_ms, was_held: false, .. } => {
+                format!("lost the lock \"{name}\" before it was released after {}", time(held_ms))
+            }
+            Event::ReleaseFailed { error } => format!("cannot release {name}, so it will expire: {error}"),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The options of a subcommand that takes a lock.
+
+use std::time::Duration;
+
+use clap::Args;
+use clap_complete::engine::ArgValueCandidates;
+
+use crate::shared::lock_names::lock_names;
+use crate::shared::{duration, exit};
+
+// Which lock to take, and how to wait for it. The aliases are the names of flock(1).
+#[derive(Debug, Args)]
+pub(crate) struct Request {
+    /// The lock's name
+    #[arg(add = ArgValueCandidates::new(lock_names))]
+    pub(crate) name: String,
+
+    /// Wait at most this long for the lock [default: for ever]
+    #[arg(short, long, alias = "timeout", value_name = "DUR", value_parser = duration::parse)]
+    wait: Option<Duration>,
+
+    /// Do not wait: if the lock is busy, exit with code 75, or that of -E
+    #[arg(short, long, aliases = ["nb", "nonblock", "nonblocking"])]
+    pub(crate) no_wait: bool,
+
+    /// Share the lock with others that use -s, and exclude those that do not
+    #[arg(short, long)]
+    pub(crate) shared: bool,
+
+    /// Exclude all others, which is the default
+    #[arg(short = 'x', short_alias = 'e', long = "exclusive", overrides_with = "shared", conflicts_with = "slots")]
+    _exclusive: bool,
+
+    /// Allow N holders at once; everybody must give the same N
+    #[arg(long, value_name = "N", conflicts_with = "shared", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) slots: Option<u32>,
+
+    /// The exit code if the lock is busy
+    #[arg(short = 'E', long, alias = "conflict-exit-code", value_name = "CODE", default_value_t = exit::BUSY)]
+    pub(crate) busy_code: u8,
+
+    /// Why the lock is held, in a few words that others see
+    #[arg(long, value_name = "TEXT", value_parser = purpose)]
+    pub(crate) purpose: Option<String>,
+
+    /// Print only errors
+    #[arg(short, long, conflicts_with = "verbose")]
+    pub(crate) quiet: bool,
+
+    /// Print when the lock is waited for, acquired and released
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
+}
+
+impl Request {
+    /// How long to wait for the lock; `None`: for ever.
+    pub(crate) fn wait(&self) -> Option<Duration> {
+        if self.no_wait { Some(Duration::ZERO) } else { self.wait }
+    }
+}
+
+fn purpose(text: &str) -> Result<String, &'static str> {
+    if text.len() > 256 { Err("give at most 256 bytes") } else { Ok(text.to_owned()) }
+}

@@ -1,0 +1,132 @@
+//! Reports a wait of more than a second: who holds the lock, our place in the queue, and what is wrong.
+
+use std::convert::Infallible;
+use std::io::{Write, stderr};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use nix::unistd::{getpgrp, tcgetpgrp};
+use tenure::{Client, EventKind, Events, Holder, LockInfo};
+
+use super::report::{Event, Reporter};
+use crate::shared::clock::{self, ms};
+use crate::shared::identity;
+use crate::shared::output::{printable, unwrapped};
+use crate::shared::view::lock::who;
+
+/// When to begin, and how often to redraw the line on a terminal.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The fences of all locks that a command runs under, the innermost last.
+pub(crate) const FENCES: &str = "TENURE_FENCES";
+
+/// The fences of the locks that we run under ourselves.
+pub(crate) fn inherited_fences() -> Vec<u64> {
+    let fences = std::env::var(FENCES).unwrap_or_default();
+    fences.split_whitespace().filter_map(|fence| fence.parse().ok()).collect()
+}
+
+/// Reports the wait until the future is dropped.
+pub(crate) async fn report(client: &Client, name: &str, reporter: Reporter<'_>) -> Infallible {
+    tokio::select! {
+        never = report_outages(client.events(), reporter) => never,
+        never = report_queue(client, name, reporter) => never,
+    }
+}
+
+async fn report_outages(mut events: Events, reporter: Reporter<'_>) -> Infallible {
+    while let Some(event) = events.recv().await {
+        match event.kind {
+            EventKind::NodeDown { error } => say(&Event::StoreDown { error }, reporter),
+            EventKind::NodeUp => say(&Event::StoreUp, reporter),
+            _ => {}
+        }
+    }
+    std::future::pending().await
+}
+
+async fn report_queue(client: &Client, name: &str, reporter: Reporter<'_>) -> Infallible {
+    // Only where we draw it: it clears the line when it is dropped.
+    let line = reporter.may_draw().then(|| Line);
+    let mut is_first = true;
+    loop {
+        clock::sleep(INTERVAL).await;
+        // An outage is reported by the client's events.
+        let Ok(info) = client.info(name).await else { continue };
+        if std::mem::take(&mut is_first)
+            && let Some(fence) = own_fence(&info)
+        {
+            say(&Event::Nested { fence }, reporter);
+        }
+        match &line {
+            Some(line) => line.draw(&waiting(&info).text(&short(name))),
+            None => {
+                reporter.say(&waiting(&info));
+                return std::future::pending().await;
+            }
+        }
+    }
+}
+
+/// The fence of a holder that we run under. It waits for us, and we would wait for it.
+fn own_fence(info: &LockInfo) -> Option<u64> {
+    let inherited = inherited_fences();
+    info.holders.iter().filter_map(|holder| Some(holder.fence?.get())).find(|fence| inherited.contains(fence))
+}
+
+fn waiting(info: &LockInfo) -> Event {
+    let since = info.holders.iter().filter_map(|holder| holder.since).min();
+    let held_ms = since.map(|since| ms(info.read_at.duration_since(since).unwrap_or_default()));
+    let is_ours =
+        |waiter: &Holder| waiter.pid == Some(std::process::id()) && waiter.host.as_ref() == Some(&identity::host());
+    let ahead = info.waiters.iter().position(is_ours).unwrap_or(info.waiters.len());
+    Event::Waiting { held_by: info.holders.iter().map(who).collect(), held_ms, ahead }
+}
+
+/// Leaves room for the rest in a line of 80 columns.
+fn short(name: &str) -> String {
+    match name.char_indices().nth(24) {
+        Some((end, _)) => format!("{}…", &name[..end]),
+        None => name.to_owned(),
+    }
+}
+
+/// Clears our line on a terminal first. It is redrawn below.
+fn say(event: &Event, reporter: Reporter<'_>) {
+    Line::clear();
+    reporter.say(event);
+}
+
+/// The line on a terminal.
+struct Line;
+
+/// Whether our line is there now. Another program may have written the one that is.
+static IS_DRAWN: AtomicBool = AtomicBool::new(false);
+
+impl Line {
+    fn draw(&self, text: &str) {
+        if is_in_background() {
+            return;
+        }
+        let text = unwrapped(&format!("tenure: {}", printable(text)));
+        IS_DRAWN.store(true, Relaxed);
+        let _ = write!(stderr(), "\r\x1b[K{text}");
+    }
+
+    fn clear() {
+        if IS_DRAWN.swap(false, Relaxed) && !is_in_background() {
+            let _ = write!(stderr(), "\r\x1b[K");
+        }
+    }
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        Self::clear();
+    }
+}
+
+/// Whether the shell shows its prompt on the terminal while we run. `bg` can change that at any time.
+fn is_in_background() -> bool {
+    tcgetpgrp(stderr()).is_ok_and(|foreground| foreground != getpgrp())
+}

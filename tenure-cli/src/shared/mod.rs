@@ -1,0 +1,28 @@
+//! The code that several subcommands use. It knows no subcommand.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `store/` | finds and opens the store |
+//! | `locking/` | waits for a lock, and reports the wait |
+//! | `process/`, `supervisor/` | start a command, and supervise it while its lock is held |
+//! | `lease/` | the ticket and the term of a lease |
+//! | `view/` | locks and jobs as text and as JSON |
+//! | `reader.rs`, `http.rs` | read a whole store again and again, and serve it |
+//! | `exit.rs`, `output.rs`, `help.rs`, `lock_names.rs` | exit codes, printing, help texts, and names for a shell to complete |
+//! | `clock.rs`, `duration.rs`, `identity.rs` | the time, durations as text, and who runs the command |
+
+pub(crate) mod clock;
+pub(crate) mod duration;
+pub(crate) mod exit;
+pub(crate) mod help;
+pub(crate) mod http;
+pub(crate) mod identity;
+pub(crate) mod lease;
+pub(crate) mod lock_names;
+pub(crate) mod locking;
+pub(crate) mod output;
+pub(crate) mod process;
+pub(crate) mod reader;
+pub(crate) mod store;
+pub(crate) mod supervisor;
+pub(crate) mod view;

@@ -1,0 +1,178 @@
+//! Printing: results on stdout and messages on stderr, as text for people or as JSON for programs.
+
+use std::fmt::Write as _;
+use std::io::{ErrorKind, IsTerminal, Write as _, stderr, stdout};
+use std::iter::once;
+
+use serde::Serialize;
+
+use crate::shared::exit::{Failure, Result};
+
+/// Whether people or programs read our output.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Output {
+    pub(crate) json: bool,
+}
+
+impl Output {
+    /// Prints a result to stdout.
+    pub(crate) fn print(self, value: &impl Serialize, text: &str) -> Result<()> {
+        if self.json { print(&json(value)) } else { print(text) }
+    }
+
+    /// Prints an event to stderr. A command under a lock must not end because nobody reads it.
+    pub(crate) fn report(self, event: &impl Serialize, text: &str) {
+        let _ = writeln!(stderr(), "{}", self.line(event, text));
+    }
+
+    /// An event as one line for stderr.
+    pub(crate) fn line(self, event: &impl Serialize, text: &str) -> String {
+        if self.json { json(event) } else { format!("tenure: {}", printable(text)) }
+    }
+
+    /// Prints a message to stderr that no program needs.
+    pub(crate) fn say(self, text: &str) {
+        if !self.json {
+            self.report(&(), &with_short_words(text));
+        }
+    }
+
+    /// Prints an error to stderr. `code` is the exit code, if the error ends the process.
+    pub(crate) fn error(self, message: &str, code: Option<u8>) {
+        let message = &with_short_words(message);
+        self.report(&serde_json::json!({ "event": "error", "code": code, "message": message }), message);
+    }
+}
+
+/// Writes `text` to stdout, and a line end unless it has one or ends with a terminal sequence. Exits if nobody reads any
+/// more, as in `tenure ls | head -1`.
+pub(crate) fn print(text: &str) -> Result<()> {
+    let end = if text.ends_with('\n') || text.ends_with("\x1b[J") { "" } else { "\n" };
+    let mut out = stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.write_all(end.as_bytes())).and_then(|()| out.flush()) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) => Err(Failure::system("cannot write to stdout", error)),
+    }
+}
+
+/// `text` with all characters escaped that could control a terminal or reverse the reading direction. Names and metadata come
+/// from anybody who can write to the store.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
+        match c {
+            _ if c.is_control() => shown.extend(c.escape_default()),
+            '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}' => {
+                shown.extend(c.escape_unicode());
+            }
+            c => shown.push(c),
+        }
+        shown
+    })
+}
+
+/// The longest text from the store that is shown whole, in characters.
+const LONGEST: usize = 1024;
+
+/// `text`, cut if it is longer than what a client of the library writes.
+pub(crate) fn brief(text: &str) -> String {
+    cut(text, LONGEST)
+}
+
+/// A message in which long input is cut, wherever the message quotes it.
+pub(crate) fn with_short_words(text: &str) -> String {
+    text.split(' ').map(brief).collect::<Vec<_>>().join(" ")
+}
+
+/// The beginning of a user's input, for an error that quotes it.
+pub(crate) fn excerpt(text: &str) -> String {
+    printable(&cut(text, 80))
+}
+
+fn cut(text: &str, characters: usize) -> String {
+    match text.char_indices().nth(characters) {
+        None => text.to_owned(),
+        Some((end, _)) => format!("{}… ({} bytes in all)", &text[..end], text.len()),
+    }
+}
+
+/// One line of JSON. Also escapes the control characters that JSON allows (DEL and C1).
+pub(crate) fn json(value: &impl Serialize) -> String {
+    let plain = serde_json::to_string(value).expect("only text and numbers are printed here");
+    plain.chars().fold(String::with_capacity(plain.len()), |mut shown, c| {
+        if c.is_control() {
+            let _ = write!(shown, "\\u{:04x}", u32::from(c));
+        } else {
+            shown.push(c);
+        }
+        shown
+    })
+}
+
+pub(crate) const BOLD: u8 = 1;
+pub(crate) const DIM: u8 = 2;
+pub(crate) const RED: u8 = 31;
+pub(crate) const GREEN: u8 = 32;
+pub(crate) const YELLOW: u8 = 33;
+
+/// `text` for stdout in that style, if it is a terminal and NO_COLOR is not set.
+pub(crate) fn paint(style: u8, text: &str) -> String {
+    let is_plain = !stdout().is_terminal() || std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    if is_plain { text.to_owned() } else { format!("\x1b[{style}m{text}\x1b[0m") }
+}
+
+/// Rows under a header. Each column is as wide as its widest cell.
+pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let header: Vec<String> = header.iter().map(ToString::to_string).collect();
+    let width = |column: usize| once(&header).chain(rows).map(|row| printable(&row[column]).chars().count()).max();
+    let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}", printable(cell))).collect();
+        cells.join("  ").trim_end().to_owned() + "\n"
+    };
+    once(paint(BOLD, &line(&header))).chain(rows.iter().map(line)).collect()
+}
+
+/// A line `name value` for each value that is known.
+pub(crate) fn fields<const N: usize>(fields: [(&str, Option<String>); N]) -> String {
+    let known = fields.into_iter().filter_map(|(name, value)| Some((name, value?)));
+    known.map(|(name, value)| format!("  {name:8} {}\n", printable(&value))).collect()
+}
+
+/// `text` for a terminal that cuts long lines instead of wrapping them, so that it can be redrawn in place.
+pub(crate) fn unwrapped(text: &str) -> String {
+    format!("\x1b[?7l{text}\x1b[?7h")
+}
+
+/// `1 waiter`, `2 waiters`.
+pub(crate) fn count(number: usize, one: &str) -> String {
+    format!("{number} {one}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_from_the_store_cannot_control_the_terminal() {
+        let evil = "a\x1b[2J\u{9b}31m\r\n\x7f\u{202e}txt.\u{feff}é";
+        let shown = printable(evil);
+        assert_eq!(shown, "a\\u{1b}[2J\\u{9b}31m\\r\\n\\u{7f}\\u{202e}txt.\\u{feff}é");
+        let line = json(&evil);
+        assert!(!line.chars().any(char::is_control), "{line:?}");
+        assert_eq!(serde_json::from_str::<String>(&line).unwrap(), evil);
+    }
+
+    #[test]
+    fn long_text_is_cut_between_characters() {
+        assert_eq!(brief(&"é".repeat(LONGEST)), "é".repeat(LONGEST));
+        assert_eq!(brief(&"é".repeat(LONGEST + 1)), format!("{}… (2050 bytes in all)", "é".repeat(LONGEST)));
+    }
+
+    #[test]
+    fn table_columns_line_up() {
+        let rows = vec![vec!["é".to_owned(), "2".to_owned()], vec!["long".to_owned(), "3".to_owned()]];
+        assert!(table(&["A", "B"], &rows).ends_with("é     2\nlong  3\n"));
+    }
+}

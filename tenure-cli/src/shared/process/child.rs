@@ -1,0 +1,64 @@
+//! The command's own process.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus};
+
+use nix::unistd::{Pid, getpgrp};
+use rustix::process::{WaitOptions, waitpid};
+use tenure::record::RequestId;
+
+use super::exec;
+use super::processes::{self, Processes};
+use crate::shared::output::Output;
+
+#[derive(Debug)]
+pub(crate) struct Child {
+    pub(crate) processes: Processes,
+    /// The program, as it was given.
+    pub(crate) program: String,
+}
+
+impl Child {
+    /// Starts the command under a granted request. `environment` overrides what it inherits.
+    ///
+    /// Only call this on the main thread: the command dies with the thread that started it.
+    pub(crate) fn spawn(
+        command: &[OsString],
+        request: RequestId,
+        environment: Vec<(&str, String)>,
+        out: Output,
+    ) -> io::Result<Self> {
+        let mut process = Command::new(this_program()?);
+        // A terminal sends Ctrl-C and Ctrl-Z to one group, and only that group may read. So the command stays in ours.
+        let has_terminal = File::open("/dev/tty").is_ok();
+        if !has_terminal {
+            process.process_group(0);
+        }
+        let child = process
+            .arg0("tenure")
+            .args(exec::arguments(out))
+            .args(command)
+            .envs(environment)
+            .envs([processes::mark(request)])
+            .spawn()?;
+        let pid = Pid::from_raw(child.id() as i32);
+        let processes = Processes::new(pid, if has_terminal { getpgrp() } else { pid }, request);
+        Ok(Self { processes, program: command[0].to_string_lossy().into_owned() })
+    }
+
+    /// How it has ended; `None` if it still runs. Call this after each SIGCHLD, until it has ended.
+    pub(crate) fn poll(&self) -> io::Result<Option<ExitStatus>> {
+        // `nix` fails for a real-time signal.
+        let pid = rustix::process::Pid::from_raw(self.processes.command.as_raw());
+        let changed = waitpid(pid, WaitOptions::NOHANG)?;
+        Ok(changed.map(|(_, status)| ExitStatus::from_raw(status.as_raw())))
+    }
+}
+
+/// This program, even if its file has been replaced since.
+pub(crate) fn this_program() -> io::Result<std::path::PathBuf> {
+    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
+}

@@ -1,0 +1,42 @@
+//! `tenure __exec PARENT JSON CMD ARGS…`: runs in the command's process, prepares it, and becomes the command.
+//!
+//! It makes the command die with us. That must happen between fork and exec, where only a program of its own can do it without
+//! unsafe code.
+
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+
+use nix::unistd::getppid;
+
+use crate::shared::exit::{CANNOT_RUN, NOT_FOUND, signalled};
+use crate::shared::output::Output;
+
+/// The name of the hidden subcommand.
+pub(crate) const NAME: &str = "__exec";
+
+/// The arguments before the command.
+pub(crate) fn arguments(out: Output) -> [String; 3] {
+    [NAME.to_owned(), std::process::id().to_string(), out.json.to_string()]
+}
+
+/// Becomes the command. Returns only if that fails.
+pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let mut next = || arguments.next().unwrap_or_default();
+    let (parent, json, program) = (next(), next(), next());
+
+    // KILL and not TERM: nobody would be left to make sure that the command ends before the lock expires.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL);
+    if parent != *getppid().to_string() {
+        return ExitCode::from(signalled(9));
+    }
+
+    let error = Command::new(&program).args(arguments).exec();
+    let reason = error.to_string();
+    let reason = reason.split(" (os error").next().unwrap_or_default();
+    let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
+    Output { json: json == "true" }.error(&format!("cannot run {}: {reason}", program.display()), Some(code));
+    ExitCode::from(code)
+}

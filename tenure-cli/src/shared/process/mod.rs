@@ -1,0 +1,6 @@
+//! A command's processes: how they start, and the signals that they and we receive.
+
+pub(crate) mod child;
+pub(crate) mod exec;
+pub(crate) mod processes;
+pub(crate) mod signals;

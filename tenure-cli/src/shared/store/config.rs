@@ -1,0 +1,132 @@
+//! The configuration files, which name the store for a machine or for one user.
+//!
+//! Cron starts commands without the variables of a login shell. With a file, both use the same store.
+
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use crate::shared::exit::{Failure, Result};
+
+/// The file for all users of the machine.
+const MACHINE: &str = "/etc/tenure/config.toml";
+/// The largest file, in bytes.
+const MAX: u64 = 1 << 20;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    store: Option<String>,
+}
+
+/// A store's URL from a configuration file.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Configured {
+    pub(crate) url: String,
+    pub(crate) path: PathBuf,
+    /// Whether every user of the machine can read the file.
+    pub(crate) is_public: bool,
+}
+
+/// The user's file in `folder`, and then the machine's.
+pub(super) fn files(folder: Option<PathBuf>) -> Vec<PathBuf> {
+    folder.map(|folder| folder.join("config.toml")).into_iter().chain([MACHINE.into()]).collect()
+}
+
+/// Describes a file that gave no store, unless there is simply no such file.
+pub(super) fn why_ignored(path: &Path) -> Option<String> {
+    if path.exists() {
+        return Some(format!("{} names no store", path.display()));
+    }
+    let link = path.ancestors().find(|path| path.is_symlink() && !path.exists())?;
+    Some(format!("{} is a link to nothing", link.display()))
+}
+
+/// The store of the first file that names one.
+pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
+    for path in files {
+        if let Some(found) = read(&path)? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+/// A file that cannot be read is an error: if it were ignored, two commands could use two stores.
+fn read(path: &Path) -> Result<Option<Configured>> {
+    let refused = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            return Err(refused(&format!("{error}. Let this user read it, or give --store or TENURE_STORE")));
+        }
+        Err(error) => return Err(refused(&error)),
+    };
+    let mut bytes = Vec::new();
+    if (&file).take(MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))? as u64 > MAX {
+        return Err(refused(&"the file is larger than 1 MiB. It needs only one line: store = \"URL\""));
+    }
+    let text = String::from_utf8(bytes).map_err(|_| refused(&"the file is not UTF-8. Save it in that encoding"))?;
+    // The parser's own message quotes the line, which may contain a password.
+    let config: Config = toml::from_str(&text).map_err(|error| {
+        let line = 1 + error.span().map_or(0, |span| text[..span.start].matches('\n').count());
+        refused(&format!("line {line}: {}", super::without_password(error.message())))
+    })?;
+    let Some(url) = config.store else { return Ok(None) };
+    if url.strip_prefix("sqlite:").is_some_and(|path| !path.starts_with('/')) {
+        return Err(refused(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
+    }
+    let mode = file.metadata().map_err(|error| refused(&error))?.mode();
+    Ok(Some(Configured { url, path: path.to_owned(), is_public: mode & 0o004 != 0 }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{Permissions, set_permissions, write};
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn the_first_file_that_names_a_store_decides() {
+        let folder = tempfile::tempdir().unwrap();
+        let [user, machine] = ["user", "machine"].map(|name| folder.path().join(name));
+        let found =
+            || first([user.clone(), machine.clone()].into_iter()).map(|found| found.map(|it| (it.url, it.path)));
+        assert_eq!(found().unwrap(), None);
+        write(&machine, "store = 'redis://db1'").unwrap();
+        assert_eq!(found().unwrap(), Some(("redis://db1".to_owned(), machine.clone())));
+        write(&user, "# nothing yet").unwrap();
+        assert_eq!(found().unwrap().unwrap().1, machine);
+        write(&user, "store = 'sqlite:/locks.db'").unwrap();
+        assert_eq!(found().unwrap().unwrap().1, user);
+        write(&user, "store = ").unwrap();
+        assert!(found().is_err(), "a damaged file is no reason to use another store");
+    }
+
+    #[test]
+    fn a_mistake_is_named_with_its_line_and_no_password() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("config.toml");
+        for (text, expected) in [
+            ("\nstoer = 'redis://:hunter2@a'", "line 2: unknown field `stoer`, expected `store`"),
+            ("store = redis://:hunter2@a", "line 1: "),
+            ("store = ['redis://:hunter2@a']", "line 1: invalid type: sequence"),
+            ("store = 'sqlite:locks.db'", "give sqlite:/PATH"),
+        ] {
+            write(&path, text).unwrap();
+            let message = read(&path).unwrap_err().message;
+            assert!(message.starts_with(&format!("{}: ", path.display())), "{message}");
+            assert!(message.contains(expected) && !message.contains("hunter2"), "{message}");
+        }
+        for (mode, is_public) in [(0o640, false), (0o644, true)] {
+            write(&path, "store = 'redis://:hunter2@a'").unwrap();
+            set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+            assert_eq!(read(&path).unwrap().unwrap().is_public, is_public);
+        }
+    }
+}

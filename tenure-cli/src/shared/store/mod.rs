@@ -1,0 +1,317 @@
+//! Which store a command uses, who chose it, and how it is opened.
+
+mod config;
+
+use std::env::VarError;
+use std::ffi::OsString;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use tenure::internals::{Layout, Node, has_secrets, short, with_absolute_files, without_secrets};
+use tenure::{Client, ErrorKind};
+
+use self::config::Configured;
+use crate::shared::exit::{Failure, Result, STORE};
+use crate::shared::output::Output;
+
+/// A store that was chosen and is not open yet.
+#[derive(Debug)]
+pub(crate) struct Choice {
+    /// May contain a password.
+    url: String,
+    source: Source,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Source {
+    Option,
+    Variable,
+    File {
+        path: PathBuf,
+        is_public: bool,
+    },
+    /// `ignored` describes a setting that exists and names no store.
+    Default {
+        ignored: Option<String>,
+    },
+}
+
+/// A store's URL without its password, and where it came from.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct StoreName {
+    pub(crate) store: String,
+    /// `--store`, `TENURE_STORE`, a file's path, or `default`.
+    store_from: String,
+}
+
+impl fmt::Display for StoreName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.store_from.as_str() {
+            "default" => write!(f, "{} (no store configured)", self.store),
+            from => write!(f, "{} (from {from})", self.store),
+        }
+    }
+}
+
+impl Choice {
+    /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's, a SQLite file of this user.
+    pub(crate) fn of(given: Option<&str>) -> Result<Self> {
+        let variable = match std::env::var("TENURE_STORE") {
+            Ok(url) => Some(url),
+            Err(VarError::NotPresent) => None,
+            Err(VarError::NotUnicode(_)) => return Err(Failure::usage("TENURE_STORE is not valid UTF-8: give a URL")),
+        };
+        let files = config::files(user_folder("XDG_CONFIG_HOME", ".config"));
+        let (url, source) = match (given, variable) {
+            (Some(url), _) => (url.to_owned(), Source::Option),
+            (None, Some(url)) if !url.is_empty() => (url, Source::Variable),
+            (None, empty) => match config::first(files.iter().cloned())? {
+                Some(Configured { url, path, is_public }) => (url, Source::File { path, is_public }),
+                None => {
+                    let empty = empty.map(|_| "TENURE_STORE is empty".to_owned());
+                    let ignored = empty.or_else(|| files.iter().find_map(|path| config::why_ignored(path)));
+                    (format!("sqlite:{}", encoded(&default_path()?)), Source::Default { ignored })
+                }
+            },
+        };
+        let choice = Self { url, source };
+        if scheme(&choice.url) == "memory" {
+            return Err(choice.with_source(tenure::Error::new(ErrorKind::Invalid,
+                "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the processes of \
+                 one machine, or redis://HOST for those of several",
+            )).into());
+        }
+        if let Source::File { .. } = choice.source {
+            Layout::of(&choice.url).map_err(|error| choice.with_source(error))?;
+        }
+        Ok(choice)
+    }
+
+    /// Names the configuration file in an error: the user may not know that there is one.
+    fn with_source(&self, error: tenure::Error) -> tenure::Error {
+        let Source::File { path, .. } = &self.source else { return error };
+        tenure::Error::with_source(error.kind(), format!("{error} (the store is from {})", path.display()), error)
+    }
+
+    /// Why the default store is used, although somebody seems to have meant another one.
+    pub(crate) fn ignored(&self) -> Option<&str> {
+        if let Source::Default { ignored } = &self.source { ignored.as_deref() } else { None }
+    }
+
+    /// As it was given, with its password.
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Whether nobody has chosen a store.
+    pub(crate) fn is_default(&self) -> bool {
+        matches!(self.source, Source::Default { .. })
+    }
+
+    pub(crate) fn name(&self) -> StoreName {
+        let store = match Layout::of(&self.url) {
+            Ok(Layout::File(path)) => format!("sqlite:{}", path.display()),
+            Ok(Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) => {
+                let nodes: Vec<&str> = nodes.iter().map(Node::name).collect();
+                let slashes = if self.url.contains("://") { "//" } else { "" };
+                format!("{}:{slashes}{}", scheme(&self.url), nodes.join(","))
+            }
+            Ok(_) => without_secrets(&self.url),
+            // It may be a password in the wrong place.
+            Err(_) => "an invalid URL".to_owned(),
+        };
+        let store_from = match &self.source {
+            Source::Option => "--store".to_owned(),
+            Source::Variable => "TENURE_STORE".to_owned(),
+            Source::File { path, .. } => path.display().to_string(),
+            Source::Default { .. } => "default".to_owned(),
+        };
+        StoreName { store, store_from }
+    }
+
+    /// The configuration file with the URL, if it contains a password that every user of the machine can read.
+    pub(crate) fn public_password(&self) -> Option<std::path::Display<'_>> {
+        match &self.source {
+            Source::File { path, is_public: true } if has_secrets(&self.url) => Some(path.display()),
+            _ => None,
+        }
+    }
+
+    /// Opens the store to take locks, and creates a SQLite file that does not exist. Its folder is only created for the
+    /// default store: a path that somebody typed may be misspelt.
+    pub(crate) async fn open(&self) -> Result<Client> {
+        if !self.is_default() {
+            return Ok(tenure::open(&self.url).await.map_err(|error| self.with_source(error))?);
+        }
+        let path = default_path()?;
+        let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
+        tenure::open(&format!("{}?create=all", self.url)).await.map_err(|error| {
+            match std::error::Error::source(&error) {
+                Some(cause) if !folder.is_dir() => {
+                    let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
+                    Failure::new(STORE, format!("cannot create the folder {}: {cause}: {fix}", folder.display()))
+                }
+                _ => error.into(),
+            }
+        })
+    }
+
+    /// Opens the store to read it; `None` if it is a SQLite file that does not exist yet.
+    pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
+        let url = self.sqlite().map(|(path, options)| format!("sqlite:{path}?{options}&create=false"));
+        match tenure::open(url.as_ref().unwrap_or(&self.url)).await {
+            Err(error) if url.is_some() && error.kind() == ErrorKind::Missing => Ok(None),
+            opened => opened.map(Some).map_err(|error| self.with_source(error)),
+        }
+    }
+
+    /// `TENURE_STORE` for the command that runs under a lock; `None` if it finds the store in the same way as we did.
+    ///
+    /// A password from --store stays out of it: child processes inherit the environment, and logs often show it. Without the
+    /// password the command fails with an error, while without the URL it would silently use another store.
+    pub(crate) fn url_for_command(&self) -> Option<String> {
+        match self.source {
+            Source::Default { .. } | Source::File { .. } => None,
+            Source::Variable => Some(self.absolute_url()),
+            Source::Option => Some(without_secrets(&self.absolute_url())),
+        }
+    }
+
+    /// The URL, with its password, as it works in every folder.
+    pub(crate) fn absolute_url(&self) -> String {
+        let relative = self.sqlite().filter(|(path, _)| !path.starts_with('/'));
+        let here = relative.and_then(|_| std::env::current_dir().ok()?.into_os_string().into_string().ok());
+        match here {
+            Some(here) => format!("sqlite:{}/{}", encoded(&here), self.url.trim_start_matches("sqlite:")),
+            None => with_absolute_files(&self.url),
+        }
+    }
+
+    /// The path and the options in a SQLite URL.
+    fn sqlite(&self) -> Option<(&str, &str)> {
+        let rest = self.url.strip_prefix("sqlite:")?;
+        Some(rest.split_once('?').unwrap_or((rest, "")))
+    }
+}
+
+fn scheme(url: &str) -> &str {
+    url.split(':').next().unwrap_or_default()
+}
+
+/// Any word of a command line, as a message may quote it. It may be a store's URL in the wrong place.
+pub(crate) fn without_password(word: &str) -> String {
+    let is_url = word.contains("://") || word.contains(":?");
+    short(&match word.split_once(':') {
+        _ if is_url && Layout::of(word).is_ok() => without_secrets(word),
+        Some((scheme, _)) if is_url => format!("{scheme}://…"),
+        Some((user, rest)) if rest.contains('@') => format!("{user}:…"),
+        _ => word.split_once("password=").map_or_else(|| word.to_owned(), |(before, _)| format!("{before}password=…")),
+    })
+}
+
+/// A path, encoded for a URL.
+fn encoded(path: &str) -> String {
+    path.replace('%', "%25").replace('?', "%3F").replace('#', "%23").replace('\r', "%0D").replace('\n', "%0A")
+}
+
+fn default_path() -> Result<String> {
+    let folder = user_folder("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
+        Failure::usage(
+            "no store is configured, and HOME is not set to find the default one: give --store or TENURE_STORE",
+        )
+    })?;
+    let path = folder.join("locks.db").into_os_string().into_string();
+    path.map_err(|path| Failure::usage(format!("{} is not valid UTF-8: give --store", Path::new(&path).display())))
+}
+
+/// `tenure` in the folder that `variable` names, or else in `usual` below the user's home.
+fn user_folder(variable: &str, usual: &str) -> Option<PathBuf> {
+    folder(std::env::var_os(variable), std::env::var_os("HOME"), usual)
+}
+
+/// The XDG specification says that a relative path must be ignored.
+fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {
+    let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
+    let folder = named.and_then(absolute).or_else(|| Some(home.and_then(absolute)?.join(usual)))?;
+    Some(folder.join("tenure"))
+}
+
+/// Opens the store to read it. A file that does not exist yet is as good as an empty one.
+pub(crate) async fn open_to_read(store: &Choice, out: Output) -> Result<Client> {
+    let client = store.open_existing().await?;
+    Ok(client.unwrap_or_else(|| {
+        out.say(&format!("{} does not exist yet", store.name().store));
+        Client::new(tenure::store::Memory::new())
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_encoded_for_a_url() {
+        assert_eq!(encoded("/a b/100%20?x#y"), "/a b/100%2520%3Fx%23y");
+    }
+
+    #[test]
+    fn the_folder_is_the_state_folder_of_the_user() {
+        let folder = |state: &str, home: &str| folder(Some(state.into()), Some(home.into()), ".local/state");
+        assert_eq!(folder("/s", "/h"), Some("/s/tenure".into()));
+        assert_eq!(folder("", "/h"), Some("/h/.local/state/tenure".into()));
+        assert_eq!(folder("relative", "/h"), Some("/h/.local/state/tenure".into()));
+        assert_eq!(folder("", ""), None);
+    }
+
+    #[test]
+    fn a_store_is_named_without_its_password() {
+        let here = std::env::current_dir().unwrap();
+        for (url, expected) in [
+            ("sqlite:locks.db?create=true", &*format!("sqlite:{}/locks.db", here.display())),
+            ("redis://:hunter2@db1:7000/3", "redis://db1:7000/3"),
+            ("redlock://al:hunter2@a,b:7000,c", "redlock://a:6379,b:7000,c:6379"),
+            ("ring:?node=redis%3A%2F%2F%3Ahunter2%40a&node=redis%3A%2F%2Fb", "ring:redis://a,redis://b"),
+            ("hunter2@db1", "an invalid URL"),
+        ] {
+            let named = |by| Choice { url: url.to_owned(), source: by }.name().to_string();
+            assert_eq!(named(Source::Option), format!("{expected} (from --store)"));
+            let file = Source::File { path: "/etc/tenure/config.toml".into(), is_public: true };
+            assert_eq!(named(file), format!("{expected} (from /etc/tenure/config.toml)"));
+        }
+    }
+
+    #[test]
+    fn the_command_gets_the_store_without_the_password() {
+        let told = |url: &str, by| Choice { url: url.to_owned(), source: by }.url_for_command();
+        for (url, expected) in [
+            ("redis://db1", "redis://db1"),
+            (
+                "redis://:hunter,2@db1:7000/3?prefix=a&response_timeout=1s",
+                "redis://db1:7000/3?prefix=a&response_timeout=1s",
+            ),
+            ("rediss://al%40ice:hunter2@db1", "rediss://al%40ice@db1"),
+            ("redis+unix:///run/r?user=bob&password=hunter2&db=1", "redis+unix:///run/r?user=bob&db=1"),
+            ("redis+unix:///run/r?p%61ssword=hunter2", "redis+unix:///run/r"),
+            ("redis-sentinel://:hunter2@a,b:7000/main?sentinel_password=hunter2", "redis-sentinel://a,b:7000/main"),
+            ("postgres://al:hunter2@db1/shop?sslmode=require", "postgres://al@db1/shop?sslmode=require"),
+            (
+                "postgres://al@db1/shop?listen_url=postgres%3A%2F%2F%3Ahunter2%40db1",
+                "postgres://al@db1/shop?listen_url=postgres%3A%2F%2Fdb1",
+            ),
+            ("redlock://a:hunter2@b,c:7000", "redlock://a@b,c:7000"),
+            ("etcd://al:hunter2@a,b:7000?prefix=app", "etcd://al@a,b:7000?prefix=app"),
+            ("sqlite:/x@y/pass?create=true", "sqlite:/x@y/pass?create=true"),
+        ] {
+            assert_eq!(told(url, Source::Option).as_deref(), Some(expected));
+            assert_eq!(told(url, Source::Variable).as_deref(), Some(url), "unchanged");
+            let source = Source::File { path: PathBuf::new(), is_public: true };
+            let is_public = Choice { url: url.to_owned(), source }.public_password().is_some();
+            assert_eq!(is_public, url.contains("hunter"), "{url}");
+        }
+        let here = std::env::current_dir().unwrap();
+        let absolute = Some(format!("sqlite:{}/locks.db?create=true", here.display()));
+        assert_eq!(told("sqlite:locks.db?create=true", Source::Option), absolute);
+        assert_eq!(told("sqlite:locks.db?create=true", Source::Variable), absolute, "the command may go elsewhere");
+    }
+}

@@ -1,0 +1,96 @@
+//! Runs a command while a lock is held, and releases the lock afterwards.
+//!
+//! ```text
+//!   tenure
+//!     ├── tenure __exec … CMD ──exec──▶ CMD       process/child.rs, exec.rs: dies with us
+//!     │                                           process/processes.rs: all processes that it has started
+//!     ├── tenure __watchdog                       watchdog.rs: kills them and releases if we cannot
+//!     └── forward signals, stop CMD on a loss     supervise.rs, deadline.rs, process/signals.rs
+//! ```
+
+mod deadline;
+mod supervise;
+pub(crate) mod watchdog;
+
+use std::time::Duration;
+
+use nix::sys::signal::{SigSet, Signal};
+use tenure::{Client, Error, ErrorKind, Guard};
+
+pub(crate) use self::supervise::Supervision;
+use self::supervise::Supervisor;
+use self::watchdog::Watchdog;
+use crate::shared::clock::{self, ms, unix_ms};
+use crate::shared::exit::{End, Failure, LOST, Result};
+use crate::shared::identity;
+use crate::shared::locking::report::{Event, Level, Reporter};
+use crate::shared::locking::waiting;
+use crate::shared::process::child::Child;
+use crate::shared::process::signals::{OnLost, Signals};
+use crate::shared::store::Choice;
+
+/// How long we try to release the lock again.
+const RELEASE: Duration = Duration::from_secs(10);
+
+/// Runs the command until it ends. It gets the variables of the lock besides `environment`.
+pub(crate) async fn run_command(
+    guard: &Guard,
+    store: &Choice,
+    options: &Supervision,
+    reporter: Reporter<'_>,
+    signals: &mut Signals,
+    mut environment: Vec<(&str, String)>,
+) -> Result<End> {
+    let cannot_start = |error| Failure::system("cannot start the command", error);
+    // We may have inherited it blocked, and would not notice the command's end.
+    SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|error| cannot_start(error.into()))?;
+    let fences = waiting::inherited_fences().into_iter().chain([guard.fence().get()]);
+    environment.extend([
+        ("TENURE_NAME", guard.name().to_owned()),
+        ("TENURE_FENCE", guard.fence().to_string()),
+        ("TENURE_DEADLINE", unix_ms(clock::wall() + guard.remaining()).to_string()),
+        ("TENURE_OWNER", format!("{}:{}", identity::host(), std::process::id())),
+        (waiting::FENCES, fences.map(|fence| fence.to_string()).collect::<Vec<_>>().join(" ")),
+    ]);
+    environment.extend(store.url_for_command().map(|url| ("TENURE_STORE", url)));
+    // Before the command, which could start other processes and be killed at once.
+    let watchdog = if options.on_lost == OnLost::Kill { Watchdog::start(store, guard).ok() } else { None };
+    // A Ctrl-C from before the command starts does not reach it.
+    if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
+        return Ok(End::Signal(signal as i32));
+    }
+    // This process may have been paused since it got the lock.
+    if !guard.is_held() {
+        return Err(Failure::new(LOST, format!("lost the lock {:?} before the command was started", guard.name())));
+    }
+    let child = Child::spawn(&options.command, guard.id(), environment, reporter.out).map_err(cannot_start)?;
+    Supervisor::new(child, watchdog, guard, options, reporter).run(signals).await
+}
+
+/// Releases the lock; `false` if it had been lost before and that is to fail the command.
+pub(crate) async fn release(client: &Client, guard: Guard, options: &Supervision, reporter: Reporter<'_>) -> bool {
+    let (held_ms, was_known_lost) = (ms(guard.held_for()), !guard.is_held());
+    // If the store does not answer, the lock expires by itself.
+    let limit = guard.remaining().max(Duration::from_millis(200));
+    let released = clock::timeout(limit, guard.release()).await;
+    let silent = || Err(Error::new(ErrorKind::Unavailable, "the store does not answer"));
+    let was_held = match released.unwrap_or_else(silent) {
+        Ok(()) => true,
+        Err(error) if error.is_lost() => false,
+        Err(error) => {
+            // The client tries again, for as long as a restart of the store may take.
+            if clock::timeout(limit.min(RELEASE), client.close()).await.is_none() {
+                reporter.say(&Event::ReleaseFailed { error: Failure::from(error).message });
+            }
+            return true;
+        }
+    };
+    let event = Event::Released { held_ms, was_held, was_ours: was_held };
+    // A loss that was noticed earlier was reported then.
+    if was_known_lost {
+        reporter.say_at(Level::Info, &event)
+    } else {
+        reporter.say(&event)
+    }
+    was_held || options.on_lost != OnLost::Kill
+}

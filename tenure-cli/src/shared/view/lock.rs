@@ -1,0 +1,206 @@
+//! A lock as it is shown: in a table, in full, and as JSON.
+
+use std::time::SystemTime;
+
+use serde::Serialize;
+use tenure::record::Permits;
+use tenure::{Client, Fence, Holder, LockInfo};
+
+use crate::shared::clock::timestamp;
+use crate::shared::duration;
+use crate::shared::identity::{ACQUIRE, Program};
+use crate::shared::output::{BOLD, RED, brief, count, fields, paint, printable, table};
+use crate::shared::store::StoreName;
+
+#[derive(Serialize)]
+pub(crate) struct LockJson<'a> {
+    name: &'a str,
+    kind: &'static str,
+    limit: Option<u32>,
+    fence: u64,
+    holders: Vec<HolderJson<'a>>,
+    waiters: Vec<HolderJson<'a>>,
+    read_at: String,
+    stale: bool,
+    /// Why the record could not be read. The fields above have no meaning then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreadable: Option<&'a str>,
+    #[serde(flatten)]
+    store: StoreName,
+}
+
+/// A holder or a waiter.
+#[derive(Serialize)]
+pub(crate) struct HolderJson<'a> {
+    id: String,
+    /// The same as TENURE_OWNER: `host:pid`, unless an owner was named.
+    owner: Option<String>,
+    host: Option<&'a str>,
+    pid: Option<u32>,
+    user: Option<String>,
+    program: Option<String>,
+    purpose: Option<&'a str>,
+    /// `null`: all.
+    permits: Option<u32>,
+    /// `null`: unknown, as the holder uses another library.
+    since: Option<String>,
+    /// `null`: never.
+    until: Option<String>,
+    fence: Option<u64>,
+    meta: String,
+}
+
+impl<'a> LockJson<'a> {
+    pub(crate) fn new(info: &'a LockInfo, store: StoreName) -> Self {
+        Self {
+            name: &info.name,
+            kind: kind(info),
+            limit: info.limit,
+            fence: info.fence.get(),
+            holders: info.holders.iter().map(HolderJson::from).collect(),
+            waiters: info.waiters.iter().map(HolderJson::from).collect(),
+            read_at: timestamp(info.read_at),
+            stale: info.stale,
+            unreadable: info.unreadable.as_deref(),
+            store,
+        }
+    }
+}
+
+impl<'a> From<&'a Holder> for HolderJson<'a> {
+    fn from(holder: &'a Holder) -> Self {
+        let Program { user, program } = Program::of(holder);
+        Self {
+            id: holder.id.to_string(),
+            owner: holder.owner.clone().or_else(|| process(holder)),
+            host: holder.host.as_deref(),
+            pid: holder.pid,
+            user,
+            program,
+            purpose: holder.purpose.as_deref(),
+            permits: (holder.permits != Permits::ALL).then_some(holder.permits),
+            since: holder.since.map(timestamp),
+            until: holder.until.map(timestamp),
+            fence: holder.fence.map(Fence::get),
+            meta: String::from_utf8_lossy(&holder.meta).into_owned(),
+        }
+    }
+}
+
+/// `host:pid`, if the holder's metadata says so.
+fn process(holder: &Holder) -> Option<String> {
+    Some(format!("{}:{}", holder.host.as_ref()?, holder.pid?))
+}
+
+/// A holder or waiter in a few words: `OWNER user@host:pid program (purpose)`, as far as they are known.
+pub(crate) fn who(holder: &Holder) -> String {
+    let Program { user, program } = Program::of(holder);
+    let user = user.map(|user| format!("{user}@")).unwrap_or_default();
+    let process = process(holder).map(|process| format!("{user}{process}"));
+    let purpose = holder.purpose.as_ref().map(|purpose| format!("({purpose})"));
+    // The owner of its lease is a random name.
+    let owner = holder.owner.clone().filter(|_| program.as_deref() != Some(ACQUIRE));
+    let parts: Vec<String> = [owner, process, program, purpose].into_iter().flatten().collect();
+    match parts.as_slice() {
+        // Another library, or a program with metadata of its own.
+        [] if !holder.meta.is_empty() => brief(&String::from_utf8_lossy(&holder.meta)),
+        [] => holder.id.to_string(),
+        _ => brief(&parts.join(" ")),
+    }
+}
+
+/// The holders of a lock, for messages.
+pub(crate) async fn holders(client: &Client, name: &str) -> tenure::Result<Vec<String>> {
+    Ok(client.info(name).await?.holders.iter().map(who).collect())
+}
+
+/// ` by a, b and 3 others`, or nothing.
+pub(crate) fn by(holders: &[String]) -> String {
+    match holders {
+        [] => String::new(),
+        [one] => format!(" by {one}"),
+        [one, two] => format!(" by {one} and {two}"),
+        [one, two, others @ ..] => format!(" by {one}, {two} and {}", count(others.len(), "other")),
+    }
+}
+
+fn kind(info: &LockInfo) -> &'static str {
+    match (info.limit, info.holders.first().or(info.waiters.first())) {
+        _ if info.unreadable.is_some() => "unreadable",
+        (Some(_), _) => "slots",
+        (None, None) => "free",
+        (None, Some(holder)) if holder.permits == Permits::ALL => "exclusive",
+        (None, Some(_)) => "shared",
+    }
+}
+
+pub(crate) fn kind_text(info: &LockInfo) -> String {
+    let in_use = info.holders.iter().map(|holder| holder.permits).fold(0, u32::saturating_add);
+    info.limit.map_or_else(|| kind(info).to_owned(), |limit| format!("{in_use} of {limit} slots"))
+}
+
+/// A table with a row for each lock.
+pub(crate) fn list(locks: &[LockInfo]) -> String {
+    list_of_rows(&locks.iter().map(row).collect::<Vec<_>>(), locks.iter().any(|info| info.stale))
+}
+
+pub(crate) fn list_of_rows(rows: &[Vec<String>], is_stale: bool) -> String {
+    let header = ["NAME", "KIND", "HOLDERS", "WAITERS", "HELD FOR", "EXPIRES IN", "HELD BY"];
+    table(&header, rows) + &stale(is_stale)
+}
+
+fn stale(is_stale: bool) -> String {
+    if is_stale { paint(RED, "read from a replica, which may lag behind") + "\n" } else { String::new() }
+}
+
+pub(crate) fn row(info: &LockInfo) -> Vec<String> {
+    let since = info.holders.iter().filter_map(|holder| holder.since).min();
+    let until = info.holders.iter().filter_map(|holder| holder.until).max();
+    let held_by = match info.holders.as_slice() {
+        [] => info.unreadable.as_deref().map(brief),
+        [one] => Some(who(one)),
+        [one, others @ ..] => Some(format!("{} and {}", who(one), count(others.len(), "other"))),
+    };
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    vec![
+        info.name.clone(),
+        kind_text(info),
+        info.holders.len().to_string(),
+        info.waiters.len().to_string(),
+        or_dash(since.map(|since| between(since, info.read_at))),
+        or_dash(until.map(|until| between(info.read_at, until))),
+        or_dash(held_by),
+    ]
+}
+
+fn between(from: SystemTime, to: SystemTime) -> String {
+    duration::text(to.duration_since(from).unwrap_or_default())
+}
+
+/// One lock with its holders and waiters.
+pub(crate) fn details(info: &LockInfo) -> String {
+    let fence = if info.fence == Fence::NONE { "none remembered".to_owned() } else { info.fence.to_string() };
+    let about = [("kind", Some(kind_text(info))), ("fence", Some(fence)), ("read at", Some(timestamp(info.read_at)))];
+    let mut shown = paint(BOLD, &printable(&info.name)) + "\n" + &fields(about) + &stale(info.stale);
+    for (title, holders) in [("holder", &info.holders), ("waiter", &info.waiters)] {
+        for (holder, number) in holders.iter().zip(1..) {
+            shown += &(paint(BOLD, &format!("{title} {number}")) + "\n" + &holder_details(holder, info.read_at));
+        }
+    }
+    shown
+}
+
+fn holder_details(holder: &Holder, read_at: SystemTime) -> String {
+    let permits = if holder.permits == Permits::ALL { "all".to_owned() } else { holder.permits.to_string() };
+    let meta = brief(&String::from_utf8_lossy(&holder.meta));
+    let expires = |until| format!("{} (in {})", timestamp(until), between(read_at, until));
+    fields([
+        ("who", Some(who(holder))),
+        ("fence", holder.fence.map(|fence| fence.to_string())),
+        ("permits", Some(permits)),
+        ("since", holder.since.map(|since| format!("{} ({} ago)", timestamp(since), between(since, read_at)))),
+        ("expires", Some(holder.until.map_or("never".to_owned(), expires))),
+        ("id", Some(holder.id.to_string())),
+        ("metadata", Some(meta).filter(|meta| !meta.is_empty())),
+    ])
+}

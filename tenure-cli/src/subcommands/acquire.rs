@@ -1,0 +1,90 @@
+//! `tenure acquire`: takes a lease, and gives its ticket to the caller.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use tenure::{Client, Lease};
+
+use crate::shared::clock::{self, ms, unix_ms};
+use crate::shared::exit::{End, Failure, Result};
+use crate::shared::help::help;
+use crate::shared::identity;
+use crate::shared::lease::{about, term, ticket};
+use crate::shared::locking::acquire::{self, Stop, unless_signalled};
+use crate::shared::locking::report::{Event, Reporter};
+use crate::shared::locking::request::Request;
+use crate::shared::output::Output;
+use crate::shared::process::signals::Signals;
+use crate::shared::store::Choice;
+
+/// How long `acquire` waits for the store to say whether an earlier ticket is still in use.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Take a lock for several steps, and print its ticket
+#[derive(Debug, Args)]
+#[command(after_help = help!("../shared/lease/help.txt"))]
+pub(crate) struct Acquire {
+    /// The lock expires after this time, unless it is extended
+    #[arg(long = "for", value_name = "DUR", value_parser = term)]
+    term: Duration,
+
+    /// Write the ticket to this file, which only you can read, instead of printing it; give each run a file of its own
+    #[arg(long, value_name = "PATH")]
+    ticket_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    request: Request,
+}
+
+pub(crate) async fn acquire(store: &Choice, options: &Acquire, out: Output) -> Result<End> {
+    let mut lease = match wait(store, options, out).await {
+        Ok(lease) => lease,
+        Err(stop) => return stop.end(),
+    };
+    let given = ticket::give(lease.ticket(), options.ticket_file.as_deref(), out.json.then(|| about(&lease)));
+    if given.is_err() {
+        // Without its ticket, nobody could release it.
+        let _ = lease.release().await;
+    }
+    given.map(|()| End::Code(0))
+}
+
+async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
+    let (request, term, start) = (&options.request, options.term, clock::now());
+    let reporter = Reporter::new(request, out);
+    let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
+    let client = unless_signalled(&mut signals, acquire::open(store, request.wait(), reporter)).await??;
+    if let Some(path) = options.ticket_file.as_deref().filter(|_| !request.quiet) {
+        unless_signalled(&mut signals, warn_if_in_use(&client, path, out)).await?;
+    }
+    let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
+    let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
+    let lease = async {
+        match acquire::left(request.wait(), clock::now() - start) {
+            Some(Duration::ZERO) => lock.try_lease(term).await,
+            Some(limit) => lock.lease(term).timeout(limit).await.map(Some),
+            None => lock.lease(term).await.map(Some),
+        }
+    };
+    let lease = acquire::wait_for(lease, &client, request, term, reporter, &mut signals).await?;
+    let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + lease.remaining()));
+    reporter.say(&Event::Acquired { fence: lease.fence().get(), waited_ms, deadline_ms });
+    Ok(lease)
+}
+
+/// Warns if the file has the ticket of a lease that still lasts. `release` cannot tell which pipeline calls it, so two that share
+/// the file release each other's locks. It is no error: they may take turns, and each may release only after its own `acquire`.
+async fn warn_if_in_use(client: &Client, path: &Path, out: Output) {
+    // Reading a pipe or a terminal would block.
+    let Some(ticket) = path.is_file().then(|| ticket::read(Some(path)).ok()).flatten() else { return };
+    let Some(Ok(lock)) = clock::timeout(LOOK, client.info(ticket.name())).await else { return };
+    if lock.holders.iter().any(|holder| holder.owner.as_deref() == Some(ticket.owner())) {
+        out.say(&format!(
+            "warning: {} has the ticket of a holder of {:?}. Pipelines that share a ticket file can release each other's locks: \
+             give each run a file of its own",
+            path.display(),
+            ticket.name()
+        ));
+    }
+}

@@ -1,0 +1,35 @@
+//! `tenure completions`: the script for a shell, and the answers when that script asks for completions.
+
+use clap::{Args, Command};
+use clap_complete::Shell;
+use clap_complete::env::{CompleteEnv, Shells};
+
+use crate::shared::exit::{Failure, Result};
+use crate::shared::help::help;
+use crate::shared::output::print;
+
+/// A shell sets it when it asks for completions.
+const VARIABLE: &str = "TENURE_COMPLETE";
+
+/// Print the completions for a shell
+#[derive(Debug, Args)]
+#[command(after_help = help!("help.txt"))]
+pub(crate) struct Completions {
+    /// Which shell
+    shell: Shell,
+}
+
+/// Answers a shell that asks for completions, and ends the process then.
+pub(crate) fn answer(command: fn() -> Command) {
+    CompleteEnv::with_factory(command).var(VARIABLE).complete();
+}
+
+/// Prints the script that makes a shell ask for completions.
+pub(crate) fn completions(options: &Completions) -> Result<u8> {
+    let shells = Shells::builtins();
+    let shell = shells.completer(&options.shell.to_string()).expect("all shells are built in");
+    let mut script = Vec::new();
+    let written = shell.write_registration(VARIABLE, "tenure", "tenure", "tenure", &mut script);
+    written.map_err(|error| Failure::system("cannot write the script", error))?;
+    print(&String::from_utf8_lossy(&script)).map(|()| 0)
+}

@@ -1,0 +1,40 @@
+//! Checks an etcd: whether all addresses of the URL answer and are of one cluster, and whether that cluster has raised an alarm.
+
+use tenure::internals::EtcdHealth;
+
+use super::finding::Findings;
+use super::server;
+use crate::shared::exit::Failure;
+
+/// Returns whether the cluster answers.
+pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
+    if url.ends_with("#insecure") {
+        server::insecure(findings);
+    }
+    let health = match EtcdHealth::of(url, true).await {
+        Ok(health) => health,
+        Err(error) => {
+            let is_up = !error.is_transient();
+            findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]);
+            return is_up;
+        }
+    };
+    findings.ok("open", "it answers");
+    for failure in health.failures {
+        let why = "Clients cannot turn to this address if the others fail, and nobody has checked that it is of the same cluster.";
+        findings.warning("member", failure.to_string(), why, &["repair the member, or remove it from the URL"]);
+    }
+    match health.alarm {
+        None => findings.ok("alarm", "there is none"),
+        Some(alarm) => {
+            let why = "No lock can be taken until the alarm ends.";
+            findings.error(
+                "alarm",
+                alarm.to_string(),
+                why,
+                &["etcdctl alarm list    shows the members that raised it"],
+            );
+        }
+    }
+    true
+}

@@ -1,0 +1,205 @@
+//! `tenure doctor`: checks a store and its servers. Each finding says what was found, why it matters, and what to do.
+//!
+//! | file | checks |
+//! | --- | --- |
+//! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs` | one Redis server |
+//! | `file.rs` | a SQLite file |
+//! | `postgres.rs`, `etcd.rs` | a Postgres database, an etcd cluster |
+//! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
+//!
+//! It takes no lock and changes nothing.
+
+mod clocks;
+mod cluster;
+mod durability;
+#[cfg(feature = "etcd")]
+mod etcd;
+mod file;
+mod finding;
+mod group;
+mod keys;
+mod names;
+mod postgres;
+mod sentinel;
+mod server;
+
+use std::path::Path;
+
+use futures_util::future::{BoxFuture, FutureExt};
+use tenure::Error;
+use tenure::internals::{Layout, Node, Server, Session};
+
+use self::finding::{Findings, Level};
+use self::server::{Facts, Role};
+use crate::shared::exit::{FOUND, Failure, Result, STORE};
+use crate::shared::help::help;
+use crate::shared::output::Output;
+use crate::shared::store::Choice;
+
+struct Doctor<'a> {
+    store: &'a Choice,
+    options: &'a Options,
+    findings: Findings,
+    seen: Vec<Seen>,
+    /// Whether a server answered, or the store needs none.
+    is_up: bool,
+}
+
+/// The name of a server in the URL, and the id of its process if it said that.
+type Seen = (String, Option<String>);
+
+/// Checks the store, prints the findings, and returns the exit code.
+pub(crate) async fn doctor(store: &Choice, options: &Options, out: Output) -> Result<u8> {
+    let layout = Layout::of(store.url())?;
+    let mut doctor = Doctor { store, options, findings: Findings::default(), seen: Vec::new(), is_up: false };
+    doctor.choice();
+    doctor.layout(&layout, None, Role::Single).await;
+    doctor.findings.print(out)?;
+    Ok(match doctor.findings.worst() {
+        _ if !doctor.is_up => STORE,
+        Level::Warning | Level::Error => FOUND,
+        Level::Ok | Level::Note => 0,
+    })
+}
+
+impl<'a> Doctor<'a> {
+    fn choice(&mut self) {
+        let findings = self.findings.at("the choice of the store");
+        if let Some(path) = self.store.public_password() {
+            let (found, fix) = (format!("every user can read the password in {path}"), format!("chmod o-r {path}"));
+            findings.warning("password", found, "With it, anybody can take and break all locks.", &[&fix]);
+        }
+        let name = self.store.name().to_string();
+        if !self.store.is_default() {
+            return findings.ok("store", name);
+        }
+        let why = "Its locks only exclude the processes of this user on this machine.";
+        let fix = ["store = \"redis://HOST\"    in /etc/tenure/config.toml, for all users and for cron"];
+        findings.note("store", name, why, &fix);
+    }
+
+    /// Checks the whole store, or a `node` of a quorum or ring.
+    fn layout<'b>(&'b mut self, layout: &'b Layout, node: Option<&'b Node>, role: Role) -> BoxFuture<'b, ()> {
+        async move {
+            match layout {
+                Layout::Server(server) => {
+                    if let Some(session) = self.server(server, role).await {
+                        server::permissions(server, &mut self.findings).await;
+                        if node.is_none() {
+                            group::check_single(&session, server, &mut self.findings).await;
+                        }
+                    }
+                }
+                Layout::File(path) => self.file(path, node).await,
+                Layout::Quorum { nodes, longest_ttl } => {
+                    let servers = self.nodes(nodes, Role::QuorumNode(*longest_ttl)).await;
+                    let findings = self.findings.at("the quorum");
+                    group::check_quorum(self.store.url(), nodes, *longest_ttl, &servers, findings).await;
+                }
+                Layout::Ring(nodes) => {
+                    let servers = self.nodes(nodes, Role::Single).await;
+                    group::check_ring(self.store.url(), nodes, &servers, self.findings.at("the ring")).await;
+                }
+                Layout::Sentinels { sentinels, master, data } => {
+                    let findings = self.findings.at(&format!("the Sentinels of {master}"));
+                    let address = sentinel::check(sentinels, master, findings).await;
+                    server::permissions(data, &mut self.findings).await;
+                    if let Some((host, port)) = address {
+                        self.server(&data.at(&host, port), Role::FailsOver).await;
+                    }
+                }
+                Layout::Cluster(seeds) => self.cluster(seeds).await,
+                Layout::Postgres(location) => {
+                    let findings = self.findings.at(location);
+                    self.is_up = postgres::check(self.store, findings).await;
+                }
+                #[cfg(feature = "etcd")]
+                Layout::Etcd if node.is_none() => {
+                    self.is_up = etcd::check(self.store.url(), self.findings.at("etcd")).await
+                }
+                #[cfg(feature = "etcd")]
+                Layout::Etcd => {
+                    let why = "etcd is a quorum itself.";
+                    self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
+                }
+                _ => {
+                    self.is_up = true;
+                    let why = "Each process has a store of its own, so its locks exclude nobody.";
+                    let found = "it is in the memory of one process";
+                    self.findings.at("memory:").error("open", found, why, &["use sqlite:PATH or a Redis server"]);
+                }
+            }
+        }
+        .boxed()
+    }
+
+    /// Opens the store as a client does.
+    async fn open(&self, node: Option<&Node>) -> Result<(), Error> {
+        match node {
+            Some(node) => node.open().await.map(drop),
+            None => self.store.open_existing().await.map(drop),
+        }
+    }
+
+    /// Checks one server. `None` if it does not answer.
+    async fn server(&mut self, server: &Server, role: Role) -> Option<Session> {
+        let mut facts = Facts::default();
+        self.findings.at(server.name());
+        let session = self.ask_server(server, role, &mut facts).await;
+        self.seen.push((server.name().to_owned(), facts.info("run_id").map(str::to_owned)));
+        self.is_up |= session.is_ok();
+        session.map_err(|error| server::unreachable(&error, &mut self.findings)).ok()
+    }
+
+    async fn ask_server(&mut self, server: &Server, role: Role, facts: &mut Facts) -> Result<Session, Error> {
+        let session = server.connect().await?;
+        *facts = Facts::of(&session).await?;
+        let findings = &mut self.findings;
+        server::check(facts, role, findings);
+        durability::check(facts, role, server.replicas(), findings);
+        clocks::check(&session, findings).await?;
+        server::check_connection(server, &session, findings);
+        let has_notes = keys::check(&session, server, self.options.keys, findings).await?;
+        if has_notes {
+            durability::notes(facts, findings);
+        }
+        Ok(session)
+    }
+
+    async fn file(&mut self, path: &Path, node: Option<&Node>) {
+        self.is_up = true;
+        file::check(path, self.store.is_default(), self.findings.at(&path.display().to_string()));
+        if path.exists() {
+            match self.open(node).await {
+                Ok(()) => self.findings.ok("open", "it contains locks and can be read"),
+                Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
+            }
+        }
+    }
+
+    /// Checks each node of a quorum or ring. Returns the servers among them.
+    async fn nodes(&mut self, nodes: &[Node], role: Role) -> Vec<Seen> {
+        let first = self.seen.len();
+        for node in nodes {
+            self.layout(node.layout(), Some(node), role).await;
+        }
+        self.seen.split_off(first)
+    }
+
+    async fn cluster(&mut self, seeds: &[Server]) {
+        let masters = cluster::check(seeds, self.findings.at("the cluster")).await;
+        server::permissions(&seeds[0], &mut self.findings).await;
+        for master in &masters {
+            self.server(master, Role::FailsOver).await;
+        }
+    }
+}
+
+/// Check the store: versions, settings, permissions, clocks; and say what to do
+#[derive(Debug, clap::Args)]
+#[command(after_help = help!("help.txt"))]
+pub(crate) struct Options {
+    /// Look at about so many keys of each Redis server
+    #[arg(long, value_name = "N", default_value = "1000000", hide = true)]
+    keys: usize,
+}

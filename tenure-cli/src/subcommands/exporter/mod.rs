@@ -1,0 +1,128 @@
+//! `tenure exporter`: metrics about a store's locks and jobs for Prometheus, for deployments whose programs export none.
+//!
+//! ```text
+//!   Prometheus ──GET /metrics──▶ http.rs ────▶ cache.rs ──▶ reader.rs ──one read at a time──▶ store
+//!                                                 │  └────▶ refusal.rs ──would it grant?────▶
+//!                                                 ▼
+//!                                              text.rs
+//! ```
+//!
+//! `http.rs` and `reader.rs` are in `shared/`.
+
+mod cache;
+mod refusal;
+mod text;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use hyper::{Method, StatusCode};
+
+use self::cache::Cache;
+use crate::shared::duration;
+use crate::shared::exit::Result;
+use crate::shared::help::help;
+use crate::shared::http::{Request, Response, Server, message, respond, wrong_method};
+use crate::shared::output::Output;
+use crate::shared::reader::{Plan, Reader};
+use crate::shared::store::Choice;
+
+const PAGE: &str = "<!doctype html><title>tenure exporter</title>\n\
+                    <h1>tenure exporter</h1><p><a href=\"/metrics\">Metrics</a></p>\n";
+
+/// Serve metrics about a store's locks to Prometheus
+#[derive(Debug, Args)]
+#[command(after_help = help!("help.txt"))]
+pub(crate) struct Exporter {
+    /// The address to listen on; port 0 takes a free port and prints it
+    #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:9797")]
+    listen: SocketAddr,
+
+    /// Export at most N locks by name: those with the most waiters, then those held longest
+    #[arg(long, value_name = "N", default_value = "100")]
+    max_locks: usize,
+
+    /// Export at most N jobs by name, the failed and overdue ones first
+    #[arg(long, value_name = "N", default_value = "1000")]
+    max_jobs: usize,
+
+    /// Only export locks and jobs with a name like PATTERN; `*` matches any text
+    #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
+    pattern: String,
+
+    /// Read the store at most once in this time
+    #[arg(long, value_name = "DUR", default_value = "5s", value_parser = duration::parse)]
+    cache: Duration,
+
+    /// Report the store as down if it does not answer for this long
+    #[arg(long, value_name = "DUR", default_value = "8s", value_parser = duration::parse)]
+    timeout: Duration,
+
+    /// What the names of all metrics begin with
+    #[arg(long, value_name = "WORD", default_value = "tenure", value_parser = prefix)]
+    prefix: String,
+
+    /// Turn these metrics off; separate them by commas
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    disable: Vec<Group>,
+
+    /// Read at most N locks, and count the others as unread
+    #[arg(long, value_name = "N", hide = true)]
+    max_read: Option<usize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Group {
+    Locks,
+    Jobs,
+    Deprecated,
+}
+
+impl Exporter {
+    fn exports(&self, group: Group) -> bool {
+        !self.disable.contains(&group)
+    }
+}
+
+fn prefix(text: &str) -> Result<String, &'static str> {
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let is_valid = is_word && text.starts_with(|first: char| !first.is_ascii_digit());
+    is_valid.then(|| text.to_owned()).ok_or("give letters, digits and _, and no digit first")
+}
+
+/// Serves the metrics until the process is interrupted.
+pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) -> Result<u8> {
+    let server = Server::bind(options.listen).await?;
+    let plan = Plan {
+        pattern: &options.pattern,
+        max_locks: options.exports(Group::Locks).then_some(options.max_read.unwrap_or(usize::MAX)),
+        jobs: options.exports(Group::Jobs),
+        pause: options.cache,
+        timeout: options.timeout,
+    };
+    let reader = Reader::open(store, plan, out).await?;
+    let url = format!("http://{}/metrics", server.address);
+    out.report(
+        &serde_json::json!({ "event": "listening", "url": url }),
+        &format!("serving metrics at {url}; press Ctrl-C to stop"),
+    );
+    if !server.address.ip().is_loopback() {
+        out.say("anybody who can reach this address can read the names of the locks and jobs");
+    }
+    let cache = Cache::default();
+    let fill = cache.fill(reader, store.url(), options.timeout, out);
+    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, fill).await;
+    Ok(0)
+}
+
+async fn answer(request: &Request, cache: &Cache, options: &Exporter) -> Response {
+    match request.uri().path() {
+        _ if !matches!(*request.method(), Method::GET | Method::HEAD) => wrong_method("GET, HEAD"),
+        "/metrics" => respond(text::CONTENT_TYPE, cache.metrics(options).await),
+        "/" => respond("text/html; charset=utf-8", PAGE),
+        // The exporter runs. Whether the store is up is a metric.
+        "/healthz" => message(StatusCode::OK, "ok"),
+        _ => message(StatusCode::NOT_FOUND, "not found: try /metrics or /healthz"),
+    }
+}

@@ -1,0 +1,40 @@
+//! `tenure ls`: lists the locks.
+
+use std::pin::pin;
+
+use clap::Args;
+use futures_util::TryStreamExt;
+
+use crate::shared::exit::Result;
+use crate::shared::help::help;
+use crate::shared::output::{Output, json, print};
+use crate::shared::store::{Choice, open_to_read};
+use crate::shared::view::lock::{LockJson, list_of_rows, row};
+
+/// List all locks that are held or waited for
+#[derive(Debug, Args)]
+#[command(after_help = help!("help.txt"))]
+pub(crate) struct Ls;
+
+/// Keeps only the text of each lock, to save memory. It prints at the end, so that an error leaves no partial list.
+pub(crate) async fn ls(store: &Choice, out: Output) -> Result<u8> {
+    let store_name = store.name();
+    out.say(&format!("using {store_name}"));
+    let client = open_to_read(store, out).await?;
+    let mut locks = pin!(client.list_matching(|_| true));
+    if out.json {
+        let mut array = String::from("[");
+        while let Some(lock) = locks.try_next().await? {
+            array += if array.len() > 1 { "," } else { "" };
+            array += &json(&LockJson::new(&lock, store_name.clone()));
+        }
+        return print(&(array + "]")).map(|()| 0);
+    }
+    let rows: Vec<_> = locks.map_ok(|lock| row(&lock)).try_collect().await?;
+    if rows.is_empty() {
+        out.say("no lock is held or waited for");
+    } else {
+        print(&list_of_rows(&rows, client.store().capabilities().stale_reads))?;
+    }
+    Ok(0)
+}

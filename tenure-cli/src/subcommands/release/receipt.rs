@@ -1,0 +1,42 @@
+//! A receipt for a released lease. A released lease and a lost one are both gone from the store, but only the loss is an error.
+//!
+//! The receipt is a tombstone in a record of its own. So it expires on every store, and the lock's own key stays free for other
+//! libraries.
+
+use std::time::Duration;
+
+use tenure::record::{Acquire, Op, Outcome, Permits, Refusal, Release, RequestId};
+use tenure::{Client, Error, ErrorKind, Key, Result, Ticket};
+
+use crate::shared::clock;
+
+const KEPT: Duration = Duration::from_secs(24 * 3600);
+const REPLY: Duration = Duration::from_secs(2);
+const ID: RequestId = RequestId::new(1);
+
+pub(super) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
+    apply(client, ticket, Op::Release(Release { id: ID, tombstone: KEPT, fence: 0 })).await.map(drop)
+}
+
+/// Only a request shows a tombstone on every store: a quorum leaves them out of what it reads.
+pub(super) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
+    let request = Acquire {
+        id: ID,
+        permits: Permits::EXCLUSIVE,
+        ttl: Duration::from_secs(1),
+        queue_ttl: Duration::ZERO,
+        owner: None,
+        owner_limit: 1,
+        retention: Duration::ZERO,
+        meta: Default::default(),
+        fence: 0,
+    };
+    // If it is granted, it expires by itself. Its release could leave a tombstone on a quorum, which would pass for a receipt.
+    Ok(apply(client, ticket, Op::Acquire(request)).await? == Outcome::Refused(Refusal::AlreadyReleased))
+}
+
+async fn apply(client: &Client, ticket: &Ticket, op: Op) -> Result<Outcome> {
+    let key = Key::new(format!("released:{}:{:.32}", ticket.fence(), ticket.owner()))?;
+    let silent = || Error::new(ErrorKind::NoReply, "the store does not answer");
+    Ok(clock::timeout(REPLY, client.store().apply(&key, &op)).await.ok_or_else(silent)??.outcome)
+}

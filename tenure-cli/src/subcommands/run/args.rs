@@ -1,0 +1,143 @@
+//! The options of `tenure run` and `tenure try`.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use tenure::job::internals::Schedule;
+
+use crate::shared::duration;
+use crate::shared::exit::Failure;
+use crate::shared::help::help;
+use crate::shared::locking::request::Request;
+use crate::shared::process::signals::OnLost;
+use crate::shared::supervisor::Supervision;
+
+/// Run a command while holding a lock, or once per period
+#[derive(Debug, Args)]
+#[command(after_help = help!("help.txt", "help_short.txt"))]
+#[command(after_long_help = help!("help.txt", "help_details.txt", "../../help/exit_codes.txt"))]
+pub(crate) struct Run {
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+/// Say whether a lock is free; with a command, the same as `run -n`
+#[derive(Debug, Args)]
+#[command(hide = true, mut_arg("command", |command| command.required(false)))]
+pub(crate) struct Try {
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    pub(super) request: Request,
+
+    /// How long others wait if this machine dies or cannot reach the store; the lock is renewed every third of it
+    #[arg(long, value_name = "DUR", default_value = "30s", value_parser = duration::parse)]
+    pub(super) ttl: Duration,
+
+    /// End the command after it has held the lock for this long (exit code 124)
+    #[arg(long, value_name = "DUR", value_parser = duration::parse)]
+    max_hold: Option<Duration>,
+
+    /// If renewals fail, stop the command this long before the lock expires [default: a fifth of --ttl, at most 10s]
+    #[arg(long, value_name = "DUR", value_parser = duration::parse)]
+    grace: Option<Duration>,
+
+    /// What to do if the lock is lost: `kill`, `signal:NAME` or `warn`
+    #[arg(long, value_name = "ACTION", default_value = "kill")]
+    on_lost: OnLost,
+
+    /// Run this text with $SHELL, or else with /bin/sh, instead of a command after `--`
+    #[arg(short = 'c', long = "command", value_name = "TEXT", conflicts_with = "command")]
+    script: Option<OsString>,
+
+    /// As in flock(1). The command never inherits a file of the lock
+    #[arg(short = 'o', long = "close", hide = true)]
+    _close: bool,
+
+    /// As in flock(1). We stay to renew the lock, but pass signals on
+    #[arg(short = 'F', long = "no-fork", hide = true)]
+    _no_fork: bool,
+
+    /// As in flock(1), to name the subcommand for it
+    #[arg(short, long, hide = true, conflicts_with = "command")]
+    unlock: bool,
+
+    /// The command, after `--`
+    #[arg(last = true, required = true, value_name = "CMD")]
+    command: Vec<OsString>,
+
+    #[command(flatten)]
+    pub(super) job: Job,
+}
+
+impl Options {
+    /// The program and its arguments. It is only empty for `tenure try`.
+    pub(super) fn command(&self) -> Vec<OsString> {
+        let Some(script) = &self.script else { return self.command.clone() };
+        let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
+        vec![shell.unwrap_or_else(|| "/bin/sh".into()), "-c".into(), script.clone()]
+    }
+
+    /// Refuses what clap cannot check.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        if self.unlock {
+            return Err(Failure::usage(
+                "-u has nothing to unlock, because the lock ends with its command. For a lock across several commands, use \
+                 `tenure acquire` and `tenure release`",
+            ));
+        }
+        if self.grace() > self.ttl / 2 {
+            return Err(Failure::usage(
+                "--grace is more than half of --ttl, so the command would be stopped between two renewals: give less",
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn supervision(&self) -> Supervision {
+        Supervision { command: self.command(), max_hold: self.max_hold, grace: self.grace(), on_lost: self.on_lost }
+    }
+
+    fn grace(&self) -> Duration {
+        self.grace.unwrap_or_else(|| (self.ttl / 5).min(Duration::from_secs(10)))
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Once per period")]
+#[command(group = ArgGroup::new("schedule").args(["every", "cron"]).conflicts_with_all(["shared", "slots"]))]
+pub(super) struct Job {
+    /// Run the command only if no machine has run it in this period; otherwise exit with 0
+    #[arg(long, value_name = "DUR", value_parser = duration::parse)]
+    every: Option<Duration>,
+
+    /// The same for the latest time of a cron expression, such as '30 1 * * *'
+    #[arg(long, value_name = "EXPR")]
+    cron: Option<String>,
+
+    /// The time zone of --cron and of whole days, such as Europe/Berlin or UTC
+    #[arg(long, value_name = "ZONE", requires = "schedule")]
+    tz: Option<String>,
+
+    /// Let another machine take over after a failure or a crash, up to N starts in all
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "schedule")]
+    pub(super) attempts: u32,
+
+    /// Skip the run if its scheduled time is longer ago than this
+    #[arg(long, value_name = "DUR", value_parser = duration::parse, requires = "schedule")]
+    pub(super) late: Option<Duration>,
+}
+
+impl Job {
+    /// `None` if the command is no job.
+    pub(super) fn schedule(&self) -> tenure::Result<Option<Schedule>> {
+        let zone = self.tz.as_deref();
+        let cron = || self.cron.as_ref().map(|expression| Schedule::cron(expression, zone));
+        self.every.map(|period| Schedule::every(period, zone)).or_else(cron).transpose()
+    }
+}

@@ -1,0 +1,27 @@
+//! `tenure show`: shows one lock.
+
+use clap::Args;
+use clap_complete::engine::ArgValueCandidates;
+
+use crate::shared::exit::Result;
+use crate::shared::help::help;
+use crate::shared::lock_names::lock_names;
+use crate::shared::output::Output;
+use crate::shared::store::{Choice, open_to_read};
+use crate::shared::view::lock::{LockJson, details};
+
+/// Show one lock with its holders and waiters
+#[derive(Debug, Args)]
+#[command(after_help = help!("help.txt"))]
+pub(crate) struct Show {
+    /// The lock's name
+    #[arg(add = ArgValueCandidates::new(lock_names))]
+    name: String,
+}
+
+pub(crate) async fn show(store: &Choice, Show { name }: &Show, out: Output) -> Result<u8> {
+    out.say(&format!("using {}", store.name()));
+    let lock = open_to_read(store, out).await?.info(name).await?;
+    out.print(&LockJson::new(&lock, store.name()), &details(&lock))?;
+    Ok(0)
+}

@@ -1,0 +1,125 @@
+//! All that the server knows of the store: the last picture, whether the store is down, and the history.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use tenure::leader::Leader;
+use tenure::{Client, Holder, LockInfo};
+
+use super::history::Log;
+use crate::shared::reader::{Contents, Sample};
+use crate::shared::view::lock::who;
+
+/// Of each sample, the history keeps the waits for this many locks: those with the most waiters.
+const CONTENDED: usize = 30;
+
+#[derive(Default)]
+pub(super) struct Board {
+    pub(super) picture: Option<Picture>,
+    /// Why the last read failed.
+    pub(super) down: Option<String>,
+    /// The reader's client, while the store is up.
+    pub(super) client: Option<Client>,
+    /// Each hold as the last sample with it showed it.
+    pub(super) ended: Log<Hold>,
+    /// How long all waiters of a lock have waited between two samples.
+    pub(super) waits: Log<Duration>,
+}
+
+/// The last read that succeeded. Its locks are sorted by their number of waiters.
+pub(super) struct Picture {
+    pub(super) contents: Contents<Lock>,
+    pub(super) at: Instant,
+    /// From this read to the next.
+    pub(super) interval: Duration,
+}
+
+pub(super) struct Lock {
+    pub(super) info: LockInfo,
+    pub(super) leader: Option<Leader>,
+    /// The text that a search looks through, besides the name.
+    pub(super) words: String,
+}
+
+pub(super) struct Hold {
+    pub(super) who: String,
+    pub(super) held: Duration,
+}
+
+impl Board {
+    pub(super) fn add(&mut self, sample: Sample<Lock>, client: Option<Client>) {
+        self.down = match (&sample.contents, &client) {
+            (Err(failure), _) => Some(failure.message.clone()),
+            (Ok(_), None) => Some("its file does not exist yet. Check the path, if somebody has used it".to_owned()),
+            (Ok(_), Some(_)) => None,
+        };
+        self.client = client;
+        let Ok(mut contents) = sample.contents else { return };
+        if let Ok(locks) = &mut contents.locks {
+            locks.sort_by_key(|lock| Reverse((lock.blocked().len(), lock.info.unreadable.is_some())));
+        }
+        let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
+        if let Some(before) = self.picture.take() {
+            self.remember(&before, &picture);
+        }
+        self.picture = Some(picture);
+    }
+
+    fn remember(&mut self, before: &Picture, now: &Picture) {
+        let present: HashSet<_> = now.holders().map(|(lock, holder)| (&lock.info.name, holder.id)).collect();
+        for (lock, holder) in before.holders() {
+            if !present.contains(&(&lock.info.name, holder.id)) {
+                self.ended.push(before.at, &lock.info.name, lock.hold(holder));
+            }
+        }
+        for lock in now.locks().iter().take(CONTENDED).filter(|lock| !lock.blocked().is_empty()) {
+            let waits = lock.blocked().iter().filter_map(|waiter| lock.age(waiter));
+            self.waits.push(now.at, &lock.info.name, waits.map(|wait| wait.min(now.at - before.at)).sum());
+        }
+    }
+}
+
+impl Picture {
+    pub(super) fn locks(&self) -> &[Lock] {
+        self.contents.locks.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn holders(&self) -> impl Iterator<Item = (&Lock, &Holder)> {
+        self.locks().iter().flat_map(|lock| lock.info.holders.iter().map(move |holder| (lock, holder)))
+    }
+}
+
+impl From<LockInfo> for Lock {
+    fn from(info: LockInfo) -> Self {
+        let leader = Leader::of(&info);
+
+        let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(who).collect();
+        words.extend(leader.as_ref().and_then(|leader| leader.address.clone()));
+        Self { words: words.join("\n"), leader, info }
+    }
+}
+
+impl Lock {
+    /// The waiters, unless they are candidates of an election, which wait by design.
+    pub(super) fn blocked(&self) -> &[Holder] {
+        if self.leader.is_some() { &[] } else { &self.info.waiters }
+    }
+
+    /// How long it has held or waited.
+    pub(super) fn age(&self, entry: &Holder) -> Option<Duration> {
+        Some(self.info.read_at.duration_since(entry.since?).unwrap_or_default())
+    }
+
+    pub(super) fn hold(&self, holder: &Holder) -> Hold {
+        Hold { who: who(holder).chars().take(120).collect(), held: self.age(holder).unwrap_or_default() }
+    }
+}
+
+/// Names a holder to the page. The id of its request stays here, because that is enough to release a lease.
+pub(super) fn handle(holder: &Holder) -> String {
+    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    format!("{:016x}", KEY.hash_one(holder.id))
+}

@@ -1,0 +1,99 @@
+//! `tenure ui`: a web page with the locks, leaders and jobs of a store. The page's own files are in `page/src`.
+//!
+//! ```text
+//!   store ──▶ shared/reader.rs ───────samples──▶ board.rs, history.rs
+//!                                                   │
+//!   browser ──▶ access.rs ──▶ routes.rs ◀──JSON── view.rs
+//! ```
+//!
+//! Requests only look at the board, so more browsers add no load on the store.
+
+mod access;
+mod board;
+mod history;
+mod routes;
+mod view;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use self::access::Access;
+use self::board::Board;
+use self::routes::{FIRST_READ, Routes};
+use crate::shared::exit::{Failure, Result};
+use crate::shared::help::help;
+use crate::shared::http::Server;
+use crate::shared::output::Output;
+use crate::shared::reader::{Plan, Reader};
+use crate::shared::store::Choice;
+use crate::shared::{clock, duration};
+
+/// Serve a web page that shows locks, leaders and jobs
+#[derive(Debug, clap::Args)]
+#[command(after_help = help!("help.txt"))]
+pub(crate) struct Ui {
+    /// The address to listen on; port 0 takes a free port. Any but a loopback address needs the token
+    #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:9798")]
+    listen: SocketAddr,
+
+    /// Let the page take a lock away from a holder; needs the token
+    #[arg(long)]
+    allow_break: bool,
+
+    /// A name by which browsers reach the page, besides localhost and IP addresses; needs the token, and can be repeated
+    #[arg(long = "host", value_name = "NAME", value_parser = access::host_name)]
+    hosts: Vec<String>,
+
+    /// Only show locks and jobs with a name like PATTERN; `*` matches any text
+    #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
+    pattern: String,
+
+    /// The pause between two reads of the store; shorter holds can be missed
+    #[arg(long, value_name = "DUR", default_value = "1s", value_parser = duration::parse)]
+    interval: Duration,
+
+    /// Show the store as down if it does not answer for this long
+    #[arg(long, value_name = "DUR", default_value = "8s", value_parser = duration::parse)]
+    timeout: Duration,
+}
+
+/// Serves the page until the process is interrupted.
+pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> {
+    if options.interval.is_zero() {
+        return Err(Failure::usage("--interval must not be zero: give 1s or so"));
+    }
+    let access = Access::new(options)?;
+    let server = Server::bind(options.listen).await?;
+    let (pause, timeout) = (options.interval, options.timeout);
+    let plan = Plan { pattern: &options.pattern, max_locks: Some(usize::MAX), jobs: true, pause, timeout };
+    let mut reader = Reader::open(store, plan, out).await?;
+    announce(server.address, &access, out);
+
+    let (sender, board) = watch::channel(Board::default());
+    let reads = async {
+        loop {
+            let sample = reader.read().await;
+            let next_read = sample.next_read;
+            sender.send_modify(|board| board.add(sample, reader.client()));
+            clock::sleep_until(next_read).await;
+        }
+    };
+    let routes = Routes { access, board, store: store.name().store, can_break: options.allow_break, out };
+    server.serve(async |request| routes.answer(&request).await, FIRST_READ, reads).await;
+    Ok(0)
+}
+
+fn announce(address: SocketAddr, access: &Access, out: Output) {
+    // Browsers refuse to open 0.0.0.0.
+    let host =
+        if address.ip().is_unspecified() { format!("localhost:{}", address.port()) } else { address.to_string() };
+    let url = format!("http://{host}/{}", access.fragment());
+    out.report(&serde_json::json!({ "event": "listening", "url": url }), &format!("open {url} (Ctrl-C stops)"));
+    if !address.ip().is_loopback() {
+        out.say(
+            "the page and its token are not encrypted: outside a trusted network, use a TLS proxy or an SSH tunnel",
+        );
+    }
+}
