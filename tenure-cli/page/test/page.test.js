@@ -1,4 +1,5 @@
-// Uses the page in Chromium. `tests/cli/ui.rs` starts this with TENURE (the program), and a Redis in TENURE_STORE and REDIS_PID.
+// Uses the page in Chromium. `tests/cli/monitoring/ui.rs` starts this with TENURE (the program), and a Redis in
+// TENURE_STORE and REDIS_PID.
 // That Redis has one leader. SCREENSHOTS names a folder for pictures of the page.
 
 import assert from "node:assert/strict";

@@ -1,4 +1,4 @@
-//! `ls`, `show`, `break`, `watch`, `completions` and the help.
+//! `ls`, `show`, `break` and `watch`.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -190,88 +190,6 @@ fn a_closed_stdout_is_no_error() {
 }
 
 #[test]
-fn completions_and_help_are_there() {
-    let store = Store::sqlite();
-    let _holder = store.hold(&["nightly-report"]);
-    // As the shells' scripts call it.
-    let complete = |words: &[&str]| {
-        let mut command = store.tenure(&[&["--", "tenure"], words].concat());
-        let index = words.len().to_string();
-        let command = command.env("TENURE_COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", index).env("_CLAP_IFS", "\n");
-        text(&command.output().unwrap().stdout)
-    };
-    assert_eq!(complete(&["run", "night"]), "nightly-report");
-    assert!(complete(&["run", "--max"]).contains("--max-hold"));
-    assert!(!complete(&[""]).contains("__exec"), "what is hidden is not completed");
-    for (shell, sign) in [("bash", "_clap_complete_tenure()"), ("zsh", "#compdef tenure"), ("fish", "complete ")] {
-        let script = text(&store.output(&["completions", shell]).stdout);
-        assert!(script.contains(sign) && script.contains("TENURE_COMPLETE"), "{shell}: {script}");
-    }
-    let script = store.path("completions.bash");
-    std::fs::write(&script, store.output(&["completions", "bash"]).stdout).unwrap();
-    assert!(Command::new("bash").arg("-n").arg(&script).status().unwrap().success());
-    for subcommand in ["run", "ls", "show", "break", "watch", "completions"] {
-        for help in ["-h", "--help"] {
-            let output = store.output(&[subcommand, help]);
-            assert_eq!(code(output.status), 0);
-            let shown = text(&output.stdout);
-            assert!(shown.contains("Examples:"), "{subcommand} {help}: {shown}");
-        }
-    }
-    for args in [&["--help"][..], &["run", "--help"]] {
-        let long = text(&store.output(args).stdout);
-        for number in ["64", "69", "71", "75", "76", "124", "126", "127"] {
-            assert!(long.contains(&format!("\n  {number:4} ")), "{number} in {long}");
-        }
-    }
-}
-
-#[test]
-fn without_arguments_help_is_shown() {
-    let store = Store::sqlite();
-    let output = store.output(&[]);
-    assert_eq!((code(output.status), text(&output.stderr)), (2, String::new()));
-    assert!(text(&output.stdout).contains("Usage: tenure"), "{output:?}");
-    for subcommand in ["quorum", "tx"] {
-        let output = store.output(&[subcommand]);
-        assert_eq!((code(output.status), text(&output.stderr)), (2, String::new()));
-        assert!(text(&output.stdout).contains(&format!("Usage: tenure {subcommand}")), "its own: {output:?}");
-    }
-}
-
-#[test]
-fn a_command_without_dashes_before_it_is_refused_with_a_hint() {
-    let store = Store::sqlite();
-    let output = store.output(&["run", "x", "echo", "hi"]);
-    assert_eq!((code(output.status), text(&output.stdout).as_str()), (64, ""));
-    assert!(text(&output.stderr).contains("write `--` before the command: `-- echo …`"), "{output:?}");
-}
-
-#[test]
-fn a_url_in_the_wrong_place_is_shown_without_its_password() {
-    let store = Store::sqlite();
-    let url = "redis://:hunter2@db1";
-    for args in [&["ls", url][..], &[url, "ls"], &["run", "x", url], &["exporter", "--listen", url]] {
-        let output = store.output(args);
-        let said = text(&output.stderr);
-        assert!(code(output.status) == 64 && said.contains("redis://db1") && !said.contains("hunter2"), "{said}");
-    }
-}
-
-#[test]
-fn help_breaks_between_words() {
-    let store = Store::sqlite();
-    let subcommands =
-        ["run", "ls", "show", "break", "watch", "doctor", "exporter", "migrate", "quorum", "tx", "completions"];
-    for args in subcommands.map(|subcommand| vec![subcommand, "--help"]).into_iter().chain([vec!["--help"]]) {
-        let output = store.tenure(&args).env("COLUMNS", "80").output().unwrap();
-        let long: Vec<String> =
-            text(&output.stdout).lines().filter(|line| line.chars().count() > 80).map(str::to_owned).collect();
-        assert!(long.is_empty(), "{args:?}: {long:#?}");
-    }
-}
-
-#[test]
 fn information_from_a_replica_is_marked() {
     let group = testkit::SentinelGroup::start();
     let (store, master) = (Store::at(group.url() + "?read=replica"), Store::at(group.url()));
@@ -365,16 +283,6 @@ async fn a_long_list_is_whole_and_costs_a_few_bytes_for_each_lock() {
     assert!(sent < 500 * names.len(), "{sent} bytes");
     // A list can run in a task of its own.
     assert_eq!(tokio::spawn(async move { client.list().await }).await.unwrap().unwrap().len(), names.len());
-}
-
-#[test]
-fn an_invalid_duration_gets_a_short_error() {
-    let store = Store::sqlite();
-    for (duration, advice) in [("1,800s", "1800s"), (&*"9x".repeat(20_000), "1h30m")] {
-        let output = store.output(&["run", "--max-hold", duration, "x", "--", "true"]);
-        let said = text(&output.stderr);
-        assert!(code(output.status) == 64 && said.contains(advice) && said.len() < 500, "{said}");
-    }
 }
 
 #[test]

@@ -2,26 +2,14 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests run in real time")]
 
-mod alerts;
 mod compat;
 mod doctor;
-mod environment;
-#[cfg(feature = "etcd")]
-mod etcd;
-mod exporter;
 mod inspect;
 mod jobs;
 mod leases;
-mod loss;
-mod outages;
-mod pipelines;
-mod postgres;
-mod quorum;
-mod root;
+mod monitoring;
 mod run;
-mod secrets;
-mod signals;
+mod stores;
 mod support;
-mod terminal;
 mod tx;
-mod ui;
+mod usage;

@@ -5,6 +5,8 @@
 #[cfg(feature = "calendar")]
 mod calendar;
 mod job;
-mod leader;
+#[path = "../leaders/mod.rs"]
+mod leaders;
 mod pages;
+#[path = "../common/world.rs"]
 mod world;

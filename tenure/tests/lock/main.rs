@@ -2,26 +2,14 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]
 
-mod breaker;
+mod acquiring;
 mod cancel;
 #[path = "../common/mod.rs"]
 mod common;
-mod crowds;
-mod fallback;
 mod holding;
-mod keeping;
-mod leases;
 mod local_queue;
 mod many_names;
-mod offers;
-mod outage;
-mod pace;
-mod reentry;
-mod renewals;
-mod runtimes;
-mod several;
-mod sharing;
-mod waiting;
+mod outages;
 
 use std::time::Duration;
 

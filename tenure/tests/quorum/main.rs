@@ -5,28 +5,17 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]
 
-mod asking;
-mod background;
-mod breaker;
-mod cancelling;
-mod clocks;
-mod contention;
-mod crowds;
-mod fences;
 mod history;
-mod leases;
-mod maintenance;
+mod holds;
 mod members;
 mod network;
 mod notes;
-mod options;
-mod owners;
 #[cfg(feature = "redis")]
 mod redlock;
-mod releasing;
 #[path = "../common/requests.rs"]
 mod requests;
 mod ring;
+mod voting;
 
 use std::sync::Arc;
 use std::time::Duration;

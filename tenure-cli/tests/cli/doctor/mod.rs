@@ -1,6 +1,8 @@
 //! `tenure doctor` on good deployments, and on bad ones that cause each of its findings.
 
 mod clusters;
+#[cfg(feature = "etcd")]
+mod etcd;
 mod files;
 mod groups;
 mod keys;

@@ -1,7 +1,7 @@
 //! Every asynchronous call is cancelled at every await point: it is polled k times and dropped, for each k until it ends.
 //! Then nothing must be left in the store or in the client, or what the documentation of the call promises instead.
 //!
-//! Transactions and members are dropped in the same way in `commit/replies.rs` and `quorum/dropping.rs`.
+//! Transactions and members are dropped in the same way in `redis/commit/cancelled.rs` and `quorum/members/cancelling.rs`.
 
 mod acquiring;
 mod holding;

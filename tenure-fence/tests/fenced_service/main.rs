@@ -5,7 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 
-#[path = "../examples/fenced_service.rs"]
+#[path = "../../examples/fenced_service.rs"]
 #[allow(dead_code, reason = "its main is not called")]
 mod service;
 

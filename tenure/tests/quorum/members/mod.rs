@@ -1,5 +1,9 @@
 //! Members come and go while locks are held: no two clients hold a lock at a time, fences rise, and holds survive.
 
+mod cancelling;
+mod maintenance;
+mod options;
+
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tenure::record::{Permits, Release, Renew};

@@ -1,5 +1,9 @@
 //! What a guard reports, and when, under a paused clock.
 
+mod leases;
+mod renewals;
+mod runtimes;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::task::Poll;

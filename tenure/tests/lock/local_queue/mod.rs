@@ -1,5 +1,9 @@
 //! Tasks of one process that wait for the same mutex, under a paused clock.
 
+mod keeping;
+mod offers;
+mod sharing;
+
 use std::future::Future;
 use std::pin::pin;
 use std::task::Poll;

@@ -1,4 +1,6 @@
 //! One leader at a time, and none of the flaws that other elections are known for.
+//!
+//! These tests are part of the test program `jobs`, because each further program costs link time.
 
 use std::future::pending;
 use std::pin::pin;

@@ -1,5 +1,7 @@
 //! `tenure acquire`, `extend` and `release`.
 
+mod pipelines;
+
 use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 

@@ -2,6 +2,7 @@
 
 use tenure::ErrorKind;
 
+use crate::holds::leases;
 use crate::*;
 
 /// From three members: one is added, removed or replaced, or all are replaced.

@@ -1,5 +1,10 @@
 //! `tenure run`: exit codes, waiting, and what the command finds.
 
+mod environment;
+mod loss;
+mod signals;
+mod terminal;
+
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -14,21 +14,20 @@ use tenure::conformance::{PROMISES, Promise, Subject};
 use tenure::store::{Breaker, Memory, Quorum, Store};
 
 #[allow(dead_code, reason = "it also runs by itself")]
-#[path = "../examples/own_store.rs"]
+#[path = "../../examples/own_store.rs"]
 mod own_store;
 
 #[cfg(feature = "postgres")]
 #[allow(dead_code, reason = "it also runs by itself")]
-#[path = "../examples/postgres_pool.rs"]
+#[path = "../../examples/postgres_pool.rs"]
 mod postgres_pool;
 
 #[cfg(feature = "redis")]
 #[allow(dead_code, reason = "it also runs by itself")]
-#[path = "../examples/redis_connections.rs"]
+#[path = "../../examples/redis_connections.rs"]
 mod redis_connections;
 
 #[cfg(all(feature = "redis", feature = "sqlx"))]
-#[path = "common/exclusion.rs"]
 mod exclusion;
 
 /// A way to get at a store: made once in a run, and asked for a subject for each trial.

@@ -16,7 +16,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 
-#[path = "cli/support/mod.rs"]
+#[path = "../cli/support/mod.rs"]
 mod support;
 
 use std::fs::{File, OpenOptions};

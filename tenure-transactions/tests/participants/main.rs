@@ -16,7 +16,7 @@ use tenure_transactions::participant::{
 };
 
 mod earlier;
-#[path = "../examples/participant.rs"]
+#[path = "../../examples/participant.rs"]
 mod files;
 
 struct InFolder {

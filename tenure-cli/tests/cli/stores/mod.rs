@@ -1,0 +1,7 @@
+//! How the command opens its store: each kind, outages, passwords, and the files of other users.
+
+mod outages;
+mod postgres;
+mod quorum;
+mod root;
+mod secrets;

@@ -1,0 +1,7 @@
+//! From the request to the grant: waiting, asking the store again, owners, several locks, and crowds.
+
+mod crowds;
+mod pace;
+mod reentry;
+mod several;
+mod waiting;

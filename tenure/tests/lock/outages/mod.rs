@@ -1,0 +1,5 @@
+//! A store that fails: what the client does by itself, with a breaker, and with a fallback handler.
+
+mod breaker;
+mod fallback;
+mod outage;

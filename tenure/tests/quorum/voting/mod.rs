@@ -1,0 +1,8 @@
+//! How a client asks the nodes: for a grant, for a release, in the background, and in a crowd.
+
+mod asking;
+mod background;
+mod breaker;
+mod contention;
+mod crowds;
+mod releasing;
