@@ -1,6 +1,6 @@
 //! A store of your own, in one file on the disk: load the record, apply the operation, write it back.
 //!
-//! Run it with `cargo run -p tenure --example own_store`. `tests/stores.rs` checks every promise of a store on it.
+//! Run it with `cargo run -p tenure --example own_store`. `tests/stores` checks every promise of a store on it.
 
 #![allow(clippy::disallowed_methods, reason = "an example takes the time from the system")]
 

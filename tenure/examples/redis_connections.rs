@@ -1,6 +1,6 @@
 //! Locks over the Redis connection that a program already has: the `redis` crate, `deadpool-redis`, `bb8-redis` or `fred`.
 //!
-//! Run it with `cargo run -p tenure --example redis_connections redis://localhost`. `tests/stores.rs` checks every promise of a store over
+//! Run it with `cargo run -p tenure --example redis_connections redis://localhost`. `tests/stores` checks every promise of a store over
 //! each of them.
 
 use async_trait::async_trait;
