@@ -27,7 +27,7 @@ pub(crate) fn main(crates: &[&str]) -> Outcome {
 }
 
 /// Reads the files below `folder`, which belongs to `module`.
-fn read(folder: &Path, module: &Path, sources: &mut Sources) -> std::io::Result<()> {
+pub(crate) fn read(folder: &Path, module: &Path, sources: &mut Sources) -> std::io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         let name = path.file_stem().unwrap_or_default();
