@@ -3,14 +3,14 @@
 use std::time::Instant;
 
 use crate::run::{cargo, command, output, read, run};
-use crate::{Outcome, compat, layers, package, servers, simulate, test, tree, versions};
+use crate::{Outcome, compat, layers, package, servers, simulate, subcommands, test, tree, versions};
 
 type Step = (&'static str, fn() -> Outcome);
 
 /// Each step returns a remark about what it checked, or could not check.
 const STEPS: &[Step] = &[
     ("tree", tree::main),
-    ("layers", || layers::main(&[])),
+    ("layers", || subcommands::main().and_then(|_| layers::main(&["tenure", "tenure-cli"]))),
     ("fmt", fmt),
     ("clippy", clippy),
     ("features", features),

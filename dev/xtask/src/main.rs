@@ -3,7 +3,7 @@
 //! | file | command |
 //! | --- | --- |
 //! | `test.rs` | `test`; `servers.rs` and `install.sh` install the servers that it needs |
-//! | `ci.rs` | `ci`, whose steps are here and in `tree.rs` |
+//! | `ci.rs` | `ci`, whose steps are here, in `tree.rs` and in `subcommands.rs` |
 //! | `layers.rs` | `layers`; `imports.rs` reads the imports |
 //! | `simulate.rs`, `chaos.rs`, `compat.rs`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `peers.rs` | `bench --peers`, `interop` |
@@ -25,6 +25,7 @@ mod peers;
 mod run;
 mod servers;
 mod simulate;
+mod subcommands;
 mod test;
 mod tree;
 mod tx_soak;
