@@ -17,7 +17,7 @@ use crate::base::loss::Loss;
 use crate::hold::hold::{End, HoldState};
 use crate::hold::renewal_task::renewal::Attempt;
 use crate::record::{Owner, RequestId};
-use crate::store::client_store::ClientStore;
+use crate::store::ClientStore;
 use tenure_fence::Fence;
 
 /// Proof that a lock is held. It is renewed in the background for as long as the guard lives, unless renewals are off.

@@ -11,8 +11,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::codec::Codec;
 use crate::record::{Entry, Micros, Permits, Record, RequestId};
+use crate::store::ClientStore;
 use crate::store::Snapshot;
-use crate::store::client_store::ClientStore;
 use tenure_fence::Fence;
 
 /// The state of a lock. All times are on the store's clock.

@@ -63,6 +63,7 @@ pub(crate) use self::redis::inspect;
 #[cfg(feature = "redis")]
 pub use self::redis::{Redis, RedisBuilder, RedisConnection};
 pub use breaker::{Breaker, BreakerBuilder, BreakerState};
+pub(crate) use client_store::ClientStore;
 /// For the stores of this project.
 #[doc(hidden)]
 pub use commit::{Commit, CommitHold, CommitStep, CommitStore, Verdict};

@@ -35,7 +35,7 @@ use crate::client::lock_all::lock_all;
 use crate::client::wait::Wait;
 use crate::hold::hold::{Contact, Hold};
 use crate::record::{Txid, micros};
-use crate::store::client_store::ClientStore;
+use crate::store::ClientStore;
 use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict};
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(3600);

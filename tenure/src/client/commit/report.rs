@@ -6,8 +6,8 @@ use super::{Transaction, is_uncertain};
 use crate::base::env::Moment;
 use crate::base::error::{ErrorKind, Result};
 use crate::record::{Permits, Txid};
+use crate::store::ClientStore;
 use crate::store::Verdict;
-use crate::store::client_store::ClientStore;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 
