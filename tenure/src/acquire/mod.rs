@@ -13,7 +13,7 @@ use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::renewal_task::RenewalTask;
-use crate::store::client_store::ClientStore;
+use crate::store::ClientStore;
 
 mod admission;
 mod closing;

@@ -32,8 +32,8 @@ use crate::hold::hold::{Contact, Granted};
 use crate::hold::renewal_task::RenewalTask;
 use crate::hold::renewal_task::pending_release::PendingRelease;
 use crate::record::{Op, Outcome, Reply, RequestId};
+use crate::store::ClientStore;
 use crate::store::Watch;
-use crate::store::client_store::ClientStore;
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
 const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
