@@ -52,10 +52,8 @@
 //! | `conformance` | tests for a store of your own |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
-#![cfg_attr(
-    not(feature = "internals"),
-    allow(dead_code, unreachable_pub, reason = "some items are only used through `internals`")
-)]
+// A store from another crate must be able to name each type that it meets.
+#![cfg_attr(not(feature = "internals"), warn(unnameable_types))]
 
 mod acquire;
 mod base;
@@ -66,6 +64,7 @@ mod deprecated;
 mod hold;
 pub mod job;
 pub mod leader;
+// `store` exports its types. With `internals` they also have this path, which the tests of this project use.
 #[cfg(feature = "internals")]
 pub mod record;
 #[cfg(not(feature = "internals"))]
@@ -106,28 +105,37 @@ pub use tenure_fence::Fence;
 #[cfg(feature = "internals")]
 pub mod internals {
     pub use crate::base::env::{Env, Moment, spawn, spawn_thread};
-    pub use crate::client::layout::*;
     #[cfg(feature = "etcd")]
-    pub use crate::store::etcd::health::EtcdHealth;
+    pub use crate::store::builtin::etcd::inspect::EtcdHealth;
+    pub use crate::store::builtin::layout::{Layout, Node};
     #[cfg(feature = "postgres")]
-    pub use crate::store::postgres::server::{End, PostgresServer};
-    pub use crate::store::quorum::voters::*;
+    pub use crate::store::builtin::postgres::commands::{End, PostgresServer};
+    pub use crate::store::builtin::quorum::voters::{Group, Voters, votes_needed};
     #[cfg(feature = "redis")]
-    pub use crate::store::redis::commands::{RedisCommands, RedisScript};
+    pub use crate::store::builtin::redis::commands::{RedisCommands, RedisScript};
     #[cfg(feature = "redis")]
-    pub use crate::store::redis::inspect::{RedisValue, Server, Session};
+    pub use crate::store::builtin::redis::inspect::{RedisValue, Server, Session};
     #[cfg(feature = "redis")]
-    pub use crate::store::redis::{commit as redis_commit, lock_script as redis_script, take_free as redis_take_free};
+    pub use crate::store::builtin::redis::locks::{
+        commit as redis_commit, lock_script as redis_script, take_free as redis_take_free,
+    };
+    pub use crate::store::builtin::secrets::{has_secrets, with_absolute_files, without_secrets};
     #[cfg(feature = "sqlite")]
-    pub use crate::store::sqlite::{sqlite_create, sqlite_explain, sqlite_options};
+    pub use crate::store::builtin::sqlite::{sqlite_create, sqlite_explain, sqlite_options};
+    pub use crate::store::shared::url::short;
     use crate::{EventKind, Guard};
+
+    /// Whether a transaction in the store's database can verify a lock, and then holds it until it ends.
+    pub fn verifies_transactions(store: &dyn crate::store::Store) -> bool {
+        crate::store::properties_of(store.capabilities().kind).verifies_transactions
+    }
 
     /// The clock and randomness of the guard's client.
     pub fn env(guard: &Guard) -> Env {
         guard.store().env.clone()
     }
 
-    /// Tells the guard's client from all others of this process.
+    /// A number that distinguishes the guard's client from all others of this process.
     pub fn client_address(guard: &Guard) -> usize {
         std::sync::Arc::as_ptr(guard.store()).addr()
     }

@@ -3,6 +3,7 @@
 //! Deadlines are measured by `CLOCK_BOOTTIME`, which goes on while the machine is suspended. So a hold that expired during a
 //! suspend is over at the first look after it. [`std::time::Instant`] stands still meanwhile.
 
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 #![allow(clippy::disallowed_methods, reason = "this is where they are allowed")]
 
 use std::fmt;
@@ -63,11 +64,12 @@ impl Env {
     }
 
     /// For tests: the clock of the present tokio runtime, which can be paused, and random numbers from a seed.
+    #[cfg(any(test, feature = "internals"))]
     pub fn simulated(seed: u64) -> Self {
         Self::with_slice(seed, SLICE)
     }
 
-    /// The same for clocks that nobody [shifts](Self::shift). A sleep need not look at them, so months pass quickly.
+    /// Simulated clocks that nobody shifts. A sleep need not look at them, so months pass quickly.
     pub(crate) fn steady() -> Self {
         Self::with_slice(0, Duration::from_secs(86_400))
     }
@@ -84,6 +86,7 @@ impl Env {
     }
 
     /// For tests: sets the simulated wall clock ahead by that many microseconds, or back. Deadlines do not depend on it.
+    #[cfg(feature = "internals")]
     pub fn skew(&self, micros: i64) {
         if let Kind::Simulated(simulated) = &self.0 {
             simulated.skew.store(micros, Relaxed);
@@ -92,6 +95,7 @@ impl Env {
 
     /// For tests: sets all simulated clocks ahead by that many microseconds, or back, as on a machine whose clocks run at
     /// another rate.
+    #[cfg(feature = "internals")]
     pub fn shift(&self, micros: i64) {
         if let Kind::Simulated(simulated) = &self.0 {
             simulated.shift.store(micros, Relaxed);

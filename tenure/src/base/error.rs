@@ -22,7 +22,8 @@ pub enum ErrorKind {
     Invalid,
     /// The store cannot be reached, or cannot serve now. It has not carried out the operation.
     Unavailable,
-    /// No reply came. The store may have carried out the operation, or may yet do so.
+    /// No reply came. The store may have carried out the operation, or may yet do so. Such an error is called
+    /// *ambiguous*, because the caller cannot know the state of the lock: see [`Error::is_ambiguous`].
     NoReply,
     /// The store refuses this user or password, or the user lacks a permission.
     Denied,
@@ -80,7 +81,7 @@ impl Error {
         self.0.kind
     }
 
-    /// Whether the store may have carried out the operation although no reply came.
+    /// Whether the outcome is unknown: no reply came, and the store may have carried out the operation or may yet do so.
     pub fn is_ambiguous(&self) -> bool {
         self.kind() == ErrorKind::NoReply
     }

@@ -152,7 +152,7 @@ impl Client {
         batches.try_flatten_stream().map_ok(stream::iter).try_flatten()
     }
 
-    /// Who holds the lock of that name, and who waits for it.
+    /// The holders and waiters of the lock with that name.
     ///
     /// # Errors
     ///

@@ -239,7 +239,7 @@ impl Guard {
     /// The transaction may have been verified.
     #[cfg(feature = "postgres")]
     pub async fn verify(&self, transaction: &mut impl crate::store::PostgresTransaction) -> Result<()> {
-        if self.is_elsewhere || self.store().kind != "postgres" {
+        if self.is_elsewhere || !self.store().properties.verifies_transactions {
             let message = format!(
                 "the lock {:?} is not in Postgres, so a transaction cannot verify it. Use its fence",
                 self.key()
@@ -250,7 +250,7 @@ impl Guard {
         if !self.held.hold.begin_commit() {
             return Err(self.held.lost_error(self.held.hold.loss()));
         }
-        crate::store::postgres::verify(transaction, self.key(), self.id()).await
+        crate::store::verify_transaction(transaction, self.key(), self.id()).await
     }
 
     /// Releases the lock.

@@ -213,7 +213,7 @@ impl Lock {
         Ok(self.info().await?.is_locked())
     }
 
-    /// Who holds the lock, and who waits for it.
+    /// The holders and waiters of the lock.
     ///
     /// # Errors
     ///

@@ -21,7 +21,7 @@ use crate::client::wait::Wait;
 impl Client {
     /// Takes all of the locks if all are free now, or none. Returns `None` if one is busy. The requests are sent together.
     ///
-    /// This takes no longer than [`Lock::try_lock`] may take for one of them. What cannot be released by then is released in the
+    /// This takes no longer than [`Lock::try_lock`] may take for one of them. Locks that cannot be released by then are released in the
     /// background.
     ///
     /// ```

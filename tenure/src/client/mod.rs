@@ -8,7 +8,6 @@ pub(crate) mod codec;
 pub(crate) mod commit;
 pub(crate) mod guard;
 pub(crate) mod info;
-pub(crate) mod layout;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod lock_all;

@@ -180,7 +180,7 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
     there.must_get(&mutex()).await;
 }
 
-/// Neither sooner nor later. A request that finds the lock busy is told to ask again by then.
+/// Neither sooner nor later. The store tells a request that finds the lock busy to ask again by then.
 ///
 /// It fails if holds do not expire, if they expire a millisecond early, or if `next_expiry` is late.
 pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {

@@ -7,10 +7,11 @@ pub use super::register::{Atomic, Loaded, Register, Traits};
 pub use super::ring::{Ring, RingBuilder};
 use crate::Result;
 use crate::base::error::invalid;
-use crate::store::{ChangeStep, Quorum, QuorumBuilder, Snapshot, Wakeup};
+use crate::store::builtin::quorum::{ChangeStep, Quorum, QuorumBuilder};
+use crate::store::shared::{Snapshot, Wakeup};
 
 old! {
-    "use `Redis`" #[cfg(feature = "redis")] pub type RedisCluster = crate::store::Redis;
+    "use `Redis`" #[cfg(feature = "redis")] pub type RedisCluster = crate::store::builtin::redis::Redis;
     "use `Snapshot`" pub type Seen = Snapshot;
     "use `Wakeup`" pub type Push = Wakeup;
 }

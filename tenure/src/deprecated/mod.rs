@@ -1,6 +1,7 @@
 //! The names of earlier versions, as aliases and forwarding methods. `docs/upgrading.md` lists them.
 //!
 //! It may use all layers. Nothing else uses it: `lib.rs` and `store/mod.rs` only export `in_root` and `in_store`.
+//! `in_store` and its types import from the folders of `store/`, and not from `store/mod.rs`, which imports them.
 
 #![allow(deprecated, missing_docs, reason = "the note of each name says what replaces it")]
 

@@ -4,10 +4,8 @@ use std::fmt::Debug;
 
 use async_trait::async_trait;
 
-use crate::record::{Inbox, Micros};
-use crate::store::{
-    Capabilities, Hub, Notification, NotificationKind, Op, Record, Reply, RequestId, Snapshot, Store, Watch,
-};
+use crate::record::{Inbox, Micros, Notification, NotificationKind, Op, Record, Reply, RequestId};
+use crate::store::shared::{Capabilities, Hub, Snapshot, Store, Watch};
 use crate::{Error, ErrorKind, Key, Result};
 
 /// How often others may be faster before an operation fails.

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::store::{
-    Capabilities, CommitStore, HoldListener, NoteStore, Notification, Op, Quorum, QuorumBuilder, Reply, RequestId,
-    Snapshot, Store, Watch,
-};
+use crate::record::{Notification, Op, Reply, RequestId};
+use crate::store::builtin::quorum::{Quorum, QuorumBuilder};
+use crate::store::shared::{Capabilities, CommitStore, HoldListener, NoteStore, Snapshot, Store, Watch};
 use crate::{Key, NodeHealth, Result};
 
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::Micros;
+use crate::store::WallClock;
 
 /// How far two clocks may be apart.
 pub(super) const MAX_SKEW: Duration = Duration::from_secs(300);
@@ -30,11 +31,10 @@ impl Clock {
         Self::at(env, env.wall())
     }
 
-    /// The store's clock, which is never ahead of the real one there. It is `own` for stores without a wall clock: the time of
-    /// etcd comes from its clients, and SQLite and memory ignore when the wall clock is set.
+    /// The store's clock, which is never ahead of the real one there. It is `own` for stores without a wall clock.
     pub(super) async fn shared(client: &Client, key: &Key, own: Self) -> Result<Self> {
         let store = &client.client.store;
-        if matches!(store.kind, "etcd" | "sqlite" | "memory") {
+        if store.properties.wall_clock == WallClock::None {
             return Ok(own);
         }
         Ok(Self::at(&store.env, store.read(key, client.options.op_timeout).await?.now))

@@ -12,6 +12,7 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::time;
 use crate::record::RequestId;
+use crate::store::WallClock;
 
 /// How many jobs are read at the same time for a list.
 const READS: usize = 64;
@@ -108,8 +109,10 @@ impl JobInfo {
     /// Leaves out names that have no state.
     pub(super) async fn read_all(client: &Client, keys: Vec<Key>) -> Result<Vec<Self>> {
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
-        // In a ring, each job has the clock of its own node.
-        let common = &if client.client.store.kind == "ring" { None } else { Some(clock_of(client, first).await?) };
+        let common = &match client.client.store.properties.wall_clock {
+            WallClock::PerNode => None,
+            WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
+        };
         let infos = stream::iter(keys).map(|key| Self::read(client, key, common.as_ref())).buffered(READS);
         infos.try_filter_map(|info| std::future::ready(Ok(info))).try_collect().await
     }

@@ -1,5 +1,7 @@
 //! A job's schedule: which times are its slots.
 
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
+
 use std::fmt;
 use std::time::{Duration, SystemTime};
 

@@ -2,6 +2,8 @@
 //!
 //! The caller takes the job's lock after the check, and holds it until the end is recorded.
 
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
+
 use std::fmt;
 use std::time::{Duration, SystemTime};
 

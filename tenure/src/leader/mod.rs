@@ -243,7 +243,7 @@ impl Election {
         Ok(Leader::of(&self.client.info(&self.name).await?))
     }
 
-    /// Who leads now, and then each change. It polls, so it can miss a term that is shorter than the
+    /// The present leader, and then each change. It polls, so it can miss a term that is shorter than the
     /// [`poll_interval`](Self::poll_interval).
     pub fn changes(&self) -> Changes {
         Changes::new(self.clone())

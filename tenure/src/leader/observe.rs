@@ -1,4 +1,4 @@
-//! Who leads, as anybody can read it from the lock's metadata.
+//! Reads the present leader from the lock's metadata. Any client can do that.
 
 use std::fmt;
 use std::pin::Pin;

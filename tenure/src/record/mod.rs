@@ -22,9 +22,7 @@ pub use op::{
     Acquire, Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Refusal, Release, Renew, Reply,
     RequestId, Role,
 };
-#[allow(unused_imports, reason = "not every store names it")]
-pub use rule::Tombstone;
-pub use rule::{Entry, Record};
+pub use rule::{Entry, Record, Tombstone};
 pub use txid::Txid;
 
 /// A duration in whole microseconds. It is rounded up, so that only zero becomes zero, and at most a year, so that sums

@@ -2,6 +2,11 @@
 //!
 //! There are three operations. Each is idempotent by its request id: when a reply was lost, the client sends the same
 //! operation again and learns the present state.
+//!
+//! A request that has to wait names its *inbox*: the address at which its process receives notifications.
+
+// Types that may grow are `non_exhaustive`, except for the tests of this project, which list all fields. The other types
+// were released without that attribute, and programs may rely on that.
 
 use std::fmt;
 use std::sync::Arc;
@@ -112,9 +117,9 @@ pub struct Permits {
 impl Permits {
     /// As many permits as a lock can have.
     pub const ALL: u32 = u32::MAX;
-    /// What a mutex and a writer take.
+    /// The permits of a mutex or a writer.
     pub const EXCLUSIVE: Self = Self { permits: Self::ALL, limit: Self::ALL };
-    /// What a reader takes.
+    /// The permits of a reader.
     pub const SHARED: Self = Self { permits: 1, limit: Self::ALL };
 
     /// `permits` out of `limit`.
@@ -148,7 +153,7 @@ impl Permits {
     }
 }
 
-/// What a client asks of a lock.
+/// An operation that a client sends for a lock.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
     /// Get the lock, or an entry in its queue, or refresh that entry. It also confirms a grant.
@@ -172,6 +177,7 @@ impl Op {
 
 /// See [`Op::Acquire`].
 #[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct Acquire {
     /// The request.
     pub id: RequestId,
@@ -187,15 +193,33 @@ pub struct Acquire {
     pub owner_limit: u32,
     /// How long the store remembers the lock's last fence once the lock is free.
     pub retention: Duration,
-    /// What others may read about the holder. The store does not look into it.
+    /// A description of the holder, which others may read. The store does not look into it.
     pub meta: Bytes,
     /// The lowest fence for this grant. A request that already holds the lock takes this fence where it is later than the
     /// last one. Zero: the store chooses.
     pub fence: u64,
 }
 
+impl Acquire {
+    /// A request without an owner that does not queue, and leaves the fence to the store. Set the fields to change that.
+    pub fn new(id: RequestId, permits: Permits, ttl: Duration) -> Self {
+        Self {
+            id,
+            permits,
+            ttl,
+            queue_ttl: Duration::ZERO,
+            owner: None,
+            owner_limit: 1,
+            retention: Duration::ZERO,
+            meta: Bytes::new(),
+            fence: 0,
+        }
+    }
+}
+
 /// See [`Op::Renew`].
 #[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct Renew {
     /// The request.
     pub id: RequestId,
@@ -206,8 +230,16 @@ pub struct Renew {
     pub fence: u64,
 }
 
+impl Renew {
+    /// A renewal that names no fence.
+    pub const fn new(id: RequestId, ttl: Duration) -> Self {
+        Self { id, ttl, fence: 0 }
+    }
+}
+
 /// See [`Op::Release`].
 #[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct Release {
     /// The request.
     pub id: RequestId,
@@ -215,6 +247,13 @@ pub struct Release {
     pub tombstone: Duration,
     /// As [`Renew::fence`]; zero also where the store gave it out itself.
     pub fence: u64,
+}
+
+impl Release {
+    /// A release that leaves no tombstone and names no fence.
+    pub const fn new(id: RequestId) -> Self {
+        Self { id, tombstone: Duration::ZERO, fence: 0 }
+    }
 }
 
 /// The answer to an [`Op`].
@@ -247,15 +286,16 @@ pub enum Outcome {
     },
     /// The request does not hold the lock: the answer to every `Release`, and to a `Renew` without a hold.
     NotHeld {
-        /// What the request was before this operation.
+        /// The role of the request before this operation.
         was: Role,
     },
     /// The request was refused, and waiting would not help.
     Refused(Refusal),
 }
 
-/// What a request is to a lock.
+/// The role of a request in a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub enum Role {
     /// It holds the lock.
     Holder,
@@ -267,6 +307,7 @@ pub enum Role {
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub enum Refusal {
     /// The lock is in use with another number of permits.
     LimitMismatch {
@@ -283,7 +324,10 @@ pub enum Refusal {
     Full,
 }
 
-/// Where a process receives notifications: a channel or a socket, as the store has it. Empty where it receives none.
+/// The address at which a process receives notifications, such as the name of a Redis channel or of a socket.
+///
+/// Each store chooses the form. The record keeps the inbox of each holder and waiter, so that the process that releases
+/// a lock knows where to notify the next one. An empty inbox means that the process cannot be reached.
 pub type Inbox = Arc<str>;
 
 /// A notification about a request, for the process that made it. Notifications are best effort: they may be lost, late or

@@ -7,7 +7,7 @@
 //!   └──────────┘             └─────┴─────┴─────┘
 //! ```
 //!
-//! Each operation has three steps. `store/redis/lock.lua` has the same steps in the same order:
+//! Each operation has three steps. `store/builtin/redis/scripts/lock.lua` has the same steps in the same order:
 //!
 //! 1. *Remove* holders, waiters and tombstones that have expired.
 //! 2. *Grant* the lock to waiters at the head of the queue for as long as the head fits.
@@ -69,7 +69,7 @@ pub struct Record {
 pub struct Entry {
     /// The request.
     pub id: RequestId,
-    /// Who made it. Two requests without an owner are of two owners.
+    /// The owner of the request. Two requests without an owner are of two owners.
     pub owner: Option<Owner>,
     /// How many permits it takes.
     pub permits: u32,
@@ -81,7 +81,7 @@ pub struct Entry {
     pub fence: u64,
     /// Where to send the notification of its grant.
     pub inbox: Inbox,
-    /// What the client tells others about the holder.
+    /// A description of the holder, which others may read.
     pub meta: Bytes,
 }
 

@@ -13,7 +13,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::record::{Op, Reply};
-use crate::store::{Snapshot, Store};
+use crate::store::builtin::{Properties, properties_of};
+use crate::store::shared::{Snapshot, Store};
 use crate::telemetry::Telemetry;
 use crate::telemetry::event::EventKind;
 
@@ -23,6 +24,7 @@ pub(crate) struct ClientStore {
     pub(crate) inner: Arc<dyn Store>,
     /// The store's kind, which also names its node where it has only one.
     pub(crate) kind: &'static str,
+    pub(crate) properties: &'static Properties,
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Health,
@@ -32,8 +34,10 @@ pub(crate) struct ClientStore {
 
 impl ClientStore {
     pub(crate) fn new(inner: Arc<dyn Store>, env: Env, telemetry: Arc<Telemetry>) -> Self {
+        let kind = inner.capabilities().kind;
         Self {
-            kind: inner.capabilities().kind,
+            kind,
+            properties: properties_of(kind),
             inner,
             env,
             telemetry,

@@ -36,7 +36,7 @@ use crate::client::wait::Wait;
 use crate::hold::hold::{Contact, Hold};
 use crate::record::{Txid, micros};
 use crate::store::ClientStore;
-use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict};
+use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict, properties_of};
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(3600);
 const RETENTION_LIMITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
@@ -335,13 +335,7 @@ async fn ask<'a>(
 fn commit_store(store: &dyn Store) -> Result<&dyn CommitStore> {
     store.commit_store().ok_or_else(|| {
         let kind = store.capabilities().kind;
-        let instead = match kind {
-            "postgres" => "Begin a transaction of the database, and call `guard.verify` in it",
-            "redlock" | "ring" => {
-                "Take the lock in the Redis that has the data, or check the fence there (see tenure-fence)"
-            }
-            _ => "Check the fence where the data is (see tenure-fence)",
-        };
+        let instead = properties_of(kind).instead_of_commits;
         let several = "For several databases, use the `Coordinator` of tenure-transactions";
         Error::new(ErrorKind::Unsupported, format!("a {kind} store has no transactions. {instead}. {several}"))
     })

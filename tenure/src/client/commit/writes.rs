@@ -8,8 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Transaction;
-use crate::store::CommitStep;
-use crate::store::commit::collection;
+use crate::store::{CommitStep, collection};
 
 /// The most words that may follow a key in one command.
 const WORDS: usize = 250;

@@ -1,0 +1,235 @@
+//! The connection to one member, which is replaced when it fails or falls silent. Only reads are ever sent twice.
+//! `dial.rs` chooses the member and logs in.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use etcd_client::{Client, GetOptions, Txn, TxnOp, TxnResponse, WatchOptions};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use tokio::sync::{oneshot, watch};
+
+use self::dial::{Chosen, Cluster};
+use super::errors::{explain, needs_connection, needs_login, says};
+use super::locks::stored::{LeaseTime, found, seconds};
+use super::locks::traffic::Traffic;
+use super::url::Config;
+use super::worker::Worker;
+use crate::base::env::{Env, Moment};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::record::Micros;
+use crate::store::shared::net::dial::HEAD_START;
+use crate::store::shared::net::listener::Listener;
+
+pub(super) mod dial;
+
+/// A member that has answered no request for so long is left. The requests that it has go on.
+const SILENCE: Duration = Duration::from_secs(1);
+/// How many keys a listing reads at once.
+const PAGE: i64 = 2_000;
+
+pub(super) struct Connection {
+    pub(super) prefix: String,
+    pub(super) worker: Worker,
+    pub(super) traffic: Traffic,
+    /// `None` for a client of the program, which connects again by itself.
+    target: Option<Arc<Target>>,
+    current: Mutex<Connecting>,
+}
+
+/// Where to connect again.
+struct Target {
+    config: Config,
+    cluster: Mutex<Cluster>,
+}
+
+impl Target {
+    async fn connect(&self) -> Result<Arc<Session>> {
+        let known = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = known().clone();
+        let Chosen { member, cluster, .. } = dial::connect(&self.config, Some(&before), Duration::ZERO).await?;
+        *known() = cluster;
+        Ok(Session::new(member.client, member.name))
+    }
+}
+
+type Connecting = Shared<BoxFuture<'static, Result<Arc<Session>>>>;
+
+struct Session {
+    client: Client,
+    name: String,
+    /// When the first request since the last reply was sent.
+    unanswered: Mutex<Option<Moment>>,
+    is_left: watch::Sender<bool>,
+}
+
+impl Session {
+    fn new(client: Client, name: String) -> Arc<Self> {
+        Arc::new(Self { client, name, unanswered: Mutex::default(), is_left: watch::Sender::new(false) })
+    }
+
+    fn unanswered(&self) -> MutexGuard<'_, Option<Moment>> {
+        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_usable(&self) -> bool {
+        if self.unanswered().is_some_and(|since| Env::system().now() - since > SILENCE) {
+            self.is_left.send_replace(true);
+        }
+        !*self.is_left.borrow()
+    }
+}
+
+impl Connection {
+    pub(super) async fn open(config: Config) -> Result<Self> {
+        let worker = Worker::start().await?;
+        let connect = async move { Ok((dial::connect(&config, None, HEAD_START).await?, config)) };
+        let (Chosen { member, cluster, .. }, config) = worker.run(connect.boxed()).await?;
+        let connection = Self::over(member.client, member.name, config.prefix.clone());
+        Ok(Self { worker, target: Some(Target { config, cluster: cluster.into() }.into()), ..connection })
+    }
+
+    pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
+        let current = std::future::ready(Ok(Session::new(client, name))).boxed().shared();
+        Self { prefix, worker: Worker::Caller, traffic: Traffic::new(), target: None, current: current.into() }
+    }
+
+    fn session(&self) -> Connecting {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(target) = self.target.clone()
+            && current.clone().now_or_never().is_some_and(|session| !session.is_ok_and(|session| session.is_usable()))
+        {
+            // In a task, because it may take longer than any one caller waits.
+            let (done, connected) = oneshot::channel();
+            self.worker.spawn(async move { _ = done.send(target.connect().await) });
+            let ended =
+                |_| Err(Error::new(ErrorKind::Unavailable, "the task that connected to etcd has panicked. Try again"));
+            *current = connected.map(move |session| session.unwrap_or_else(ended)).boxed().shared();
+        }
+        current.clone()
+    }
+
+    /// Sends a request. `unclear` is the kind of an error after which nobody knows whether etcd has carried it out.
+    async fn ask<T>(
+        &self,
+        session: &Session,
+        request: impl Future<Output = Result<T, etcd_client::Error>>,
+        unclear: ErrorKind,
+    ) -> Result<T> {
+        session.unanswered().get_or_insert_with(|| Env::system().now());
+        let answer = request.await;
+        *session.unanswered() = None;
+        let error = match answer {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        match &self.target {
+            // The server may have begun to ask for passwords.
+            Some(_) if needs_connection(&error) || says(&error, "user name is empty") => {
+                _ = session.is_left.send_replace(true)
+            }
+            None if needs_login(&error) => _ = session.client.refresh_token().await,
+            _ => {}
+        }
+        Err(explain(&session.name, &self.prefix, error, unclear))
+    }
+
+    async fn transact(&self, session: &Session, transaction: Txn, unclear: ErrorKind) -> Result<TxnResponse> {
+        let mut client = session.client.kv_client().max_decoding_message_size(usize::MAX);
+        self.ask(session, client.txn(transaction).boxed(), unclear).await
+    }
+
+    pub(super) async fn write(&self, transaction: Txn) -> Result<TxnResponse> {
+        self.transact(&*self.session().await?, transaction, ErrorKind::NoReply).await
+    }
+
+    /// Each operation begins with a read. So a connection that ended while it was idle makes none fail.
+    pub(super) async fn read(&self, requests: Vec<TxnOp>) -> Result<TxnResponse> {
+        let (session, transaction) = (self.session().await?, Txn::new().and_then(requests));
+        let reply = self.transact(&session, transaction.clone(), ErrorKind::Unavailable).await;
+        if reply.is_ok() || !*session.is_left.borrow() {
+            return reply;
+        }
+        self.transact(&*self.session().await?, transaction, ErrorKind::Unavailable).await
+    }
+
+    /// What `name` makes of the keys in a folder below the prefix, sorted and each once.
+    pub(super) async fn list<T: Ord>(&self, folder: &str, name: fn(&str) -> Option<T>) -> Result<Vec<T>> {
+        // `0` is the character after `/`.
+        let [start, end] = ['/', '0'].map(|last| format!("{}/{folder}{last}", self.prefix));
+        let (mut from, mut names) = (start.clone().into_bytes(), Vec::new());
+        loop {
+            let page = GetOptions::new().with_range(&*end).with_keys_only().with_limit(PAGE);
+            let reply = self.read(vec![TxnOp::get(from, Some(page))]).await?;
+            let keys = found(&reply).next().unwrap_or_default().keys;
+            names.extend(keys.iter().filter_map(|key| name(key.key_str().ok()?.strip_prefix(&start)?)));
+            let Some(last) = keys.get(PAGE as usize - 1) else { break };
+            from = [last.key(), &[0]].concat();
+        }
+        names.sort();
+        names.dedup();
+        Ok(names)
+    }
+
+    /// A new lease, which a majority grants. Old ones are only [kept alive](Self::keep_alive) if there is no other way: in some
+    /// versions, a leader that was replaced may still confirm that, or end them (etcd issue 15247).
+    pub(super) async fn lease(&self, ttl: Micros) -> Result<i64> {
+        let session = self.session().await?;
+        let mut client = session.client.lease_client();
+        let lease = client.grant(seconds(ttl) as i64, None).boxed();
+        Ok(self.ask(&session, lease, ErrorKind::Unavailable).await?.id())
+    }
+
+    /// Begins the term of a lease again. This writes nothing, so it also works while etcd is full. Read before, which takes a
+    /// majority: a leader that is elected after that read begins the term again by itself.
+    pub(super) async fn keep_alive(&self, lease: i64) -> Result<()> {
+        let session = self.session().await?;
+        let mut client = session.client.lease_client();
+        self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await.map(drop)
+    }
+
+    /// `None` if the lease has ended, or if a new leader has not started its timers yet.
+    pub(super) async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>> {
+        let session = self.session().await?;
+        let mut client = session.client.lease_client();
+        let time = self.ask(&session, client.time_to_live(lease, None).boxed(), ErrorKind::Unavailable).await?;
+        let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
+        // Without timers, etcd answers with centuries.
+        let is_known = time.granted_ttl() > 0 && time.ttl() < i32::MAX.into();
+        Ok(is_known
+            .then(|| LeaseTime { left: micros(time.ttl().min(time.granted_ttl())), whole: micros(time.granted_ttl()) }))
+    }
+
+    /// Ends a lease that nothing needs any more. etcd itself removes a thousand in a second at most.
+    pub(super) fn revoke(&self, lease: i64) {
+        let session = self.session();
+        self.worker.spawn(async move {
+            if let Ok(session) = session.await {
+                let _ = session.client.lease_client().revoke(lease).await;
+            }
+        });
+    }
+
+    /// Delivers what is put into the folder `inbox`, until the member is left or ends the watch.
+    pub(super) async fn listen(self: Arc<Self>, inbox: String, listener: Listener) -> Result<()> {
+        let session = self.session().await?;
+        let (mut client, mut is_left) = (session.client.watch_client(), session.is_left.subscribe());
+        let deliver = async {
+            let changes = client.watch(inbox, Some(WatchOptions::new().with_prefix())).boxed();
+            let mut changes = self.ask(&session, changes, ErrorKind::Unavailable).await?;
+            while let Some(change) = changes.message().await.ok().flatten().filter(|change| !change.canceled()) {
+                if change.created() {
+                    listener.began();
+                }
+                let texts = change.events().iter().filter_map(|event| event.kv()?.value_str().ok());
+                texts.for_each(|text| listener.deliver(text));
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            _ = is_left.wait_for(|is_left| *is_left) => Ok(()),
+            ended = deliver => ended,
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The driver of etcd.
+
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
+#[cfg(all(feature = "etcd", feature = "internals"))]
+use crate::store::builtin::layout::Layout;
+use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+
+pub(in crate::store::builtin) const DRIVER: Driver = Driver {
+    kind: "etcd",
+    urls: &[Family {
+        names: &["etcd"],
+        tls_names: &["etcds"],
+        example: "//host,host,host",
+        dialect: Dialect {
+            target: Target::Hosts,
+            // The URL has no path.
+            login_end: LoginEnd::LastBeforeOptions,
+            user_may_be_password: false,
+            allows_at_in_path: true,
+            reserves_hash: false,
+            refuses_space_at_end: true,
+            ignores_library: false,
+        },
+        replicas: Replicas::None,
+    }],
+    properties: Properties {
+        has_queue: true,
+        // The time of etcd comes from its clients.
+        wall_clock: WallClock::None,
+        // etcd only makes sure that the next grant is 1,000 above the last one.
+        max_passes: Some(999),
+        verifies_transactions: false,
+        instead_of_commits: CHECK_THE_FENCE,
+    },
+    code: CODE,
+};
+
+#[cfg(feature = "etcd")]
+const CODE: Result<Code, &str> = Ok(Code {
+    open: |url| Box::pin(async { Ok(std::sync::Arc::new(super::Etcd::connect(url).await?) as _) }),
+    check: |url| super::url::parse(url).map(drop),
+    #[cfg(feature = "internals")]
+    layout: |url| super::url::parse(url).map(|_| Layout::Etcd),
+});
+#[cfg(not(feature = "etcd"))]
+const CODE: Result<Code, &str> = Err("etcd");

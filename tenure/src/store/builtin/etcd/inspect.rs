@@ -1,0 +1,49 @@
+//! Whether an etcd that answers can grant locks, for `tenure doctor` and the exporter. The right to read is enough.
+
+use std::time::Duration;
+
+use etcd_client::{AlarmAction, AlarmType};
+
+use super::connection::dial;
+use super::errors::{MAKE_ROOM, explain};
+use super::url;
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result};
+
+/// What the members of an etcd URL say about themselves.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct EtcdHealth {
+    /// An error for each address that could not be used.
+    pub failures: Vec<Error>,
+    /// Why the cluster grants no locks, if it has raised an alarm.
+    pub alarm: Option<Error>,
+}
+
+impl EtcdHealth {
+    /// Connects as a client does. With `waits_for_all`, it compares all addresses that answer within the `connect_timeout`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Etcd::connect`](super::Etcd::connect).
+    ///
+    /// # Cancel safety
+    ///
+    /// It changes no key.
+    pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
+        let config = url::parse(url)?;
+        let patience = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
+        let dial::Chosen { member, failures, .. } = dial::connect(&config, None, patience).await?;
+        let (name, mut client) = (member.name, member.client.maintenance_client());
+        let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None);
+        let alarms = Env::system().timeout(config.connect_timeout, alarms).await;
+        let alarms = alarms.ok_or_else(|| dial::silent(&name, config.connect_timeout))?;
+        let alarms = alarms.map_err(|error| explain(&name, &config.prefix, error, ErrorKind::Unavailable))?;
+        let alarm = alarms.alarms().iter().find_map(|alarm| match alarm.alarm() {
+            AlarmType::None => None,
+            AlarmType::Nospace => Some(format!("{name} has the alarm NOSPACE. {MAKE_ROOM}")),
+            AlarmType::Corrupt => Some(format!("{name} has the alarm CORRUPT. Replace the member that it names")),
+        });
+        Ok(Self { failures, alarm: alarm.map(|message| Error::new(ErrorKind::Unavailable, message)) })
+    }
+}

@@ -1,0 +1,315 @@
+//! One operation on a lock, from the first read to the reply.
+//!
+//! It reads the lock, applies the rule, and writes if nobody has changed the holders meanwhile. A slow client would
+//! lose that race for ever. So after one conflict it writes only its own key, which cannot conflict: it renews, leaves,
+//! or joins the queue. The winner of the next race grants the lock to the waiters in their order, and so works for the
+//! slow client too.
+//!
+//! In a crowd most operations read only a sample. If it shows a waiter ahead, that waiter looks after the grants. A renewal
+//! never reads more than a sample.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_client::{Compare, CompareOp, Txn, TxnOp};
+
+use super::plan::{Basis, MAX_GRANTS, NOBODY, Plan, only_reads};
+use super::stored::{Keys, Lock, found, seconds};
+use super::traffic::Crowd;
+use crate::base::backoff::Backoff;
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Record, Refusal, Release, Reply, RequestId};
+use crate::store::builtin::etcd::connection::Connection;
+use crate::store::builtin::etcd::errors::is_full;
+
+/// How long a request that only tries stays in the queue, if its client dies there. No lease of etcd is shorter.
+const TRY_TTL: Duration = Duration::from_secs(2);
+/// How long a reply waits for grants to others. The process may end as soon as it has the reply.
+const GRANTS_WAIT: Duration = Duration::from_millis(100);
+/// How long the read for these grants may take. No caller limits it, and other operations wait behind it if its member hangs.
+const GRANTS_READ: Duration = Duration::from_secs(2);
+/// How many holders a lock can have. Each of them takes three writes for a renewal, and a grant reads them all.
+const MAX_HOLDERS: usize = 1_000;
+
+pub(crate) struct Operation<'a> {
+    connection: &'a Arc<Connection>,
+    inbox: &'a Inbox,
+    key: &'a Key,
+    keys: Keys,
+    crowd: Arc<Crowd>,
+    spare: Option<Spare>,
+    /// It has joined the queue after a conflict.
+    has_joined: bool,
+}
+
+/// The new lease of a write that had a conflict. The next attempt uses it.
+struct Spare {
+    lease: i64,
+    /// Its ttl, and the lease that it was to replace. If another client has renewed the hold since, it would shorten the hold.
+    purpose: (Micros, Option<i64>),
+}
+
+impl<'a> Operation<'a> {
+    pub(crate) fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Self {
+        let (keys, crowd) = (Keys::new(&connection.prefix, key), connection.traffic.crowd(key));
+        Self { connection, inbox, key, keys, crowd, spare: None, has_joined: false }
+    }
+
+    pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
+        match self.attempts(op).await {
+            Err(error) if is_full(&error) => self.without_space(op).await.ok_or(error),
+            reply => reply,
+        }
+    }
+
+    async fn attempts(&mut self, op: &Op) -> Result<Reply> {
+        if let Some(reply) = self.first_attempt(op).await? {
+            return Ok(reply);
+        }
+        let (env, mut backoff) = (Env::system(), Backoff::default());
+        loop {
+            match self.after_conflict(op, backoff.failures).await {
+                Ok(Some(reply)) => return Ok(reply),
+                Ok(None) => env.sleep(backoff.failed(&env) / 8).await,
+                // The client has to release what may be in the queue.
+                Err(error) if self.has_joined => {
+                    return Err(Error::with_source(ErrorKind::NoReply, error.to_string(), error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// `None` after a conflict.
+    async fn first_attempt(&mut self, op: &Op) -> Result<Option<Reply>> {
+        let (mut lock, mut basis) = (self.sample(op).await?, Basis::Clock);
+        if only_reads(op) || (!lock.is_whole && matches!(op, Op::Renew(_))) {
+            basis = Basis::Nothing;
+        } else if !lock.is_whole {
+            let shares = lock.entry(op.id()).is_some_and(|own| own.fence > 0 && own.permits < lock.record.limit);
+            match waiter_ahead(&lock, op) {
+                // Many readers confirm their grants at once.
+                _ if shares && matches!(op, Op::Acquire(_)) => basis = Basis::Nothing,
+                // Many readers also leave at once, and would conflict. They leave first, and then look for waiters together.
+                None if shares && lock.record.queue.is_empty() => return self.finish(&lock, op, Basis::Nothing).await,
+                Some(waiter) => basis = Basis::Behind(waiter),
+                None => lock = self.whole().await?,
+            }
+        }
+        self.check_room(&lock, op)?;
+        let (mut plan, crowd) = (self.plan(&lock, op, basis), self.crowd.clone());
+        // Of the grants that this process writes at once, all but one would conflict.
+        let is_grant = lock.entry(op.id()).is_none() && matches!(plan.reply.outcome, Outcome::Held { .. });
+        let granting = is_grant.then(|| crowd.begin_granting());
+        if matches!(granting, Some(None)) || !self.write(&mut plan).await? {
+            return Ok(None);
+        }
+        if plan.grants.len() == MAX_GRANTS {
+            self.grant_waiters().await;
+        }
+        Ok(Some(estimated(plan.reply, &lock)))
+    }
+
+    /// `None` if it takes another round.
+    async fn after_conflict(&mut self, op: &Op, round: u8) -> Result<Option<Reply>> {
+        let lock = if let Op::Renew(_) = op { self.sample(op).await? } else { self.whole().await? };
+        let Op::Acquire(acquire) = op else { return self.finish(&lock, op, Basis::Nothing).await };
+        self.check_room(&lock, op)?;
+        let (own, whole) = (lock.entry(op.id()), self.plan(&lock, op, Basis::Clock).reply);
+        let of_owner = || {
+            let entries = lock.record.holders.iter().chain(&lock.record.queue);
+            entries.filter(|entry| entry.owner.is_some() && entry.owner == acquire.owner)
+        };
+        // Requests of one owner may have joined at the same time. The later ones leave.
+        let place = of_owner().position(|entry| entry.id == acquire.id);
+        if self.has_joined && place.is_some_and(|place| place >= acquire.owner_limit as usize) {
+            let left = self.finish(&lock, &release(acquire.id), Basis::Nothing).await?;
+            return Ok(left.map(|reply| Reply { outcome: Outcome::Refused(Refusal::OwnerLimit), ..reply }));
+        }
+        let is_reentry = of_owner().any(|entry| entry.fence > 0);
+        let basis = match (own, whole.outcome) {
+            (Some(own), _) if own.fence > 0 => Basis::Nothing,
+            // In the queue it could look like a deadlock.
+            _ if is_reentry => Basis::Clock,
+            (Some(_), Outcome::Held { .. }) => {
+                let crowd = self.crowd.clone();
+                let Some(_granting) = crowd.begin_granting() else { return Ok(None) };
+                return self.finish(&lock, op, basis_of_grants(&lock, round)).await;
+            }
+            (Some(_), Outcome::Busy { ahead: 1.., .. }) if self.has_joined && !acquire.queue_ttl.is_zero() => {
+                return Ok(Some(whole));
+            }
+            (Some(_), _) | (None, Outcome::Refused(_)) => Basis::Nothing,
+            (None, Outcome::Busy { .. }) if acquire.queue_ttl.is_zero() => Basis::Nothing,
+            (None, _) => {
+                let queue_ttl = if acquire.queue_ttl.is_zero() { TRY_TTL.min(acquire.ttl) } else { acquire.queue_ttl };
+                let mut join = self.plan(&lock, &Op::Acquire(Acquire { queue_ttl, ..acquire.clone() }), Basis::Nothing);
+                if let Outcome::Refused(_) = join.reply.outcome {
+                    return Ok(Some(join.reply));
+                }
+                self.has_joined |= self.write(&mut join).await?;
+                return Ok(None);
+            }
+        };
+        self.finish(&lock, op, basis).await
+    }
+
+    /// Writes the operation, and then the grants that it may have left out.
+    async fn finish(&mut self, lock: &Lock, op: &Op, basis: Basis) -> Result<Option<Reply>> {
+        let mut plan = self.plan(lock, op, basis);
+        if !self.write(&mut plan).await? {
+            return Ok(None);
+        }
+        // Only the one that made room does this. A crowd that helped would only conflict.
+        let has_left = lock.entry(op.id()).is_some() && (plan.ttl == 0 || matches!(op, Op::Release(_)));
+        if has_left || plan.grants.len() == MAX_GRANTS {
+            self.grant_waiters().await;
+        }
+        Ok(Some(estimated(plan.reply, lock)))
+    }
+
+    /// Renews or releases while etcd is full. It then refuses new leases and values, but still keeps leases alive and deletes keys.
+    async fn without_space(&self, op: &Op) -> Option<Reply> {
+        let lock = self.sample(op).await.ok()?;
+        let (own, plan) = (lock.requests.get(&op.id())?, self.plan(&lock, op, Basis::Nothing));
+        match op {
+            Op::Renew(_) if seconds(plan.ttl) == seconds(own.ttl) => {
+                self.connection.keep_alive(own.lease).await.ok()?
+            }
+            // To other clients, this looks like the end of the lease.
+            Op::Release(release) if release.tombstone.is_zero() => {
+                let key = self.keys.request(release.id);
+                let unchanged = Compare::mod_revision(&*key, CompareOp::Equal, own.revision);
+                let delete = Txn::new().when([unchanged]).and_then([TxnOp::delete(key, None)]);
+                self.connection.write(delete).await.ok().filter(|reply| reply.succeeded())?;
+                self.connection.revoke(own.lease);
+            }
+            _ => return None,
+        }
+        Some(estimated(plan.reply, &lock))
+    }
+
+    /// Refuses a new request that could become one holder too many. The rule itself refuses at [`Record::MAX_REQUESTS`].
+    fn check_room(&self, lock: &Lock, op: &Op) -> Result<()> {
+        let Op::Acquire(op) = op else { return Ok(()) };
+        let requests = lock.record.holders.len() + lock.record.queue.len();
+        if most_requests(op) > MAX_HOLDERS || requests < MAX_HOLDERS || lock.requests.contains_key(&op.id) {
+            return Ok(());
+        }
+        let why = format!("has {MAX_HOLDERS} holders and waiters, as many as a shared lock can have in etcd");
+        let advice = "Try again later, or spread the holders over several locks";
+        Err(Error::new(ErrorKind::Overloaded, format!("the lock {:?} {why}. {advice}", self.key)))
+    }
+
+    /// Grants the lock to all waiters that fit. Best effort: they also ask for themselves.
+    async fn grant_waiters(&self) {
+        let (connection, inbox, key) = (self.connection.clone(), self.inbox.clone(), self.key.clone());
+        let grants = async move { Operation::new(&connection, &inbox, &key).write_grants().await };
+        if let Some(task) = self.connection.worker.spawn(grants) {
+            Env::system().timeout(GRANTS_WAIT, task).await;
+        }
+    }
+
+    async fn write_grants(&mut self) {
+        let mut conflicts = 0;
+        while conflicts < 2
+            && let Some(Ok(lock)) = Env::system().timeout(GRANTS_READ, self.whole()).await
+            && !lock.record.queue.is_empty()
+        {
+            let mut plan = self.plan(&lock, &release(NOBODY), basis_of_grants(&lock, conflicts));
+            match self.write(&mut plan).await {
+                Ok(false) => conflicts += 1,
+                Ok(true) if plan.grants.len() == MAX_GRANTS => {}
+                _ => return,
+            }
+        }
+    }
+
+    async fn sample(&self, op: &Op) -> Result<Arc<Lock>> {
+        self.load(self.keys.sample(op)).await.map(Arc::new)
+    }
+
+    async fn whole(&self) -> Result<Arc<Lock>> {
+        self.crowd.read(self.load(self.keys.read())).await
+    }
+
+    async fn load(&self, requests: Vec<TxnOp>) -> Result<Lock> {
+        Lock::new(found(&self.connection.read(requests).await?), Env::system().wall())
+    }
+
+    fn plan<'l>(&self, lock: &'l Lock, op: &Op, basis: Basis) -> Plan<'l> {
+        let mut plan = Plan::new(lock, op, basis, self.inbox);
+        // A holder knows already that an earlier waiter wants the lock.
+        if lock.requests.contains_key(&op.id()) && !self.has_joined {
+            plan.wanted = None;
+        }
+        plan
+    }
+
+    /// Returns whether there was no conflict.
+    async fn write(&mut self, plan: &mut Plan<'_>) -> Result<bool> {
+        if let Some(lease) = plan.doubtful_lease() {
+            let Some(time) = self.connection.lease_time(lease).await? else { return Ok(false) };
+            plan.compare(time);
+        }
+        let purpose = (plan.ttl, plan.lease_before());
+        let lease = match self.spare.take_if(|spare| plan.needs_lease() && spare.purpose == purpose) {
+            Some(spare) => Some(spare.lease),
+            None if plan.needs_lease() => Some(self.connection.lease(plan.ttl).await?),
+            None => None,
+        };
+        let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, lease) else { return Ok(true) };
+        let is_written = self.connection.write(transaction).await?.succeeded();
+        let unused = match is_written {
+            true => plan.old_lease(),
+            false => lease.and_then(|lease| self.spare.replace(Spare { lease, purpose })).map(|spare| spare.lease),
+        };
+        unused.into_iter().for_each(|lease| self.connection.revoke(lease));
+        Ok(is_written)
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        self.spare.iter().for_each(|spare| self.connection.revoke(spare.lease));
+    }
+}
+
+/// The reply with its number of waiters scaled from the sample to the whole lock.
+fn estimated(mut reply: Reply, lock: &Lock) -> Reply {
+    if let Outcome::Held { waiting: number, .. } | Outcome::Busy { ahead: number, .. } = &mut reply.outcome {
+        *number = (*number as usize * lock.count / lock.requests.len().max(1)) as u32;
+    }
+    reply
+}
+
+/// From how many holders and waiters on a new request is refused. Waiters count, because all of them may be granted at once.
+fn most_requests(op: &Acquire) -> usize {
+    let fit = op.permits.limit() / op.permits.count();
+    if fit as usize > MAX_HOLDERS { MAX_HOLDERS } else { Record::MAX_REQUESTS }
+}
+
+/// The last waiter of a sample that is ahead of the request, if the operation then needs no more than the sample.
+fn waiter_ahead(sample: &Lock, op: &Op) -> Option<RequestId> {
+    let holds = sample.entry(op.id()).is_some_and(|own| own.fence > 0);
+    let is_enough = match op {
+        // An owner may hold the lock already, and a request that only tries has no second chance.
+        Op::Acquire(op) => holds || (op.owner.is_none() && !op.queue_ttl.is_zero() && sample.count < most_requests(op)),
+        Op::Renew(_) => true,
+        Op::Release(_) => !holds,
+    };
+    sample.record.queue.iter().map(|waiter| waiter.id).take_while(|id| *id != op.id()).last().filter(|_| is_enough)
+}
+
+/// A busy lock with the same clock defeats one basis, and a crowd of waiters the other. So they take turns.
+fn basis_of_grants(lock: &Lock, round: u8) -> Basis {
+    // An owner that holds the lock can overtake.
+    let is_in_order = lock.record.holders.iter().all(|holder| holder.owner.is_none());
+    if round % 2 == 1 && is_in_order { Basis::Folder } else { Basis::Clock }
+}
+
+fn release(id: RequestId) -> Op {
+    Op::Release(Release { id, tombstone: Duration::ZERO, fence: 0 })
+}

@@ -1,0 +1,248 @@
+//! Records in etcd, with a key for each holder and waiter of a lock.
+//!
+//! ```text
+//!   tenure/lock/<name>/<request id>      a holder, a waiter or a tombstone, on a lease of its own
+//!   tenure/clock/<number>                when one of the locks with that number was changed last
+//!   tenure/inbox/<client>/<text>         a notification
+//!   tenure/note/<name>                   a note
+//! ```
+//!
+//! etcd alone decides what has expired: a request holds the lock, or waits for it, for as long as its key exists.
+//! `locks/` carries out the operations over `connection/`. Both run on the thread of `worker.rs`.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use async_trait::async_trait;
+use etcd_client::{Client, Txn, TxnOp};
+use futures_util::FutureExt;
+use tokio::task::JoinHandle;
+
+use self::connection::Connection;
+use self::locks::operation::Operation;
+use self::locks::stored::{Keys, Lock, found};
+use crate::base::env::Env;
+#[cfg(doc)]
+use crate::base::error::ErrorKind;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::record::{Inbox, Micros, Notification, Op, Reply, RequestId};
+use crate::store::shared::net::listener::keep_listening;
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Password, Snapshot, Store, Watch};
+
+mod connection;
+pub(super) mod driver;
+mod errors;
+#[cfg(feature = "internals")]
+pub(crate) mod inspect;
+mod locks;
+mod notes;
+mod url;
+mod worker;
+
+/// A store in etcd, 3.4 or later.
+///
+/// ```no_run
+/// # async fn example() -> tenure::Result<()> {
+/// let store = tenure::store::Etcd::connect("etcd://user:password@db1,db2,db3").await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// | option | |
+/// | --- | --- |
+/// | `?prefix=tenure` | all keys begin with it |
+/// | `?password_file=FILE` | the password, which is read for each connection |
+/// | `?connect_timeout=5s` | how long a member may take to connect, log in and answer |
+/// | `?ca=FILE` | with `etcds://`, for TLS: the authorities to trust, in place of the system's |
+/// | `?cert=FILE&key=FILE` | the client's certificate |
+/// | `?server_name=NAME` | the name in the servers' certificates, if it is not the host |
+/// | `#insecure` | accepts any certificate |
+///
+/// # Expiry
+///
+/// etcd counts whole seconds, two at least. So after a crash of the holder, a lock is free up to three seconds after its ttl. But a
+/// new leader of etcd, also after a restart, begins the ttl of each lock again.
+///
+/// # Fences
+///
+/// Fences are times, which never go back. They rise even if the clients' clocks are wrong.
+///
+/// # Limits
+///
+/// A lock can have 1,000 holders. Each store has a thread, which ends after the last clone of the store.
+#[derive(Clone)]
+pub struct Etcd(Arc<Inner>);
+
+struct Inner {
+    connection: Arc<Connection>,
+    inbox: Inbox,
+    hub: Hub,
+    /// Delivers what comes into the inbox.
+    delivery: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// How many locks a transaction reads. Each takes two of its 128 requests.
+const READS: usize = 64;
+
+impl Etcd {
+    /// Connects to the servers at a URL: `etcd://[user:password@]host[:port],host,…[?prefix=tenure]`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for an invalid URL, and for one that names separate clusters. [`ErrorKind::Denied`] for a wrong login or
+    /// missing rights. [`ErrorKind::Unavailable`] if no server answers whose cluster has more than half of the URL's members.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn connect(url: &str) -> Result<Self> {
+        Self::builder(url).open().await
+    }
+
+    /// The store at a URL, with settings that a URL cannot have.
+    pub fn builder(url: &str) -> EtcdBuilder {
+        EtcdBuilder(url::parse(url))
+    }
+
+    /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without one. That
+    /// client chooses the members, and ends with the runtime in which it was made. The store has no thread of its own, so it only
+    /// releases a dropped guard while that runtime has a free thread.
+    pub fn over(client: Client, prefix: impl Into<String>) -> Self {
+        Self::new(Connection::over(client, "etcd".to_owned(), prefix.into()))
+    }
+
+    fn new(connection: Connection) -> Self {
+        let inbox = format!("{:032x}", Env::system().bits()).into();
+        let store =
+            Self(Arc::new(Inner { connection: connection.into(), inbox, hub: Hub::new(), delivery: Mutex::default() }));
+        store.connection();
+        store
+    }
+
+    /// The connection. This also starts the delivery of notifications, at first and after the caller's runtime has ended.
+    fn connection(&self) -> &Arc<Connection> {
+        let Inner { connection, inbox, hub, delivery } = &*self.0;
+        let mut delivery = delivery.lock().unwrap_or_else(PoisonError::into_inner);
+        if delivery.as_ref().is_none_or(JoinHandle::is_finished) {
+            let (inbox, shared) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
+            let listen = move |listener| shared.clone().listen(inbox.clone(), listener);
+            *delivery = connection.worker.spawn(keep_listening(Env::system(), hub.clone(), listen));
+        }
+        connection
+    }
+}
+
+/// The settings of an [`Etcd`] store that is not open yet.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct EtcdBuilder(Result<url::Config>);
+
+impl EtcdBuilder {
+    /// The password of the URL's user. It replaces one that the URL gives.
+    pub fn password(self, password: Password) -> Self {
+        Self(self.0.map(|config| url::Config { password: Some(password), ..config }))
+    }
+
+    /// Connects.
+    ///
+    /// # Errors
+    ///
+    /// As [`Etcd::connect`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn open(self) -> Result<Etcd> {
+        Connection::open(self.0?).boxed().await.map(Etcd::new)
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.delivery.get_mut().unwrap_or_else(PoisonError::into_inner).iter().for_each(JoinHandle::abort);
+    }
+}
+
+impl fmt::Debug for Etcd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Etcd")
+            .field("prefix", &self.0.connection.prefix)
+            .field("hub", &self.0.hub)
+            .finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Store for Etcd {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let (connection, inbox, key, op) = (self.connection().clone(), self.0.inbox.clone(), key.clone(), op.clone());
+        let operation = async move {
+            let _admitted = connection.traffic.admit(&op).await;
+            Operation::new(&connection, &inbox, &key).apply(&op).boxed().await
+        };
+        self.0.connection.worker.run(operation).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.read_many(std::slice::from_ref(key)).await.swap_remove(0)
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let (connection, mut snapshots) = (self.connection(), Vec::with_capacity(keys.len()));
+        for some in keys.chunks(READS) {
+            let requests = some.iter().flat_map(|key| Keys::new(&connection.prefix, key).read()).collect();
+            let reply = match connection.read(requests).await {
+                Ok(reply) => reply,
+                Err(error) => {
+                    snapshots.resize(keys.len(), Err(error));
+                    break;
+                }
+            };
+            let mut found = found(&reply);
+            for _ in some {
+                let pair = [found.next(), found.next()];
+                let lock = Lock::new(pair.into_iter().flatten(), Env::system().wall());
+                snapshots.push(lock.map(|Lock { record, now, .. }| Snapshot { record, now }));
+            }
+        }
+        snapshots
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        self.connection().list("lock", locks::stored::name).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        let connection = self.connection();
+        connection.read(vec![TxnOp::get(format!("{}/", connection.prefix), None)]).await.map(drop)
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    fn watch(&self, _key: &Key, id: RequestId) -> Watch {
+        self.0.hub.watch(id)
+    }
+
+    fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
+        self.0.hub.listen(holders);
+        true
+    }
+
+    async fn notify(&self, _key: &Key, notification: Notification) {
+        // Notifications are best effort. Each of them stays for ten seconds.
+        let connection = self.connection();
+        if let Ok(lease) = connection.lease(10_000_000).await {
+            let _ = connection
+                .write(Txn::new().and_then([locks::plan::deposit(&connection.prefix, &notification, lease)]))
+                .await;
+        }
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        // A lease lasts for two seconds at least, and etcd looks twice a second for those that are over.
+        Capabilities { expiry_delay: 3_000_000, durable: true, kept_since: Micros::MAX, ..Capabilities::new("etcd") }
+    }
+}

@@ -1,0 +1,44 @@
+//! The driver of `memory:`.
+
+use crate::base::error::{Result, invalid};
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
+#[cfg(feature = "internals")]
+use crate::store::builtin::layout::Layout;
+use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+
+pub(in crate::store::builtin) const DRIVER: Driver = Driver {
+    kind: "memory",
+    urls: &[Family {
+        names: &["memory"],
+        tls_names: &[],
+        example: " (for this process alone)",
+        dialect: Dialect {
+            target: Target::Hosts,
+            login_end: LoginEnd::LastBeforeBoth,
+            user_may_be_password: true,
+            allows_at_in_path: false,
+            reserves_hash: true,
+            refuses_space_at_end: false,
+            ignores_library: false,
+        },
+        replicas: Replicas::None,
+    }],
+    properties: Properties {
+        has_queue: true,
+        // The store ignores it when the wall clock is set.
+        wall_clock: WallClock::None,
+        max_passes: None,
+        verifies_transactions: false,
+        instead_of_commits: CHECK_THE_FENCE,
+    },
+    code: Ok(Code {
+        open: |url| Box::pin(async { check(url).map(|()| std::sync::Arc::new(super::Memory::new()) as _) }),
+        check,
+        #[cfg(feature = "internals")]
+        layout: |url| check(url).map(|()| Layout::Memory),
+    }),
+};
+
+fn check(url: &str) -> Result<()> {
+    if url == "memory:" { Ok(()) } else { Err(invalid("the memory store has no options. Use `memory:`")) }
+}

@@ -1,0 +1,157 @@
+//! Records in this process: for tests, examples, and locks that no other process needs.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use async_trait::async_trait;
+
+use crate::base::env::Env;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::record::{Inbox, Micros, Notification, Op, Record, Reply, RequestId};
+use crate::store::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Watch};
+
+pub(super) mod driver;
+
+/// A store in memory, `memory:`. Clones share the records, which are gone with the last clone.
+#[derive(Clone)]
+pub struct Memory(Arc<Inner>);
+
+struct Inner {
+    env: Env,
+    /// The wall clock when `env`'s clock began. Records use `env`'s clock, so that setting the wall clock ends no hold.
+    epoch: Micros,
+    hub: Hub,
+    inbox: Inbox,
+    records: Mutex<Records>,
+}
+
+#[derive(Default)]
+struct Records {
+    by_key: HashMap<Key, Record>,
+    /// At this size expired records are removed. It is twice the size after the last time.
+    purge_at: usize,
+    notes: BTreeMap<Key, Note>,
+}
+
+impl Memory {
+    /// An empty store.
+    pub fn new() -> Self {
+        Self::on(Env::system())
+    }
+
+    /// An empty store with a clock of its own: for tests with a paused clock.
+    #[cfg(feature = "internals")]
+    pub fn with_env(env: Env) -> Self {
+        Self::on(env)
+    }
+
+    pub(crate) fn on(env: Env) -> Self {
+        let (hub, inbox, records) = (Hub::new(), Inbox::from(""), Mutex::default());
+        let epoch = env.wall().saturating_sub(env.now().0);
+        Self(Arc::new(Inner { env, epoch, hub, inbox, records }))
+    }
+
+    fn now(&self) -> Micros {
+        self.0.epoch + self.0.env.now().0
+    }
+
+    fn records(&self) -> MutexGuard<'_, Records> {
+        self.0.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Default for Memory {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for Memory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Memory").field("records", &self.records().by_key.len()).field("hub", &self.0.hub).finish()
+    }
+}
+
+#[async_trait]
+impl Store for Memory {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let mut records = self.records();
+        // Under the lock, so that the clock never goes back between two operations.
+        let now = self.now();
+        if records.by_key.len() > records.purge_at {
+            records.by_key.retain(|_, record| record.expires > now);
+            records.purge_at = 2 * records.by_key.len() + 64;
+        }
+        let record = records.by_key.entry(key.clone()).or_default();
+        let (reply, notifications) = record.apply(op, now, &self.0.inbox);
+        if record.expires <= now {
+            records.by_key.remove(key);
+        }
+        drop(records);
+        notifications.iter().for_each(|notification| self.0.hub.deliver(notification));
+        Ok(reply)
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        let now = self.now();
+        let record = self.records().by_key.get(key).cloned().unwrap_or_default().snapshot_at(now);
+        Ok(Snapshot { record, now })
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        let now = self.now();
+        let records = self.records();
+        let live = records.by_key.iter().filter(|(_, record)| record.expires > now);
+        let mut keys: Vec<Key> = live.map(|(key, _)| key.clone()).collect();
+        keys.sort();
+        Ok(keys)
+    }
+
+    fn watch(&self, _key: &Key, id: RequestId) -> Watch {
+        self.0.hub.watch(id)
+    }
+
+    fn listen(&self, listener: Weak<dyn HoldListener>) -> bool {
+        self.0.hub.listen(listener);
+        true
+    }
+
+    async fn notify(&self, _key: &Key, notification: Notification) {
+        self.0.hub.deliver(&notification);
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new("memory")
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl NoteStore for Memory {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        Ok(self.records().notes.get(key).cloned())
+    }
+
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        let mut records = self.records();
+        let stored = records.notes.entry(key.clone()).or_insert_with(|| note.clone());
+        if note.version > stored.version {
+            *stored = note.clone();
+        }
+        Ok(stored.clone())
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        Ok(self.records().notes.keys().cloned().collect())
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        self.records().notes.remove(key);
+        Ok(())
+    }
+}

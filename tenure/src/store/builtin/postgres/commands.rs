@@ -1,0 +1,207 @@
+//! A Postgres server for the other crates of this project: for journals, participants, and `tenure doctor`.
+
+#![cfg_attr(
+    not(feature = "internals"),
+    allow(dead_code, unreachable_pub, reason = "the store itself only migrates with it")
+)]
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio_postgres::{Client, Error as Failure, Transaction};
+
+use super::connection::database::{Connections, Database};
+use super::connection::gate::Priority;
+use super::connection::pool::{Permits, Pool, Pooled};
+use super::connection::standby::unconfirmed;
+use super::connection::user_connection::{PostgresClient, PostgresError};
+use super::errors::{explain, is_away};
+use super::schema;
+use super::schema::{LockTable, set_search_path};
+use super::url::Options;
+use crate::base::error::{Error, ErrorKind, Result};
+
+/// A commit is durable before it is acknowledged, or it warns that a standby lacks it. Nobody waits forever for a row.
+const SETTINGS: &str = "SET synchronous_commit = on; SET client_min_messages = warning; SET lock_timeout = '3s'; \
+                        SET idle_in_transaction_session_timeout = '30s';";
+
+/// A Postgres server. Clones share its connections.
+#[derive(Clone)]
+pub struct PostgresServer(Arc<Pool>);
+
+/// How an SQL transaction ends.
+#[derive(Debug)]
+pub enum End<T> {
+    /// With its changes.
+    Commit(T),
+    /// Without them.
+    RollBack(T),
+}
+
+impl PostgresServer {
+    /// Connects to a server.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn connect(url: &str) -> Result<Self> {
+        let mut options = Options::parse(url)?;
+        options.insist_on_target();
+        let settings = SETTINGS.to_owned() + &set_search_path("SESSION", &options.schemas);
+        let pool = Pool::new(options, settings);
+        pool.put_back(pool.take().await?);
+        Ok(Self(pool))
+    }
+
+    /// A server that is connected to when it is first needed, perhaps through a connection pooler.
+    pub fn new(url: &str) -> Result<Self> {
+        Ok(Self(Pool::new(Options::parse(url)?, String::new())))
+    }
+
+    /// Each host of its URL as a server of its own.
+    pub fn hosts(&self) -> Vec<Self> {
+        self.0.connector.options.for_each_host().map(|options| Self(Pool::new(options, String::new()))).collect()
+    }
+
+    /// The table for locks that its URL leads to, and the others in the database.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn lock_tables(&self) -> Result<(LockTable, Vec<LockTable>)> {
+        let database = Database { connections: Connections::Own(self.0.clone()), schema: None };
+        schema::find(&database, &self.0.connector.options.schemas).await
+    }
+
+    /// Creates the tables for locks, and makes sure that clients of this URL find them.
+    pub(super) async fn migrate_locks(&self) -> Result<()> {
+        let statements = set_search_path("LOCAL", &self.0.connector.options.schemas) + super::Postgres::MIGRATION;
+        self.write(async |client| client.batch_execute(&statements).await).await?;
+        self.lock_tables().await.map(drop)
+    }
+
+    /// Its URL without a password: `postgres://host:port/database`.
+    pub fn location(&self) -> &str {
+        self.0.location()
+    }
+
+    /// Runs `work` in one SQL transaction.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoReply`] if the commit was not answered, or not confirmed by a synchronous standby. After any other error,
+    /// nothing has changed.
+    ///
+    /// # Cancel safety
+    ///
+    /// The transaction is rolled back, unless its commit was sent.
+    pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
+        let (_permit, mut pooled) = self.take().await?;
+        let tx = pooled.session.client.transaction().await.map_err(|error| self.explain(error))?;
+        // An error drops the connection, with its open transaction.
+        let value = match work(&tx).await? {
+            End::Commit(value) => {
+                tx.commit().await.map_err(|error| self.explain_write(error))?;
+                value
+            }
+            End::RollBack(value) => {
+                tx.rollback().await.map_err(|error| self.explain(error))?;
+                value
+            }
+        };
+        self.finish_write(pooled).map(|()| value)
+    }
+
+    /// Runs statements that change nothing, or whose effect does not matter when the reply is lost.
+    ///
+    /// # Cancel safety
+    ///
+    /// It changes nothing that matters.
+    pub async fn read<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
+        let (_permit, pooled) = self.take().await?;
+        let value = work(&pooled.session.client).await.map_err(|error| self.explain(error))?;
+        pooled.session.take_unconfirmed();
+        self.0.put_back(pooled);
+        Ok(value)
+    }
+
+    /// Runs one statement that writes.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoReply`] if it was not answered, or not confirmed by a synchronous standby. After any other error, nothing
+    /// has changed.
+    ///
+    /// # Cancel safety
+    ///
+    /// The statement may have been carried out.
+    pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
+        let (_permit, pooled) = self.take().await?;
+        let value = work(&pooled.session.client).await.map_err(|error| self.explain_write(error))?;
+        self.finish_write(pooled).map(|()| value)
+    }
+
+    /// Checks that the server writes to disk before it answers.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn require_fsync(&self) -> Result<()> {
+        let row = self.read(async |client| client.query_one("SELECT current_setting('fsync')", &[]).await).await?;
+        if row.get::<_, String>(0) == "on" {
+            return Ok(());
+        }
+        let message = format!("{} may lose transactions in a crash: set fsync = on there", self.location());
+        Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// Creates missing tables.
+    ///
+    /// # Cancel safety
+    ///
+    /// All tables are created, or none.
+    pub async fn migrate(&self, statements: &str) -> Result<()> {
+        // The lock keeps two processes from creating the same table. The number is "tenu".
+        let statements = format!("BEGIN; SELECT pg_advisory_xact_lock(1952804469); {statements} COMMIT;");
+        self.write(async |client| client.batch_execute(&statements).await).await
+    }
+
+    async fn take(&self) -> Result<(Permits, Pooled)> {
+        Ok((self.0.permits(Priority::HOLDER).await, self.0.take().await?))
+    }
+
+    fn finish_write(&self, pooled: Pooled) -> Result<()> {
+        let is_unconfirmed = pooled.session.take_unconfirmed();
+        self.0.put_back(pooled);
+        if is_unconfirmed { Err(unconfirmed(self.location())) } else { Ok(()) }
+    }
+
+    /// Explains an error after which nothing has changed.
+    pub fn explain(&self, error: Failure) -> Error {
+        explain(self.location(), error)
+    }
+
+    /// Explains an error of a write, which may have been carried out unless the server itself says otherwise.
+    fn explain_write(&self, error: Failure) -> Error {
+        if error.as_db_error().is_some_and(|answer| !is_away(answer.code().code())) {
+            return self.explain(error);
+        }
+        let message =
+            format!("the connection to {} was lost before the reply: the write may have been made", self.0.location());
+        Error::with_source(ErrorKind::NoReply, message, error)
+    }
+}
+
+#[async_trait]
+impl PostgresClient for PostgresServer {
+    async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
+        self.0.query(Priority::HOLDER, statement, parameters).await
+    }
+}
+
+impl fmt::Debug for PostgresServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PostgresServer").field("location", &self.0.location()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,291 @@
+//! Opens one connection as libpq would: to the first host that suits, with the TLS and the password that apply to it.
+
+use std::collections::HashMap;
+use std::error::Error as _;
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::future::{join, poll_fn};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Config, Error as Failure, Row, Statement};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use super::standby::is_cancelled_wait;
+use super::task::Driver;
+use super::user_connection::typed;
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::store::builtin::postgres::errors::explain;
+use crate::store::builtin::postgres::url::{self, Host, Options, SILENCE, Target, parameters};
+use crate::store::shared::net::dial;
+use crate::store::shared::net::tls::{Tls, Verify};
+
+/// How long an attempt runs alone. It includes TLS and the login.
+const HEAD_START: Duration = Duration::from_millis(500);
+
+/// A connection, and the statements that it has prepared.
+pub(crate) struct Session {
+    pub(crate) client: Client,
+    /// The task of the connection. It ends by itself once the client is gone and the server has replied.
+    pub(crate) task: Option<JoinHandle<()>>,
+    pub(super) driver: Driver,
+    pub(crate) notifications: mpsc::UnboundedReceiver<String>,
+    /// For the request that cancels a statement.
+    pub(crate) tls: MakeRustlsConnect,
+    prepared: HashMap<String, Statement>,
+    is_unconfirmed: Arc<AtomicBool>,
+}
+
+impl Session {
+    async fn open(config: &Config, tls: MakeRustlsConnect) -> Result<Self, Failure> {
+        let (client, mut connection) = config.connect(tls.clone()).await?;
+        let (heard, notifications) = mpsc::unbounded_channel();
+        let is_unconfirmed = Arc::new(AtomicBool::new(false));
+        let warned = is_unconfirmed.clone();
+        let (driver, task) = Driver::spawn(async move {
+            while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+                match message {
+                    Ok(AsyncMessage::Notification(message)) => _ = heard.send(message.payload().to_owned()),
+                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => warned.store(true, Relaxed),
+                    Ok(_) => {}
+                    Err(error) => return tracing::debug!(%error, "a connection to Postgres ended"),
+                }
+            }
+        });
+        Ok(Self { client, task, driver, notifications, tls, prepared: HashMap::new(), is_unconfirmed })
+    }
+
+    /// Whether a commit since the last call has stopped waiting for a synchronous standby. The warning comes before the reply.
+    pub(crate) fn take_unconfirmed(&self) -> bool {
+        self.is_unconfirmed.swap(false, Relaxed)
+    }
+
+    /// Runs a statement whose parameters are text, and keeps it prepared.
+    pub(super) async fn query_prepared(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
+        if let Some(prepared) = self.prepared.get(statement) {
+            let parameters = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync));
+            return self.client.query(prepared, &parameters.collect::<Vec<_>>()).await;
+        }
+        // The first run does not wait for the preparation.
+        let (values, types) = (typed(parameters), vec![Type::TEXT; parameters.len()]);
+        let (rows, prepared) =
+            join(self.client.query_typed(statement, &values), self.client.prepare_typed(statement, &types)).await;
+        self.prepared.extend(prepared.map(|prepared| (statement.to_owned(), prepared)));
+        rows
+    }
+
+    async fn is(&self, target: Target) -> Result<bool, Failure> {
+        let (question, expected) = match target {
+            Target::Any => return Ok(true),
+            Target::ReadOnly(expected) => ("SELECT current_setting('transaction_read_only')::boolean", expected),
+            Target::Standby(expected) => ("SELECT pg_is_in_recovery()", expected),
+        };
+        Ok(self.client.query_typed(question, &[]).await?.iter().any(|row| row.try_get(0).ok() == Some(expected)))
+    }
+}
+
+/// Opens connections to one database.
+pub(crate) struct Connector {
+    pub(crate) options: Options,
+    /// The host that is tried first: the last one that suited.
+    first: AtomicUsize,
+}
+
+impl Connector {
+    pub(crate) fn new(options: Options) -> Self {
+        let first = if options.starts_at_random { Env::system().bits() as usize % options.hosts.len() } else { 0 };
+        Self { options, first: first.into() }
+    }
+
+    /// The time limit for a host: `connect_timeout` to reach it, and the same to log in.
+    pub(crate) fn limit(&self) -> Duration {
+        2 * *self.options.config.get_connect_timeout().unwrap_or(&SILENCE)
+    }
+
+    pub(crate) async fn connect(&self) -> Result<Session> {
+        let (count, has_other_kind, mut errors) = (self.options.hosts.len(), AtomicBool::new(false), Vec::new());
+        for target in self.options.targets {
+            let first = self.first.load(Relaxed);
+            let attempts = (first..first + count).map(|n| self.try_host(n % count, *target, &has_other_kind)).collect();
+            match dial::first(&Env::system(), HEAD_START, attempts).await {
+                Ok(session) => return Ok(session),
+                Err(failed) => errors = failed,
+            }
+            // A refusal by the right server says more than a connection to another one.
+            if !has_other_kind.load(Relaxed) || !errors.iter().all(Error::is_transient) {
+                break;
+            }
+        }
+        Err(self.clearest(errors))
+    }
+
+    async fn try_host(&self, number: usize, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
+        let (host, env, limit) = (&self.options.hosts[number], Env::system(), self.limit());
+        let location = match number {
+            0 => self.options.location.clone(),
+            _ => format!("postgres://{}:{}", host.name, host.port),
+        };
+        let unavailable = |why: String| Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
+        let attempt = async {
+            let addresses: Vec<_> = match host.address {
+                None if !host.name.starts_with('/') => tokio::net::lookup_host((&*host.name, host.port))
+                    .await
+                    .map_err(|error| unavailable(format!("cannot be reached: {error}. Correct the host")))?
+                    .map(|address| Some(address.ip()))
+                    .collect(),
+                address => vec![address],
+            };
+            let attempts = addresses.into_iter().map(|address| {
+                let (location, unavailable) = (&location, &unavailable);
+                async move {
+                    let session = self.log_in(host, address, location).await?;
+                    if session.is(target).await.map_err(|error| explain(location, error))? {
+                        return Ok(session);
+                    }
+                    has_other_kind.store(true, Relaxed);
+                    Err(unavailable(
+                        "is not the kind of server that target_session_attrs asks for. Locks need the primary".into(),
+                    ))
+                }
+            });
+            dial::first(&env, HEAD_START, attempts.collect()).await.map_err(|errors| self.clearest(errors))
+        };
+        let silent = || {
+            unavailable(format!(
+                "did not accept a connection within {limit:?}. Check the host and port, or raise connect_timeout"
+            ))
+        };
+        let session = env.timeout(limit, attempt).await.ok_or_else(silent)??;
+        self.first.store(number, Relaxed);
+        Ok(session)
+    }
+
+    fn clearest(&self, errors: Vec<Error>) -> Error {
+        let none = || {
+            Error::new(ErrorKind::Unavailable, format!("{} has no address. Correct the host", self.options.location))
+        };
+        errors.into_iter().min_by_key(Error::is_transient).unwrap_or_else(none)
+    }
+
+    /// Without an address, the host is the folder of a socket, where libpq uses no TLS.
+    async fn log_in(&self, host: &Host, address: Option<IpAddr>, location: &str) -> Result<Session> {
+        let mut config = self.options.config.clone();
+        config.host(&host.name).port(host.port);
+        if let Some(address) = address {
+            config.hostaddr(address);
+        }
+        let advice = self.add_password(&mut config, host).await?;
+        let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
+        let mut errors = Vec::new();
+        for mode in modes {
+            let failure = match Session::open(config.ssl_mode(*mode), self.tls(*mode)?).await {
+                Ok(session) => return Ok(session),
+                Err(failure) => failure,
+            };
+            let of_tls = self.options.tls.explain(location, &failure);
+            let is_refused = failure.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
+            let is_final = !(is_refused || of_tls.is_some() || failure.to_string().contains("TLS handshake"));
+            let error = of_tls.unwrap_or_else(|| self.explain_login(location, failure, *mode, &advice));
+            if is_final {
+                return Err(error);
+            }
+            // The attempt with TLS says more.
+            errors.insert(if *mode == SslMode::Disable { errors.len() } else { 0 }, error);
+        }
+        Err(errors.swap_remove(0))
+    }
+
+    /// Returns what to do if the server is not content with it.
+    async fn add_password(&self, config: &mut Config, host: &Host) -> Result<String> {
+        const GIVE: &str =
+            "Give it as postgres://user:password@host/database, or by password_file, PGPASSWORD or ~/.pgpass";
+        if let Some(password) = &self.options.password {
+            config.password(password.get().await?);
+            return Ok(format!("Correct the user, or the password in {}", self.options.password_source));
+        }
+        let Some(path) = &self.options.passfile else { return Ok(GIVE.to_owned()) };
+        let user = config.get_user().map_or_else(parameters::system_user, str::to_owned);
+        let name = if host.name == url::socket_folder() { "localhost" } else { &host.name };
+        match parameters::saved_password(
+            path,
+            [name, &host.port.to_string(), config.get_dbname().unwrap_or(&user), &user],
+        ) {
+            Ok(password) => {
+                config.password(password);
+                Ok(format!("Correct the user, or the password in {}", path.display()))
+            }
+            Err(why) => Ok(format!("{GIVE} ({why})")),
+        }
+    }
+
+    fn tls(&self, mode: SslMode) -> Result<MakeRustlsConnect> {
+        let unused = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS) };
+        let tls = if mode == SslMode::Disable { &unused } else { &self.options.tls };
+        let mut config = tls.config()?;
+        config.enable_sni = self.options.sends_name;
+        if let Some(key) = tls.key.as_ref().or(tls.cert.as_ref())
+            && key.metadata().is_ok_and(|file| file.mode() & if file.uid() == 0 { 0o037 } else { 0o077 } != 0)
+        {
+            let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";
+            return Err(invalid(format!(
+                "option sslkey={}: other users can use this private key. {how}",
+                key.display()
+            )));
+        }
+        Ok(MakeRustlsConnect::new(config))
+    }
+
+    fn explain_login(&self, location: &str, failure: Failure, mode: SslMode, password_advice: &str) -> Error {
+        use ErrorKind::{Denied, Invalid, Missing, Unsupported};
+        // The crate and PgBouncer tell their reasons apart only by text.
+        let (code, text) = match failure.as_db_error() {
+            Some(answer) => (answer.code().code(), answer.message().to_owned()),
+            None => ("", failure.source().map(ToString::to_string).unwrap_or_default()),
+        };
+        let has = |words| text.contains(words);
+        let (kind, what, advice) = match code {
+            "" if has("password missing") => (Denied, "wants a password", password_advice),
+            "" if has("does not support TLS") => {
+                (Unsupported, "has no TLS, but sslmode or PGSSLMODE requires it", "Set ssl = on there")
+            }
+            "" if has("channel binding") => {
+                (Unsupported, "does not meet channel_binding=require", "It needs TLS and a SCRAM password")
+            }
+            "" if has("unsupported") => {
+                (Unsupported, "wants a kind of login that tenure lacks", "Allow a password or a certificate")
+            }
+            "28P01" => (Denied, "refuses this user and password", password_advice),
+            "28000" if has("certificate") && self.options.tls.cert.is_none() => {
+                (Denied, "wants a client certificate", "Add sslcert=FILE&sslkey=FILE")
+            }
+            "28000" if has("certificate") => {
+                (Denied, "refuses the client certificate", "Give sslcert one for this user")
+            }
+            "28000" if has("pg_hba") && mode == SslMode::Disable => {
+                (Denied, "does not accept this user from here, or not without TLS", "See sslmode, and its pg_hba.conf")
+            }
+            "28000" if has("not permitted to log in") => {
+                (Denied, "does not let this role log in", "Use another one, or run ALTER ROLE … LOGIN")
+            }
+            "28000" if has("PAM") || has("LDAP") => (Denied, "refuses this user and password", password_advice),
+            "08P01" if has("authentication failed") => (Denied, "refuses this user and password", password_advice),
+            "08P01" if has("no such database") => {
+                (Missing, "has no such database", "Correct the URL, or the pooler's settings")
+            }
+            "08P01" if has("startup parameter") => (
+                Invalid,
+                "is a pooler that refuses an option",
+                "Remove options and PGOPTIONS; schema=NAME names a schema",
+            ),
+            _ => return explain(location, failure),
+        };
+        Error::with_source(kind, format!("{location} {what} ({}). {advice}", format!("{code} {text}").trim()), failure)
+    }
+}

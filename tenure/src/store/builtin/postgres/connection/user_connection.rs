@@ -1,0 +1,120 @@
+//! The connections, pools and transactions of Postgres that a program has.
+
+use std::error::Error as StdError;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio_postgres::types::{ToSql, Type};
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::builtin::postgres::errors::{is_away, refused};
+
+/// A way to run statements on a Postgres server: a connection, a pool or a transaction that the program has.
+///
+/// `tokio-postgres` has it for its client and its transactions. With the feature `sqlx`, so have the pool, the connection and the
+/// transactions of sqlx 0.8, and with `sqlx-09` those of 0.9. For others, write a type with this one method.
+/// `examples/postgres_pool.rs` has one for `deadpool-postgres`.
+#[async_trait]
+pub trait PostgresClient: Send {
+    /// Runs a statement once. All parameters have the type `text`, and so has the only column of the result.
+    ///
+    /// # Errors
+    ///
+    /// Why it failed, and whether the server may have carried it out.
+    async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError>;
+}
+
+/// An open transaction, for [`Guard::verify`](crate::Guard::verify).
+pub trait PostgresTransaction: PostgresClient {}
+
+impl PostgresTransaction for tokio_postgres::Transaction<'_> {}
+
+/// Why a [`PostgresClient`] failed.
+#[derive(Debug)]
+pub enum PostgresError {
+    /// There was no connection, so nothing was sent.
+    NotSent(Box<dyn StdError + Send + Sync>),
+    /// The server refused the statement.
+    Refused {
+        /// The SQLSTATE, such as `42P01`.
+        code: String,
+        /// The server's message.
+        message: String,
+    },
+    /// No reply came. The server may have carried out the statement.
+    NoReply(Box<dyn StdError + Send + Sync>),
+}
+
+impl PostgresError {
+    /// The error of this crate. `location` is the server, as messages name it.
+    pub(crate) fn explain(self, location: &str) -> Error {
+        match self {
+            // Our own connections explain it themselves.
+            Self::NotSent(error) => error.downcast::<Error>().map_or_else(
+                |error| {
+                    Error::with_source(ErrorKind::Unavailable, format!("{location} has no connection: {error}"), error)
+                },
+                |error| *error,
+            ),
+            Self::Refused { code, message } if is_away(&code) => {
+                Self::NoReply(format!("{code} {message}").into()).explain(location)
+            }
+            Self::Refused { code, message } => refused(location, &code, &message),
+            Self::NoReply(error) => match error.downcast_ref::<Error>() {
+                Some(ours) if ours.kind() == ErrorKind::NoReply => ours.clone(),
+                _ => {
+                    let message = format!("{location} sent no reply: {error}. The statement may have been carried out");
+                    Error::with_source(ErrorKind::NoReply, message, error)
+                }
+            },
+        }
+    }
+}
+
+impl From<tokio_postgres::Error> for PostgresError {
+    fn from(error: tokio_postgres::Error) -> Self {
+        match error.as_db_error() {
+            Some(answer) => {
+                Self::Refused { code: answer.code().code().to_owned(), message: answer.message().to_owned() }
+            }
+            None => Self::NoReply(error.into()),
+        }
+    }
+}
+
+#[async_trait]
+impl PostgresClient for tokio_postgres::Client {
+    async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
+        first_column(self.query_typed(statement, &typed(parameters)).await)
+    }
+}
+
+#[async_trait]
+impl PostgresClient for Arc<tokio_postgres::Client> {
+    async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
+        first_column(self.query_typed(statement, &typed(parameters)).await)
+    }
+}
+
+#[async_trait]
+impl PostgresClient for tokio_postgres::Transaction<'_> {
+    async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
+        first_column(self.query_typed(statement, &typed(parameters)).await)
+    }
+}
+
+/// With their types, a statement needs no round trip to be prepared, and passes any connection pooler.
+pub(super) fn typed<'a>(parameters: &'a [&'a str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
+    parameters.iter().map(|parameter| (parameter as _, Type::TEXT)).collect()
+}
+
+pub(super) fn first_column(
+    rows: Result<Vec<tokio_postgres::Row>, tokio_postgres::Error>,
+) -> Result<Vec<String>, PostgresError> {
+    Ok(rows?.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
+}
+
+/// A text as a constant in SQL, whatever `standard_conforming_strings` is. The server refuses a zero byte.
+pub(super) fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''").replace('\0', "\\000"))
+}

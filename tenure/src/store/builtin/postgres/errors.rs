@@ -1,0 +1,104 @@
+//! What the errors of Postgres mean, and what to do about each.
+
+use std::error::Error as _;
+
+use tokio_postgres::Error as Failure;
+
+use crate::base::error::{Error, ErrorKind};
+use crate::base::key::Key;
+use crate::store::shared::url::short;
+
+/// Explains an error after which nothing has changed.
+pub(super) fn explain(location: &str, failure: Failure) -> Error {
+    if let Some(answer) = failure.as_db_error() {
+        let error = refused(location, answer.code().code(), answer.message());
+        return Error::with_source(error.kind(), error.to_string(), failure);
+    }
+    // The source says more than the crate's own words.
+    let cause = failure.source().map_or_else(|| failure.to_string(), ToString::to_string);
+    let message = format!(
+        "{location} cannot be reached, or the connection was lost: {cause}. Start it, or correct the host and port"
+    );
+    Error::with_source(ErrorKind::Unavailable, message, failure)
+}
+
+/// An error that the server answered: it has changed nothing.
+pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
+    let (kind, what) = match code {
+        "28P01" => (ErrorKind::Denied, "refuses this user and password: correct them"),
+        "28000" => (ErrorKind::Denied, "does not accept this user from here: correct the user, or its pg_hba.conf"),
+        "42501" => {
+            return Error::new(ErrorKind::Denied, format!("{location} denies it ({code} {text}). {}", right(text)));
+        }
+        "3D000" => (ErrorKind::Missing, "has no such database: create it, or correct the URL or PGDATABASE"),
+        "3F000" => (
+            ErrorKind::Missing,
+            "has no such schema for this user: create it and grant USAGE on it, or correct the URL",
+        ),
+        "TN001" => (
+            ErrorKind::Mismatch,
+            "has a table for locks already, and clients of a second one would not exclude its clients. Name the schema that you mean with ?schema=NAME",
+        ),
+        "42P01" if text.contains("tenure_note") => {
+            (ErrorKind::Missing, "lacks the table for the state of jobs. Run `tenure migrate`")
+        }
+        "42883" if text.contains("tenure_verify") => (
+            ErrorKind::Missing,
+            "has no locks where this transaction looks. Begin it in the locks' database, with their schema in its search_path",
+        ),
+        "42P01" | "42883" => (
+            ErrorKind::Missing,
+            "lacks a table or function. `tenure migrate` creates those for locks, and `tenure tx migration --dialect postgres` \
+             prints the SQL for transactions",
+        ),
+        "53300" => (ErrorKind::Unavailable, "accepts no further connection: lower pool_size, or raise its limit"),
+        "40001" | "40P01" | "55P03" | "57014" => (ErrorKind::Unavailable, "could not do it now: try again"),
+        "25006" => (ErrorKind::Unavailable, "accepts no writes: it is a replica, or the transaction is read-only"),
+        _ if is_away(code) => (ErrorKind::Unavailable, "is not available"),
+        _ if code.starts_with("53") || code.starts_with("58") => {
+            (ErrorKind::Unavailable, "has not enough resources, or a system error")
+        }
+        _ => (ErrorKind::Unsupported, "refused the statement"),
+    };
+    Error::new(kind, format!("{location} {what} ({code} {text})"))
+}
+
+/// The remedy for a missing right. All of them have one SQLSTATE.
+fn right(text: &str) -> &'static str {
+    let has = |words| text.contains(words);
+    if has("must be owner") || has("must be member") {
+        "Migrate as the user who owns the tables"
+    } else if has("for function") {
+        "Grant this user EXECUTE on the functions whose names begin with tenure_"
+    } else if has("for schema") {
+        "Grant this user USAGE on that schema, and CREATE if it is to migrate"
+    } else if has("for database") {
+        "Grant this user CONNECT on that database"
+    } else if has("tenure_lock") || has("tenure_request") || has("tenure_note") {
+        "Grant this user SELECT, INSERT, UPDATE, DELETE on tenure_lock, tenure_request, tenure_note; only SELECT to look at them"
+    } else {
+        "Grant this user that right"
+    }
+}
+
+/// Whether the server may have carried out the statement. A connection pooler sends such codes when it has lost the server.
+pub(super) fn is_away(code: &str) -> bool {
+    code.starts_with("08") || code.starts_with("57P")
+}
+
+pub(super) fn damaged(key: &Key) -> Error {
+    let what =
+        "its row in the table tenure_lock is damaged, or of another version. Use another name, or delete the row";
+    Error::new(ErrorKind::Corrupt, format!("lock {key:?}: {what}"))
+}
+
+/// The row of a lock with several holders came as it is, and not through the functions of this version.
+pub(super) fn holders_elsewhere(key: &Key) -> Error {
+    let what = "its holders are in the table tenure_request, and this user lacks the rights or the functions to read them. \
+                Run `tenure migrate` of this version as the owner of the tables";
+    Error::new(ErrorKind::Missing, format!("lock {key:?}: {what}"))
+}
+
+pub(super) fn unexpected(answer: &str) -> Error {
+    Error::new(ErrorKind::Corrupt, format!("unexpected answer of Postgres: {:?}. Run `tenure migrate`", short(answer)))
+}

@@ -1,0 +1,211 @@
+//! Locks in Postgres: one row for each lock, and one for each request of a lock that is shared or contended.
+//!
+//! ```text
+//!   apply ──▶ locks/ ──▶ connection/ ──▶ the server, which runs the functions in sql/
+//!   watch ◀── Hub ◀── notifications.rs, on one connection ◀── NOTIFY, if somebody waits
+//! ```
+//!
+//! No connection is held while a lock is held, and no transaction waits for the client. `schema.rs` finds the tables,
+//! and `upkeep.rs` deletes unused rows.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+
+use self::commands::PostgresServer;
+use self::connection::gate::Priority;
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::record::{Inbox, Notification, Op, Reply, RequestId};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+
+mod builder;
+pub(crate) mod commands;
+mod connection;
+pub(super) mod driver;
+mod errors;
+mod locks;
+mod notes;
+mod notifications;
+mod schema;
+mod upkeep;
+mod url;
+
+pub use self::builder::PostgresBuilder;
+pub use self::connection::user_connection::{PostgresClient, PostgresError, PostgresTransaction};
+pub(crate) use self::locks::verify::verify;
+
+/// A store in a Postgres database, 12 or newer.
+///
+/// ```no_run
+/// # async fn example() -> tenure::Result<()> {
+/// let store = tenure::store::Postgres::connect("postgres://user:password@localhost/shop").await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # The tables
+///
+/// `tenure --store URL migrate` creates the tables and their functions, and [`migrate`](Self::migrate) does the same. For a
+/// migration tool, [`MIGRATION`](Self::MIGRATION) has the SQL. The user needs `SELECT, INSERT, UPDATE, DELETE` on `tenure_lock`,
+/// `tenure_request` and `tenure_note`. The rows of locks that nobody uses any more are deleted after a minute or more.
+///
+/// # Notifications
+///
+/// The store listens on one more connection. Each notification wakes all connections that listen in the database, so a hand-over
+/// takes longer with many clients. If notifications do not arrive, as through PgBouncer in transaction mode, waiters ask again every 5 to
+/// 100 ms. Give a direct connection for them in the URL: `?listen_url=postgres%3A%2F%2F…`.
+///
+/// # Transactions
+///
+/// [`Guard::verify`](crate::Guard::verify) makes sure that nobody else gets the lock before your own transaction has committed.
+///
+/// # Durability
+///
+/// A grant is on the disk before it is acknowledged, also with `synchronous_commit = off`. A crash may undo a release of the last moment,
+/// and then the lock is free after its ttl. A standby that takes over may lack the last grants, unless it is one of the
+/// `synchronous_standby_names`. The store waits for those also with `synchronous_commit = local`, and fails if the wait is cancelled.
+/// [Over the program's own client](Self::over), the user needs the role `pg_read_all_stats` to notice that.
+#[derive(Clone)]
+pub struct Postgres(Arc<Inner>);
+
+struct Inner {
+    database: connection::database::Database,
+    hub: Hub,
+    /// The channel of this client's notifications; empty without notifications.
+    inbox: Inbox,
+    listener: Option<notifications::Listener>,
+    upkeep: upkeep::Upkeep,
+    turns: locks::legacy::Turns,
+}
+
+impl Postgres {
+    /// The SQL that creates the tables and their functions, in one statement. It can be run again, also by a later version.
+    pub const MIGRATION: &str = concat!(
+        include_str!("sql/tables.sql"),
+        include_str!("sql/row.sql"),
+        include_str!("sql/record.sql"),
+        include_str!("sql/rule.sql"),
+        include_str!("sql/rights.sql")
+    );
+
+    /// Connects to the database at a URL: `postgres://user:password@host:port/database`, with the options of `psql`. Like
+    /// `psql`, it takes what the URL leaves out from the `PG*` variables and `~/.pgpass`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Missing`] without the table, [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Denied`] for a wrong login or
+    /// missing rights, [`ErrorKind::Mismatch`] if one table for locks hides another, and [`ErrorKind::Unavailable`]
+    /// if the server does not answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn connect(url: &str) -> Result<Self> {
+        Box::pin(Self::builder(url)?.open()).await
+    }
+
+    /// The same with further settings, such as a password that changes.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for an invalid URL.
+    pub fn builder(url: &str) -> Result<PostgresBuilder> {
+        PostgresBuilder::of_url(url)
+    }
+
+    /// Creates the tables and their functions at a URL, or brings them up to date.
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](Self::connect).
+    ///
+    /// # Cancel safety
+    ///
+    /// All of it is created, or nothing.
+    pub async fn migrate(url: &str) -> Result<()> {
+        PostgresServer::new(url)?.migrate_locks().await
+    }
+
+    /// A store on connections that the program has, such as a pool. A statement uses a connection only while it runs.
+    ///
+    /// ```no_run
+    /// # async fn example(client: tokio_postgres::Client) -> tenure::Result<()> {
+    /// let store = tenure::store::Postgres::over(std::sync::Arc::new(client)).open().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn over(client: impl PostgresClient + Clone + Sync + 'static) -> PostgresBuilder {
+        PostgresBuilder::of_client(Arc::new(move || Box::new(client.clone())))
+    }
+}
+
+impl fmt::Debug for Postgres {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Postgres")
+            .field("server", &self.0.database.location())
+            .field("hub", &self.0.hub)
+            .finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Store for Postgres {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let reply = locks::apply::one(&self.0, key, op).await;
+        upkeep::start(&self.0, reply.is_ok());
+        reply
+    }
+
+    async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
+        let replies = locks::apply::many(&self.0, ops).await;
+        upkeep::start(&self.0, replies.iter().any(Result::is_ok));
+        replies
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.read_many(std::slice::from_ref(key)).await.remove(0)
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let snapshots = locks::read::snapshots(&self.0, keys).await;
+        upkeep::start(&self.0, false);
+        snapshots.unwrap_or_else(|error| vec![Err(error); keys.len()])
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        locks::read::names(&self.0).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.0.database.query(Priority::OTHER, "SELECT ''", &[]).await.map(drop)
+    }
+
+    fn watch(&self, _key: &Key, id: RequestId) -> Watch {
+        self.0.listener.iter().for_each(notifications::Listener::revive);
+        self.0.hub.watch(id)
+    }
+
+    fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
+        self.0.hub.listen(holders);
+        self.0.listener.is_some()
+    }
+
+    async fn notify(&self, _key: &Key, notification: Notification) {
+        if !notification.inbox.is_empty() {
+            // Notifications are best effort.
+            let _ = notifications::send(&self.0.database, &notification.inbox, &notification.to_string()).await;
+        }
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(&self.0.database)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { notifications: self.0.listener.is_some(), durable: true, ..Capabilities::new("postgres") }
+    }
+}

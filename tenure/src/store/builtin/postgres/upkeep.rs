@@ -1,0 +1,100 @@
+//! What a client does from time to time while it uses locks: it deletes unused rows, and notices a migration.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::connection::gate::Priority;
+use super::schema::LockTable;
+use super::{Inner, schema};
+use crate::base::env::{Env, Moment, spawn};
+use crate::base::error::{Error, ErrorKind, Result};
+
+const EVERY: Duration = Duration::from_secs(10);
+
+/// The requests of locks whose row was deleted.
+const ORPHANS: &str = "DELETE FROM @tenure_request WHERE key = ANY (ARRAY(
+    SELECT key FROM @tenure_request one WHERE until < (SELECT @tenure_now() - 60000000)
+    AND NOT EXISTS (SELECT FROM @tenure_lock WHERE name = one.name) LIMIT 10000 FOR UPDATE SKIP LOCKED)) RETURNING ''::text";
+
+pub(super) struct Upkeep {
+    schema: String,
+    state: Mutex<State>,
+}
+
+struct State {
+    has_rule: Result<bool>,
+    check_at: Moment,
+    clean_at: Moment,
+    /// The name after which the next unused rows are looked for.
+    after: String,
+}
+
+impl Upkeep {
+    pub(super) fn new(table: &LockTable) -> Self {
+        let now = Env::system().now();
+        let state =
+            State { has_rule: Ok(table.has_rule()), check_at: now + EVERY, clean_at: now, after: String::new() };
+        Self { schema: table.schema.clone(), state: Mutex::new(state) }
+    }
+
+    /// Whether the server carries out the rule. It fails while another table hides the one that the store has opened.
+    pub(super) fn has_rule(&self) -> Result<bool> {
+        self.state().has_rule.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Does what is due, in the background. A client that only reads deletes nothing.
+pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
+    let (now, mut state) = (Env::system().now(), store.upkeep.state());
+    let (checks, cleans) = (now >= state.check_at, may_write && now >= state.clean_at);
+    if checks {
+        state.check_at = now + EVERY;
+    }
+    if cleans {
+        // Not another one while this one may still run.
+        state.clean_at = now + 2 * EVERY;
+    }
+    if checks || cleans {
+        let store = store.clone();
+        spawn(async move {
+            if checks {
+                Env::system().timeout(EVERY, check(&store)).await;
+            }
+            if cleans {
+                Env::system().timeout(EVERY, clean(&store)).await;
+            }
+        });
+    }
+}
+
+async fn check(Inner { database, upkeep, .. }: &Inner) {
+    let has_rule = match schema::find(database, database.schema.as_slice()).await {
+        Ok((table, others)) if others.iter().any(|other| other.schema == upkeep.schema) => {
+            let (location, ours, new) = (database.location(), &upkeep.schema, table.schema);
+            let what = format!("a new table for locks in the schema {new:?} hides the one in {ours:?}");
+            Err(Error::new(
+                ErrorKind::Mismatch,
+                format!("{location}: {what}. Drop it with its functions, or restart all clients"),
+            ))
+        }
+        Err(error) if error.kind() != ErrorKind::Mismatch => return,
+        found => found.map(|(table, _)| table.has_rule()),
+    };
+    upkeep.state().has_rule = has_rule;
+}
+
+async fn clean(Inner { database, upkeep, .. }: &Inner) {
+    let after = upkeep.state().after.clone();
+    let last = database.query_one(Priority::OTHER, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
+    if after.is_empty() && upkeep.has_rule().unwrap_or(false) {
+        let _ = database.query(Priority::OTHER, ORPHANS, &[]).await;
+    }
+    let mut state = upkeep.state();
+    // Thousands of names may come and go each second.
+    state.clean_at = Env::system().now() + if last.is_empty() { EVERY } else { EVERY / 100 };
+    state.after = last;
+}

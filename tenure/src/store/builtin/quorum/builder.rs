@@ -1,0 +1,211 @@
+//! The nodes and the options of a quorum.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
+
+use super::members::View;
+use super::members::options::PlaceOf;
+use super::members::stored::Membership;
+use super::node::{Node, Opener, check_node};
+use super::replica::{Finder, Replicas};
+use super::{Inner, Quorum};
+use crate::base::duration::within;
+use crate::base::env::Env;
+use crate::base::error::{Result, invalid};
+use crate::store::shared::{Hub, Store};
+
+/// The nodes and the options of a [`Quorum`]. Every client has to use the same names, weights, `longest_ttl`, `members_ttl` and
+/// `retention`. The nodes store them, and a client with others is refused.
+#[derive(Clone)]
+#[must_use = "nothing is made before `build`"]
+pub struct QuorumBuilder {
+    /// A node without a store is opened by the opener.
+    pub(super) nodes: Vec<(String, Option<Arc<dyn Store>>)>,
+    pub(super) weights: BTreeMap<String, u32>,
+    pub(super) place_of: Option<PlaceOf>,
+    pub(super) find_replica: Option<Finder>,
+    votes: Option<usize>,
+    is_ring: bool,
+    node_timeout: Duration,
+    longest_ttl: Duration,
+    retention: Duration,
+    members_ttl: Duration,
+    opener: Option<Opener>,
+    env: Env,
+}
+
+impl QuorumBuilder {
+    pub(super) fn new(is_ring: bool) -> Self {
+        Self {
+            nodes: Vec::new(),
+            weights: BTreeMap::new(),
+            place_of: None,
+            find_replica: None,
+            votes: None,
+            is_ring,
+            node_timeout: Duration::from_millis(250),
+            longest_ttl: Duration::from_secs(60),
+            retention: Duration::from_secs(60),
+            members_ttl: Duration::from_secs(10),
+            opener: None,
+            env: Env::system(),
+        }
+    }
+
+    /// Adds a node. No two nodes may share their data. The store must not read from a replica, because the quorum reads its
+    /// members through it: use [`replica`](Self::replica) for that.
+    pub fn node(mut self, name: impl Into<String>, store: Arc<dyn Store>) -> Self {
+        self.nodes.push((name.into(), Some(store)));
+        self
+    }
+
+    /// Adds a node to a ring, with `weight` times as many keys as a plain one: 1 to 1,000.
+    pub fn weighted_node(mut self, name: impl Into<String>, weight: u32, store: Arc<dyn Store>) -> Self {
+        let name = name.into();
+        self.weights.insert(name.clone(), weight);
+        self.node(name, store)
+    }
+
+    /// A store that answers `info` and `list` for the node of that name, and may lag behind it. If it fails, the node answers.
+    pub fn replica(mut self, node: impl Into<String>, store: Arc<dyn Store>) -> Self {
+        let (node, others) = (node.into(), self.find_replica.take());
+        self.find_replica = Some(Arc::new(move |name| match &others {
+            Some(others) if name != node => others(name),
+            _ => Box::pin(std::future::ready((name == node).then(|| store.clone()))),
+        }));
+        self
+    }
+
+    /// How many nodes of a quorum have to grant and renew a lock: a majority by default, and no fewer. With more, a hold survives
+    /// more nodes that lose it unnoticed, and fewer nodes may be down.
+    pub fn votes(mut self, votes: usize) -> Self {
+        self.votes = Some(votes);
+        self
+    }
+
+    /// How long the client waits for the answer of one node: 250 ms by default, 1 ms to 10 min.
+    pub fn node_timeout(mut self, limit: Duration) -> Self {
+        self.node_timeout = limit;
+        self
+    }
+
+    /// The longest ttl that any client may ask for: 60 s by default, 1 ms to 24 h. A node that lost its data has no vote for as
+    /// long.
+    pub fn longest_ttl(mut self, ttl: Duration) -> Self {
+        self.longest_ttl = ttl;
+        self
+    }
+
+    /// How long the nodes remember the last fence of a free lock: 60 s by default, at most 24 h. It has to be longer than their
+    /// clocks may differ.
+    pub fn retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
+    }
+
+    /// How long a client uses the members that it has read: 10 s by default, 1 ms to 1 h.
+    pub fn members_ttl(mut self, ttl: Duration) -> Self {
+        self.members_ttl = ttl;
+        self
+    }
+
+    /// How to open the store of a node by its name, for nodes that become members later.
+    pub fn opener<O, F>(mut self, open: O) -> Self
+    where
+        O: Fn(String) -> F + Send + Sync + 'static,
+        F: Future<Output = Result<Arc<dyn Store>>> + Send + 'static,
+    {
+        self.opener = Some(Arc::new(move |name| Box::pin(open(name))));
+        self
+    }
+
+    /// Where time and randomness come from: the system by default.
+    #[cfg(feature = "internals")]
+    pub fn env(mut self, env: Env) -> Self {
+        self.env = env;
+        self
+    }
+
+    /// Makes the quorum.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) without a node, with two nodes of one name, or for an option out of its
+    /// range.
+    pub fn build(self) -> Result<Quorum> {
+        let count = self.nodes.len();
+        if count == 0 {
+            return Err(invalid("a quorum needs nodes. Give three or five"));
+        }
+        for (i, (name, store)) in self.nodes.iter().enumerate() {
+            store.as_ref().map_or(Ok(()), |store| check_node(name, store))?;
+            if self.nodes[..i].iter().any(|(other, _)| other == name) {
+                return Err(invalid(format!(
+                    "two nodes of the quorum have the name {name:?}. One node must not vote twice"
+                )));
+            }
+        }
+        self.check_votes_and_weights()?;
+        let (millisecond, day) = (Duration::from_millis(1), Duration::from_secs(24 * 3600));
+        within("node_timeout", self.node_timeout, (millisecond, Duration::from_secs(600)))?;
+        within("longest_ttl", self.longest_ttl, (millisecond, day))?;
+        within("retention", self.retention, (millisecond, day))?;
+        within("members_ttl", self.members_ttl, (millisecond, Duration::from_secs(3600)))?;
+
+        let members = self.nodes.iter().map(|(name, _)| name.clone()).collect();
+        let membership = Membership::new(0, vec![members], self.weights);
+        let view = View { is_new: true, ..View::new(membership, vec![(0..count).collect()]) };
+        let listeners = Hub::new();
+        let node =
+            |(name, store): (String, _)| Arc::new(Node::new(&name, store, self.opener.clone(), listeners.clone()));
+        let nodes = self.nodes.into_iter().map(node);
+        Ok(Quorum(Arc::new(Inner {
+            nodes: RwLock::new(nodes.collect()),
+            view: RwLock::new(Arc::new(view)),
+            reading: tokio::sync::Mutex::new(()),
+            opener: self.opener,
+            place_of: self.place_of,
+            replicas: Replicas::new(self.find_replica),
+            votes: self.votes.unwrap_or(0),
+            is_ring: self.is_ring,
+            node_timeout: self.node_timeout,
+            members_ttl: self.members_ttl,
+            longest_ttl: self.longest_ttl,
+            retention: self.retention,
+            requests: Mutex::default(),
+            listeners,
+            rounds: AtomicU64::new(0),
+            env: self.env,
+        })))
+    }
+
+    fn check_votes_and_weights(&self) -> Result<()> {
+        let (count, majority) = (self.nodes.len(), self.nodes.len() / 2 + 1);
+        let wrong_weight = self.weights.values().find(|weight| !(1..=1_000).contains(*weight));
+        Err(invalid(match (self.votes, wrong_weight) {
+            (Some(_), _) if self.is_ring => {
+                "a ring has no votes, because each lock has one node. Use a quorum".to_owned()
+            }
+            (Some(votes), _) if votes < majority => format!(
+                "{votes} votes of {count} nodes are no majority, so two clients could hold a lock. Give {majority} to {count}"
+            ),
+            (Some(votes), _) if votes > count => {
+                format!("{count} nodes cannot give {votes} votes. Give {majority} to {count}")
+            }
+            _ if !self.is_ring && !self.weights.is_empty() => {
+                "a quorum has no weights, because each node has one vote. Use a ring".to_owned()
+            }
+            (_, Some(weight)) => format!("a weight of {weight} is out of range: give 1 to 1000"),
+            _ => return Ok(()),
+        }))
+    }
+}
+
+impl fmt::Debug for QuorumBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QuorumBuilder").field("nodes", &self.nodes).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,67 @@
+//! The drivers of a quorum and a ring. Their URLs list Redis servers, so they have the dialect and the feature of Redis.
+
+use crate::store::builtin::driver::{Code, Driver, Properties, WallClock};
+#[cfg(all(feature = "redis", feature = "internals"))]
+use crate::store::builtin::layout::Layout;
+use crate::store::builtin::redis::driver::DIALECT;
+use crate::store::shared::scheme::{Family, Replicas};
+
+pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
+    kind: "redlock",
+    urls: &[Family {
+        names: &["redlock"],
+        tls_names: &["redlocks"],
+        example: "//host,host,host",
+        dialect: DIALECT,
+        replicas: Replicas::ByOption,
+    }],
+    properties: Properties {
+        has_queue: false,
+        wall_clock: WallClock::Common,
+        max_passes: None,
+        verifies_transactions: false,
+        instead_of_commits: INSTEAD_OF_COMMITS,
+    },
+    code: CODE,
+};
+
+pub(in crate::store::builtin) const RING: Driver = Driver {
+    kind: "ring",
+    urls: &[Family {
+        names: &["ring"],
+        tls_names: &["rings"],
+        example: "//host,host",
+        dialect: DIALECT,
+        replicas: Replicas::ByOption,
+    }],
+    properties: Properties {
+        has_queue: false,
+        wall_clock: WallClock::PerNode,
+        max_passes: None,
+        verifies_transactions: false,
+        instead_of_commits: INSTEAD_OF_COMMITS,
+    },
+    code: CODE,
+};
+
+#[cfg(feature = "redis")]
+const CODE: Result<Code, &str> = Ok(Code {
+    open: |url| Box::pin(async { Ok(std::sync::Arc::new(super::Quorum::connect(url).await?) as _) }),
+    check: |url| super::url::quorum_nodes(url)?.0.iter().try_for_each(|(_, url)| crate::store::builtin::check(url)),
+    #[cfg(feature = "internals")]
+    layout,
+});
+#[cfg(not(feature = "redis"))]
+const CODE: Result<Code, &str> = Err("redis");
+
+const INSTEAD_OF_COMMITS: &str =
+    "Take the lock in the Redis that has the data, or check the fence there (see tenure-fence)";
+
+#[cfg(all(feature = "redis", feature = "internals"))]
+fn layout(url: &str) -> crate::base::error::Result<Layout> {
+    use crate::store::builtin::layout::Node;
+    let (nodes, longest_ttl) = super::url::quorum_nodes(url)?;
+    let nodes = nodes.into_iter().map(|(name, url)| Node::of(name, url)).collect::<Result<_, _>>()?;
+    let is_ring = crate::store::builtin::find(url)?.0.kind == RING.kind;
+    Ok(if is_ring { Layout::Ring(nodes) } else { Layout::Quorum { nodes, longest_ttl } })
+}

@@ -1,0 +1,145 @@
+//! What a quorum stores about itself at each node: lock records with reserved names, whose holders carry JSON. Pure values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::legacy;
+use crate::base::key::Key;
+use crate::record::{Acquire, Entry, Micros, Permits, Release, RequestId, micros};
+use crate::store::builtin::quorum::voters::preference;
+
+/// How long a node remembers an entry that nobody reads. Each reader extends it.
+const REMEMBERED: Duration = Duration::from_secs(60 * 86_400);
+
+/// What the stored names of a ring with weights begin with. A client that knows no weights would look for locks at the wrong
+/// nodes. It cannot use these names, and stops.
+const WEIGHTED: &str = "weighted: ";
+
+/// What the names of the quorum's own records begin with.
+const RESERVED: &str = "\u{1}tenure/";
+
+pub(crate) fn is_reserved(name: &Key) -> bool {
+    name.as_str().starts_with(RESERVED)
+}
+
+/// The name of the record with the members.
+pub(crate) fn members_key() -> Key {
+    Key::new(format!("{RESERVED}members")).expect("it is short")
+}
+
+/// The name of the lock that a client holds while it changes the members.
+pub(super) fn change_key() -> Key {
+    Key::new(format!("{RESERVED}change")).expect("it is short")
+}
+
+/// The name of the record with the options that all clients share.
+pub(super) fn options_key() -> Key {
+    Key::new(format!("{RESERVED}options")).expect("it is short")
+}
+
+/// The name of the record that counts a lock's drawn fences. A hash keeps it short; two locks may share a counter.
+pub(crate) fn counter_key(lock: &Key, members: usize) -> Key {
+    Key::new(format!("{RESERVED}drawn/{members}/{:x}", preference(lock.as_str(), ""))).expect("it is short")
+}
+
+/// The operation that adds an entry to such a record. If the record has an entry with that id, it only extends that one.
+pub(crate) fn entry(id: RequestId, value: &impl Serialize) -> Acquire {
+    Acquire {
+        id,
+        permits: Permits::SHARED,
+        ttl: REMEMBERED,
+        queue_ttl: Duration::ZERO,
+        owner: None,
+        owner_limit: 1,
+        retention: Duration::from_secs(60),
+        meta: Bytes::from(serde_json::to_vec(value).expect("names and numbers can be written as JSON")),
+        fence: 1,
+    }
+}
+
+/// The release that removes an entry from the record.
+pub(crate) fn remove(id: RequestId) -> Release {
+    Release { id, tombstone: Duration::ZERO, fence: 0 }
+}
+
+/// Whether an entry need not be extended yet.
+pub(super) fn lasts(entry: &Entry, now: Micros) -> bool {
+    entry.until > now + micros(REMEMBERED / 2)
+}
+
+/// The members in one epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Membership {
+    /// Zero before the first change. A multiple of eight while a change is under way, and four more after it.
+    pub(crate) epoch: u64,
+    /// The members. While a change is under way there are two groups: the members before it and after it.
+    pub(crate) groups: Vec<Vec<String>>,
+    /// The members of a ring whose weight is not 1.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) weights: BTreeMap<String, u32>,
+}
+
+impl Membership {
+    /// Those members, with the weights that concern them.
+    pub(crate) fn new(epoch: u64, groups: Vec<Vec<String>>, mut weights: BTreeMap<String, u32>) -> Self {
+        weights.retain(|name, weight| *weight != 1 && groups.iter().any(|group| group.contains(name)));
+        Self { epoch, groups, weights }
+    }
+
+    /// Its fence in the record. Zero would be no fence.
+    fn fence(&self) -> u64 {
+        self.epoch.max(1)
+    }
+
+    /// The id of its entry in the record.
+    pub(crate) fn id(&self) -> RequestId {
+        RequestId::new(self.fence().into())
+    }
+
+    /// The membership that an entry of the record has.
+    pub(crate) fn read(entry: &Entry) -> Option<Self> {
+        let Ok(mut membership) = serde_json::from_slice::<Self>(&entry.meta) else {
+            return legacy::read(entry).map(|old| Self::new(old.epoch, old.groups, old.weights));
+        };
+        if !membership.weights.is_empty() {
+            for name in membership.groups.iter_mut().flatten() {
+                *name = name.strip_prefix(WEIGHTED)?.to_owned();
+            }
+        }
+        let is_right = membership.id() == entry.id && (membership.epoch == 0 || membership.epoch == entry.fence);
+        is_right.then_some(membership)
+    }
+
+    /// The operation that adds it to the record of a node.
+    pub(crate) fn entry(&self) -> Acquire {
+        let mut stored = self.clone();
+        if !self.weights.is_empty() {
+            stored.groups.iter_mut().flatten().for_each(|name| name.insert_str(0, WEIGHTED));
+        }
+        Acquire { fence: self.fence(), ..entry(self.id(), &stored) }
+    }
+
+    /// Whether both have the same members and weights, in any order.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        self.sorted() == other.sorted() && self.weights == other.weights
+    }
+
+    fn sorted(&self) -> Vec<BTreeSet<&String>> {
+        self.groups.iter().map(|group| group.iter().collect()).collect()
+    }
+}
+
+impl fmt::Display for Membership {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let member = |name: &String| match self.weights.get(name) {
+            Some(weight) => format!("{name} (weight {weight})"),
+            None => name.clone(),
+        };
+        let group = |names: &Vec<String>| names.iter().map(member).collect::<Vec<_>>().join(", ");
+        f.write_str(&self.groups.iter().map(group).collect::<Vec<_>>().join(" → "))
+    }
+}

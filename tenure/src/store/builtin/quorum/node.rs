@@ -1,0 +1,264 @@
+//! One node of a quorum: its store, and whether it is worth asking.
+//!
+//! A node that failed is left alone for a while, which doubles with each further failure. Then one request tries it again. So
+//! a dead node costs its time limit once, and then nothing.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::{OnceCell, Semaphore, oneshot};
+
+use super::voters::Voters;
+use crate::base::env::{Env, Moment, spawn};
+use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::health::{Health, NodeHealth};
+use crate::record::micros;
+use crate::store::shared::{Hub, Store};
+
+/// Opens the store of a node by the node's name.
+pub(super) type Opener = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Arc<dyn Store>>> + Send + Sync>;
+
+/// For how long a node is left alone: after the first failure, and at most.
+const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// For how long one request tries a node for the others.
+const TRIAL: Duration = Duration::from_millis(500);
+
+/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that the
+/// renewals and releases of holders never queue behind a crowd.
+const AT_ONCE: usize = 64;
+
+pub(super) struct Node {
+    pub(super) name: Arc<str>,
+    /// Empty until the node was reached for the first time.
+    store: OnceCell<Arc<dyn Store>>,
+    opener: Option<Opener>,
+    listeners: Hub,
+    failures: AtomicU32,
+    /// Until when it is left alone.
+    rests_until: AtomicU64,
+    /// When it failed last, and why.
+    last_failure: Mutex<Option<(Moment, Error)>>,
+    health: Health,
+    /// Admits requests for locks.
+    pub(super) arriving: Arc<Semaphore>,
+    /// Admits the releases of requests that hold nothing.
+    pub(super) leaving: Arc<Semaphore>,
+}
+
+/// How far an answer of a node is to be trusted, by how long the node has kept all its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Trust {
+    /// It has no vote: it may have forgotten a hold.
+    None,
+    /// It knows all holds, but may have forgotten a lock's last fence.
+    Holds,
+    /// It knows everything.
+    Full,
+}
+
+impl Node {
+    /// A node with its store, or one that `opener` reaches when it is asked for the first time.
+    pub(super) fn new(name: &str, store: Option<Arc<dyn Store>>, opener: Option<Opener>, listeners: Hub) -> Self {
+        Self {
+            name: name.into(),
+            store: OnceCell::new_with(store),
+            opener,
+            listeners,
+            failures: AtomicU32::new(0),
+            rests_until: AtomicU64::new(0),
+            last_failure: Mutex::default(),
+            health: Health::default(),
+            arriving: Arc::new(Semaphore::new(AT_ONCE)),
+            leaving: Arc::new(Semaphore::new(AT_ONCE)),
+        }
+    }
+
+    /// Its store, if the node was ever reached.
+    pub(super) fn store(&self) -> Option<&Arc<dyn Store>> {
+        self.store.get()
+    }
+
+    /// Its store, which is opened if it was never reached. That goes on if the caller gives up: a distant node takes longer to open
+    /// than to answer.
+    pub(super) async fn open(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
+        if let Some(store) = self.store() {
+            return Ok(store.clone());
+        }
+        let (node, (result_to, result)) = (self.clone(), oneshot::channel());
+        spawn(async move { _ = result_to.send(node.open_now().await) });
+        result.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the async runtime has ended")))
+    }
+
+    async fn open_now(&self) -> Result<Arc<dyn Store>> {
+        let open = async || {
+            let opener = self.opener.as_ref().ok_or_else(|| no_opener(&self.name))?;
+            let store = opener(self.name.to_string()).await?;
+            check_node(&self.name, &store)?;
+            store.listen(self.listeners.relay());
+            Ok(store)
+        };
+        self.store.get_or_try_init(open).await.cloned().map_err(|error: Error| match error.kind() {
+            // No operation was sent.
+            ErrorKind::NoReply => Error::with_source(ErrorKind::Unavailable, error.to_string(), error),
+            _ => error,
+        })
+    }
+
+    /// Whether it has answered since it last failed.
+    pub(super) fn is_well(&self) -> bool {
+        self.failures.load(Relaxed) == 0
+    }
+
+    /// Asks it, and waits for the answer no longer than `limit`.
+    pub(super) async fn query<T, F: Future<Output = Result<T>>>(
+        self: &Arc<Self>,
+        env: &Env,
+        limit: Duration,
+        query: impl FnOnce(Arc<dyn Store>) -> F,
+    ) -> Result<T> {
+        let sent = env.now();
+        let rests_until = self.rests_until.load(Relaxed);
+        if rests_until > sent.0 {
+            return Err(self.left_alone());
+        }
+        // After its rest the first request tries it for the others.
+        if rests_until > 0
+            && self.rests_until.compare_exchange(rests_until, (sent + limit.min(TRIAL)).0, Relaxed, Relaxed).is_err()
+        {
+            return Err(self.left_alone());
+        }
+        let answer = env.timeout(limit, async { query(self.open().await?).await }).await;
+        let answer =
+            answer.unwrap_or_else(|| Err(Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}"))));
+        let now = env.now();
+        match answer {
+            Err(error) => {
+                if error.is_transient() {
+                    self.health.failed(sent, now, error.is_ambiguous());
+                    self.rest(env, sent, &error);
+                } else {
+                    self.health.answered(sent, now);
+                }
+                Err(Error::with_source(error.kind(), named(&self.name, &error), error))
+            }
+            Ok(answer) => {
+                self.health.answered(sent, now);
+                self.failures.store(0, Relaxed);
+                self.rests_until.store(0, Relaxed);
+                Ok(answer)
+            }
+        }
+    }
+
+    /// Leaves it alone after a request failed that was sent at `sent`.
+    fn rest(&self, env: &Env, sent: Moment, error: &Error) {
+        let (mut last, now) = (self.last_failure(), env.now());
+        // Requests that were under way together are one failure.
+        if self.is_well() || last.as_ref().is_none_or(|(at, _)| sent >= *at) {
+            let rest = (REST.0 * 2_u32.pow(self.failures.fetch_add(1, Relaxed).min(8))).min(REST.1);
+            self.rests_until.store((now + env.jitter(rest)).0, Relaxed);
+            *last = Some((now, error.clone()));
+        }
+    }
+
+    pub(super) fn end_rest(&self) {
+        self.rests_until.store(0, Relaxed);
+    }
+
+    /// The error for a request that is not sent. It may be the only one that the caller sees, so it has the cause.
+    fn left_alone(&self) -> Error {
+        match self.last_failure().clone() {
+            Some((_, error)) => Error::with_source(
+                ErrorKind::Unavailable,
+                format!("{} (a moment ago)", named(&self.name, &error)),
+                error,
+            ),
+            None => Error::new(ErrorKind::Unavailable, format!("{}: failed a moment ago", self.name)),
+        }
+    }
+
+    fn last_failure(&self) -> MutexGuard<'_, Option<(Moment, Error)>> {
+        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn health(&self, holds: usize) -> NodeHealth {
+        self.health.health(self.name.to_string(), holds, None)
+    }
+
+    /// How far an answer is to be trusted that the node gave at `now` by its own clock.
+    pub(super) fn trust(&self, now: u64, longest_ttl: Duration, retention: Duration) -> Trust {
+        let kept_since = self.store().map_or(u64::MAX, |store| store.capabilities().kept_since);
+        let kept = now.saturating_sub(kept_since);
+        match () {
+            () if kept < micros(longest_ttl) => Trust::None,
+            () if kept < micros(longest_ttl) + micros(retention) => Trust::Holds,
+            () => Trust::Full,
+        }
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("name", &self.name).field("store", &self.store.get()).finish_non_exhaustive()
+    }
+}
+
+/// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
+pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
+    if store.capabilities().kept_since < u64::MAX {
+        return Ok(());
+    }
+    let kind = store.capabilities().kind;
+    Err(invalid(format!(
+        "{name:?} cannot be a node, because this {kind} store does not notice when its server lost data. Use a Redis or Postgres \
+         server by its URL"
+    )))
+}
+
+pub(super) fn no_opener(name: &str) -> Error {
+    let message = format!(
+        "{name:?} has become a member of the quorum, and this client cannot reach it. Give QuorumBuilder an opener, or open \
+         the quorum by its URL"
+    );
+    Error::new(ErrorKind::Unsupported, message)
+}
+
+/// `name: why`. It does not repeat the name where the error has it.
+pub(super) fn named(name: &str, error: &Error) -> String {
+    let (text, address) = (error.to_string(), format!("Redis at {name}"));
+    let why = text.strip_prefix(&address).map(|why| why.trim_start_matches([':', ' ']).to_owned());
+    format!("{name}: {}", why.unwrap_or_else(|| text.replace(&address, "it")))
+}
+
+/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind of their errors.
+pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
+    let lasting = || errors.iter().filter(|(_, error)| !error.is_transient());
+    let may_pass = voters.agree(|node| lasting().all(|(other, _)| *other != node));
+    let kind = lasting().next().filter(|_| !may_pass).map_or(ErrorKind::Unavailable, |(_, error)| error.kind());
+    let reasons: Vec<String> = errors.iter().map(|(_, error)| error.to_string()).collect();
+    Error::new(kind, with_reasons(&format!("too few nodes of the quorum {did}"), &reasons))
+}
+
+/// What failed, and why at each node: `what: a, b: why; c: why`.
+pub(super) fn with_reasons(what: &str, errors: &[String]) -> String {
+    let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
+    for error in errors {
+        let (name, why) = error.split_once(": ").unwrap_or(("", error));
+        match reasons.iter_mut().find(|(other, _)| *other == why) {
+            Some((_, names)) => names.push(name),
+            None => reasons.push((why, vec![name])),
+        }
+    }
+    let reasons = reasons.iter().map(|(why, names)| match names.join(", ").as_str() {
+        "" => (*why).to_owned(),
+        names => format!("{names}: {why}"),
+    });
+    match reasons.collect::<Vec<_>>().join("; ").as_str() {
+        "" => what.to_owned(),
+        reasons => format!("{what}: {reasons}"),
+    }
+}

@@ -1,0 +1,105 @@
+//! Opens a store with settings that a URL cannot give.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::url::Config;
+use super::{Redis, RedisConnection, url};
+use crate::base::error::Result;
+use crate::store::shared::Password;
+use crate::store::wrappers::Lazy;
+
+/// Opens a Redis store. [`Redis::builder`] and [`Redis::over`] create it.
+pub struct RedisBuilder {
+    source: Source,
+    client: Option<redis::Client>,
+    prefix: Option<String>,
+    has_plain_names: bool,
+    password: Option<Password>,
+}
+
+pub(super) enum Source {
+    Url(String),
+    Connection(Arc<dyn RedisConnection>),
+}
+
+impl RedisBuilder {
+    pub(super) fn new(source: Source) -> Self {
+        Self { source, client: None, prefix: None, has_plain_names: false, password: None }
+    }
+
+    /// The start of all keys: 1 to 64 of `A-Z a-z 0-9 - _ . : /`. Default: `tenure`.
+    #[must_use]
+    pub fn prefix(mut self, prefix: &str) -> Self {
+        self.prefix = Some(prefix.to_owned());
+        self
+    }
+
+    /// The key of a lock is its name, as in other libraries; see [`Redis`].
+    #[must_use]
+    pub fn plain_names(mut self) -> Self {
+        self.has_plain_names = true;
+        self
+    }
+
+    /// Receives notifications over one more connection to the server of this client. Without them, tasks that wait for a lock ask
+    /// again every 5 to 100 ms. A store with a URL does not need this.
+    #[must_use]
+    pub fn notifications(mut self, client: &redis::Client) -> Self {
+        self.client = Some(client.clone());
+        self
+    }
+
+    /// The password for the connections that the store makes itself, in place of the URL's. It is read for each of them. Sentinels
+    /// have their own: the option `sentinel_password_file`.
+    #[must_use]
+    pub fn password(mut self, password: Password) -> Self {
+        self.password = Some(password);
+        self
+    }
+
+    /// Checks the server's version and the user's rights.
+    ///
+    /// # Errors
+    ///
+    /// As [`Redis::connect`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn open(self) -> Result<Redis> {
+        Redis::open(self.config()?, self.connection()).await
+    }
+
+    /// A store that opens when it is first needed, so that the program can start while the server is down.
+    ///
+    /// # Errors
+    ///
+    /// If the URL or a setting is invalid.
+    pub fn lazy(self) -> Result<Lazy> {
+        let (config, connection) = (self.config()?, self.connection());
+        Ok(Lazy::with("redis", move || Redis::open(config.clone(), connection.clone())))
+    }
+
+    fn connection(&self) -> Option<Arc<dyn RedisConnection>> {
+        if let Source::Connection(connection) = &self.source { Some(connection.clone()) } else { None }
+    }
+
+    fn config(&self) -> Result<Config> {
+        let mut config = match (&self.source, &self.client) {
+            (Source::Url(url), _) => Config::parse(url)?,
+            (Source::Connection(_), Some(client)) => Config::of(client)?,
+            (Source::Connection(_), None) => Config { is_resp2: true, ..Config::new("the program's connection") },
+        };
+        config.prefix = self.prefix.clone().map_or(Ok(config.prefix), url::prefix)?;
+        config.has_plain_names |= self.has_plain_names;
+        config.login.password = self.password.clone().or(config.login.password);
+        Ok(config)
+    }
+}
+
+impl fmt::Debug for RedisBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisBuilder").field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,134 @@
+//! Connects to a server and logs in.
+
+use std::io;
+use std::sync::Arc;
+
+use redis::{Cmd, ConnectionAddr, Value};
+use tokio_rustls::TlsConnector;
+
+use super::role::Identity;
+use super::socket::{OnPush, Socket, Stream};
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::builtin::redis::errors;
+use crate::store::builtin::redis::url::Config;
+use crate::store::shared::net;
+
+/// Connects to the server of the configuration.
+///
+/// # Errors
+///
+/// If the server cannot be reached, is no Redis, or refuses the login.
+pub(crate) async fn connect(config: &Config, env: &Env, on_push: OnPush) -> Result<(Socket, Identity)> {
+    let (limit, user) = (config.connect_timeout, config.login.user.as_deref());
+    let password = match &config.login.password {
+        Some(password) => Some(env.timeout(limit, password.get()).await.ok_or_else(|| {
+            let message = format!("the password provider did not answer within {limit:?}. Raise connect_timeout");
+            Error::new(ErrorKind::Unavailable, message)
+        })??),
+        None => None,
+    };
+    let connected = async {
+        let mut socket = Socket::new(env.clone(), stream(config, env).await?, config.response_timeout, on_push);
+        socket.has_pushes = !config.is_resp2;
+        // The server expects a password with each user name, even if the user has none.
+        let mut greeted = greet(&mut socket, config, user, password.as_deref().or(user.map(|_| ""))).await;
+        // To redis-cli, the word in `redis://word@host` is the password.
+        if user.is_some() && password.is_none() && greeted.as_ref().is_err_and(errors::is_wrong_login) {
+            greeted = greet(&mut socket, config, None, user).await;
+        }
+        Ok((socket, greeted?))
+    };
+    env.timeout(limit, connected)
+        .await
+        .unwrap_or_else(|| Err(errors::unreachable(config, io::ErrorKind::TimedOut.into())))
+}
+
+/// The cause of an error of [`connect`], if a proxy has hung up on the greeting. Otherwise that error.
+///
+/// A server with TLS hangs up too, and so does one that shuts down. Only such a proxy first answers `PING`. This takes another
+/// connection, so it is not for attempts that are repeated.
+pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
+    let greeting = if config.is_resp2 { &["INFO"][..] } else { &["HELLO", "3"] };
+    let hangs_up = async {
+        let socket =
+            Socket::new(env.clone(), stream(config, env).await.ok()?, config.response_timeout, Box::new(|_| {}));
+        socket.send(&[redis::cmd("PING")]).await.ok()?;
+        socket.send(&[Cmd::new().arg(greeting).take()]).await.err().filter(is_hang_up)
+    };
+    let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref());
+    if !cause.is_some_and(is_hang_up) || env.timeout(config.response_timeout, hangs_up).await.flatten().is_none() {
+        return error;
+    }
+    let message = format!(
+        "the server at {} answers PING, but hangs up on {}. It is a proxy such as twemproxy, which lacks commands that locks need. \
+         Connect to Redis without the proxy",
+        config.server, greeting[0]
+    );
+    Error::new(ErrorKind::Unsupported, message)
+}
+
+fn is_hang_up(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+}
+
+/// Chooses the protocol, logs in, and selects the database.
+async fn greet(socket: &mut Socket, config: &Config, user: Option<&str>, password: Option<&str>) -> Result<Identity> {
+    let database = config.login.database;
+    let select = (database != 0).then(|| redis::cmd("SELECT").arg(database).take());
+    let check = |replies: &[Value]| replies.iter().try_for_each(|reply| errors::greeted(config, password, reply));
+    if socket.has_pushes {
+        let mut hello = redis::cmd("HELLO").arg(3).take();
+        if let Some(password) = password {
+            hello.arg("AUTH").arg(user.unwrap_or("default")).arg(password);
+        }
+        let name = redis::cmd("CLIENT").arg("SETINFO").arg("LIB-NAME").arg("tenure").take();
+        let mut replies = send(socket, config, [Some(hello), select.clone(), Some(name)]).await?;
+        // An old server does not know `CLIENT SETINFO`, and this user may not be allowed to use it.
+        replies.pop();
+        if !errors::lacks_resp3(&replies[0], password.is_some()) {
+            socket.has_pushes = matches!(replies[0], Value::Map(_));
+            return check(&replies).map(|()| Identity::of(&replies[0]));
+        }
+        socket.has_pushes = false;
+    }
+    // Many proxies know no users.
+    let auth =
+        password.map(|password| redis::cmd("AUTH").arg(user.filter(|user| *user != "default")).arg(password).take());
+    let mut replies = send(socket, config, [auth, select, Some(redis::cmd("INFO"))]).await?;
+    let info = replies.pop_if(|info| !errors::has_code(info, "NOAUTH")).unwrap_or_default();
+    check(&replies).map(|()| Identity::of(&info))
+}
+
+async fn send(socket: &Socket, config: &Config, commands: [Option<Cmd>; 3]) -> Result<Vec<Value>> {
+    let commands: Vec<Cmd> = commands.into_iter().flatten().collect();
+    socket.send(&commands).await.map_err(|error| errors::unreachable(config, socket.alert().unwrap_or(error)))
+}
+
+async fn stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
+    let unreachable = |error| errors::unreachable(config, error);
+    let (host, port) = match config.address()? {
+        #[cfg(unix)]
+        ConnectionAddr::Unix(path) => {
+            return Ok(Box::new(tokio::net::UnixStream::connect(path).await.map_err(unreachable)?));
+        }
+        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
+        _ => return Err(Error::new(ErrorKind::Unsupported, "this system has no Unix sockets")),
+    };
+    let stream = net::dial::tcp(env, host, port).await.map_err(unreachable)?;
+    #[cfg(target_os = "linux")]
+    {
+        use std::time::Duration;
+
+        use rustix::net::sockopt;
+        // The kernel then notices a dead server as soon as we give up a silent one.
+        let _ = sockopt::set_tcp_user_timeout(&stream, config.response_timeout.as_millis() as u32);
+        // It asks after 10 s without traffic, because a connection may only receive notifications.
+        let _ = sockopt::set_tcp_keepidle(&stream, Duration::from_secs(10));
+        let _ = sockopt::set_tcp_keepintvl(&stream, Duration::from_secs(1));
+        let _ = sockopt::set_socket_keepalive(&stream, true);
+    }
+    let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
+    let connector = TlsConnector::from(Arc::new(tls.config()?));
+    Ok(Box::new(connector.connect(tls.name(host)?, stream).await.map_err(unreachable)?))
+}

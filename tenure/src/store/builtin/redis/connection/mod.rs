@@ -1,0 +1,11 @@
+//! One connection to one Redis server. `topologies/` decides where to connect, and when to connect again.
+//!
+//! `dial.rs` opens a `socket.rs`, and `user_connection.rs` uses a connection of the program instead. `transport.rs` is
+//! the trait for sending commands. `role.rs` and `data_loss.rs` find out whether the server may grant locks.
+
+pub(super) mod data_loss;
+pub(super) mod dial;
+pub(super) mod role;
+pub(super) mod socket;
+pub(super) mod transport;
+pub(super) mod user_connection;

@@ -1,0 +1,369 @@
+//! One connection to a server. Many tasks use it at the same time.
+//!
+//! ```text
+//!   task ──┐                     ┌──── one write ────▶ server
+//!   task ──┼──▶ unsent bytes ────┤
+//!   task ──┘                     └──── replies, in the order of the commands; messages that the server pushes
+//! ```
+//!
+//! The `redis` crate encodes the commands and decodes rare replies, but its connection is not used: for a lock and its release
+//! it takes two to three times as much processor time, measured with 128 tasks on one connection. And it confuses the replies
+//! if a server ends a subscription by itself, as a node of a cluster does.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use redis::{Cmd, PushKind, Value};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
+use tokio::sync::{Notify, oneshot};
+
+use crate::base::env;
+use crate::base::env::{Env, Moment};
+
+/// Our side of a connection. Dropping it closes the connection.
+pub(crate) struct Socket {
+    shared: Arc<Shared>,
+    /// The server speaks RESP3. With RESP2, a connection that has subscribed takes no other commands.
+    pub(crate) has_pushes: bool,
+}
+
+struct Shared {
+    env: Env,
+    state: Mutex<State>,
+    /// Wakes the task that writes.
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    unsent: Vec<u8>,
+    /// `None` while the socket's task writes.
+    writer: Option<WriteHalf<Box<dyn Stream>>>,
+    /// The socket's task has a timer for a silent server.
+    is_watched: bool,
+    waiting: VecDeque<Waiting>,
+    /// Since when the server is silent although a reply is due.
+    silent_since: Moment,
+    /// Why the connection has ended.
+    ended: Option<io::ErrorKind>,
+    /// The error of TLS that ended it, such as a refused certificate.
+    alert: Option<rustls::Error>,
+}
+
+/// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
+const FEW: usize = 2;
+
+/// A task that waits for its replies.
+struct Waiting {
+    replies: Vec<Value>,
+    until: Until,
+    task: oneshot::Sender<Vec<Value>>,
+}
+
+/// When the replies of a task are complete.
+#[derive(Clone, Copy)]
+enum Until {
+    Count(usize),
+    /// A successful subscription has no reply, only a push. So `HELLO` follows, and its reply, a map, marks the end. A server
+    /// never refuses it, unlike `PING`.
+    Map,
+}
+
+/// A TCP or Unix connection, perhaps with TLS.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A message that the server pushes.
+pub(crate) type Push = (PushKind, Vec<Value>);
+
+/// Receives the pushes, and at last `None` when the connection has ended.
+pub(super) type OnPush = Box<dyn Fn(Option<Push>) + Send + Sync>;
+
+impl Socket {
+    /// Uses a connection from now on. It ends if the server owes a reply and is silent for `limit`.
+    pub(crate) fn new(env: Env, stream: Box<dyn Stream>, limit: Duration, on_push: OnPush) -> Self {
+        let shared = Arc::new(Shared { env, state: Mutex::default(), wake: Notify::new() });
+        let task = Task { shared: shared.clone(), on_push };
+        env::spawn(async move {
+            if let Err(error) = task.shared.exchange(stream, limit, &task.on_push).await {
+                tracing::debug!(%error, "a connection to Redis has ended");
+                task.shared.state().alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
+                task.shared.close(error.kind());
+            }
+        });
+        Self { shared, has_pushes: true }
+    }
+
+    /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a reply.
+    ///
+    /// # Errors
+    ///
+    /// If the connection ends before the last reply. `NotConnected`: it had ended before, and nothing was sent. `InvalidData`: the
+    /// server does not answer like Redis.
+    pub(crate) async fn send(&self, commands: &[Cmd]) -> io::Result<Vec<Value>> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.exchange(commands, Until::Count(commands.len())).await
+    }
+
+    /// Sends a command that subscribes or unsubscribes, which the server answers by a push.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send). The value is an error of the server.
+    pub(crate) async fn subscribe(&self, command: &Cmd) -> io::Result<Option<Value>> {
+        let replies = self.exchange(&[command.clone(), redis::cmd("HELLO").arg(3).take()], Until::Map).await?;
+        Ok(replies.into_iter().find(|reply| matches!(reply, Value::ServerError(_))))
+    }
+
+    async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
+        let (task, replies) = oneshot::channel();
+        {
+            let mut state = self.shared.state();
+            if state.ended.is_some() {
+                return Err(io::ErrorKind::NotConnected.into());
+            }
+            if state.waiting.is_empty() {
+                state.silent_since = self.shared.env.now();
+            }
+            commands.iter().for_each(|command| command.write_packed_command(&mut state.unsent));
+            state.waiting.push_back(Waiting { replies: Vec::with_capacity(commands.len()), until, task });
+            if !state.write_now() {
+                self.shared.wake.notify_one();
+            }
+        }
+        replies.await.map_err(|_| {
+            let ended = self.shared.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
+            ended.unwrap_or(io::ErrorKind::ConnectionReset).into()
+        })
+    }
+
+    /// The error of TLS that ended the connection, if there was one.
+    pub(super) fn alert(&self) -> Option<io::Error> {
+        self.shared.state().alert.clone().map(io::Error::other)
+    }
+
+    /// Ends the connection. All tasks that wait for a reply get an error.
+    pub(crate) fn close(&self) {
+        self.shared.close(io::ErrorKind::ConnectionAborted);
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// The task that writes and reads. If its runtime ends, it is dropped, and the connection ends.
+struct Task {
+    shared: Arc<Shared>,
+    on_push: OnPush,
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.shared.close(io::ErrorKind::ConnectionAborted);
+        (self.on_push)(None);
+    }
+}
+
+impl State {
+    /// Writes from the calling task if little else is under way: waking the socket's task takes longer. False if that task has
+    /// to write the rest.
+    fn write_now(&mut self) -> bool {
+        let Some(writer) = self.writer.as_mut().filter(|_| self.is_watched && self.waiting.len() <= FEW) else {
+            return false;
+        };
+        let (mut writer, mut context) = (Pin::new(writer), Context::from_waker(Waker::noop()));
+        let Poll::Ready(Ok(written)) = writer.as_mut().poll_write(&mut context, &self.unsent) else { return false };
+        self.unsent.drain(..written);
+        self.unsent.is_empty() && matches!(writer.poll_flush(&mut context), Poll::Ready(Ok(())))
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close(&self, why: io::ErrorKind) {
+        let mut state = self.state();
+        state.ended.get_or_insert(why);
+        state.waiting.clear();
+        state.writer = None;
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    /// Writes and reads until the connection ends.
+    async fn exchange(&self, stream: Box<dyn Stream>, limit: Duration, on_push: &OnPush) -> io::Result<()> {
+        let (mut reader, writer) = tokio::io::split(stream);
+        self.state().writer = Some(writer);
+        let (mut received, mut unsent) = (Vec::with_capacity(16 * 1024), Vec::new());
+        // One timer for all replies: a timer for each would cost more than the command.
+        let (mut silence, mut is_watching) = (pin!(self.env.sleep(limit)), false);
+        loop {
+            tokio::select! {
+                biased;
+                read = reader.read_buf(&mut received) => {
+                    if read? == 0 {
+                        return Err(io::ErrorKind::UnexpectedEof.into());
+                    }
+                    let length = self.deliver(&received, on_push)?;
+                    received.drain(..length);
+                }
+                () = self.wake.notified() => {
+                    // While replies are due, other tasks may soon have commands for the same write.
+                    if self.state().waiting.len() > 1 {
+                        tokio::task::yield_now().await;
+                    }
+                    let mut writer = {
+                        let mut state = self.state();
+                        std::mem::swap(&mut state.unsent, &mut unsent);
+                        // It is gone when the connection was closed.
+                        let Some(writer) = state.writer.take() else { return Ok(()) };
+                        writer
+                    };
+                    let written = async {
+                        writer.write_all(&unsent).await?;
+                        // TLS may keep the end of it.
+                        writer.flush().await
+                    };
+                    if let Err(error) = self.env.timeout(limit, written).await.ok_or(io::ErrorKind::TimedOut)? {
+                        // The server may have said why it hung up.
+                        self.env.timeout(limit, reader.read_buf(&mut received)).await.transpose()?;
+                        return Err(error);
+                    }
+                    unsent.clear();
+                    if !is_watching {
+                        silence.set(self.env.sleep(limit));
+                        is_watching = true;
+                    }
+                    let mut state = self.state();
+                    if state.ended.is_some() {
+                        return Ok(());
+                    }
+                    (state.writer, state.is_watched) = (Some(writer), true);
+                }
+                () = &mut silence, if is_watching => {
+                    let mut state = self.state();
+                    let left = limit.saturating_sub(self.env.now() - state.silent_since);
+                    is_watching = !state.waiting.is_empty();
+                    state.is_watched = is_watching;
+                    if is_watching && left.is_zero() {
+                        return Err(io::ErrorKind::TimedOut.into());
+                    }
+                    drop(state);
+                    silence.set(self.env.sleep(left));
+                }
+            }
+        }
+    }
+
+    /// Gives replies to their tasks, and pushes to `on_push`. Returns how many bytes it has read.
+    fn deliver(&self, received: &[u8], on_push: &OnPush) -> io::Result<usize> {
+        let (mut length, mut pushes) = (0, Vec::new());
+        let mut state = self.state();
+        state.silent_since = self.env.now();
+        while let Some((value, next)) = parse(&received[length..])? {
+            length += next;
+            if let Value::Push { kind, data } = value {
+                pushes.push((kind, data));
+                continue;
+            }
+            let Some(waiting) = state.waiting.front_mut() else {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply that nobody waits for"));
+            };
+            let is_last = match waiting.until {
+                Until::Count(count) => waiting.replies.len() + 1 >= count,
+                Until::Map => matches!(&value, Value::Map(_)),
+            };
+            waiting.replies.push(value);
+            if is_last && let Some(Waiting { replies, task, .. }) = state.waiting.pop_front() {
+                // It fails if the task has given up.
+                let _ = task.send(replies);
+            }
+        }
+        drop(state);
+        pushes.into_iter().for_each(|push| on_push(Some(push)));
+        Ok(length)
+    }
+}
+
+/// The first value in `bytes` and its length; `None` if it is incomplete.
+fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
+    let Some((line, length)) = measure(bytes) else { return Ok(None) };
+    // The parser of the `redis` crate takes several times as long for these.
+    let value = match (bytes[0], number(&bytes[..line])) {
+        (b'$', Some(0..)) => Ok(Value::BulkString(bytes[line..length - 2].to_vec())),
+        (b':', Some(number)) => Ok(Value::Int(number)),
+        (b'+', _) if bytes.starts_with(b"+OK\r\n") => Ok(Value::Okay),
+        _ => redis::parse_redis_value(&bytes[..length]),
+    };
+    let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+    value.map(|value| Some((value, length))).map_err(invalid)
+}
+
+/// The lengths of the first line in `bytes`, and of the value that begins with it; `None` if it is incomplete.
+fn measure(bytes: &[u8]) -> Option<(usize, usize)> {
+    let line = bytes.iter().position(|byte| *byte == b'\n')? + 1;
+    let count = number(&bytes[..line]).and_then(|count| usize::try_from(count).ok());
+    let items = match bytes[0] {
+        b'$' | b'!' | b'=' => {
+            let length = count.map_or(line, |count| line + count + 2);
+            return (bytes.len() >= length).then_some((line, length));
+        }
+        b'*' | b'~' | b'>' => count.unwrap_or(0),
+        b'%' => 2 * count.unwrap_or(0),
+        // Attributes come before the value that they are about.
+        b'|' => 2 * count.unwrap_or(0) + 1,
+        _ => 0,
+    };
+    let length = (0..items).try_fold(line, |at, _| Some(at + measure(bytes.get(at..)?)?.1))?;
+    Some((line, length))
+}
+
+/// The number in a line such as `:42`.
+fn number(line: &[u8]) -> Option<i64> {
+    std::str::from_utf8(line.get(1..)?.strip_suffix(b"\r\n")?).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_are_complete_at_their_last_byte() {
+        for reply in [
+            "+OK\r\n",
+            ":-7\r\n",
+            "$-1\r\n",
+            "$0\r\n\r\n",
+            "$3\r\na\r\n\r\n",
+            "*0\r\n",
+            "_\r\n",
+            "#t\r\n",
+            ",1.5\r\n",
+            "-NOPERM no\r\n",
+            "!5\r\nERR x\r\n",
+            "=5\r\ntxt:a\r\n",
+            "*2\r\n:1\r\n*1\r\n$1\r\na\r\n",
+            "%1\r\n+a\r\n~1\r\n:1\r\n",
+            ">3\r\n+message\r\n+a\r\n+b\r\n",
+        ] {
+            let bytes = reply.as_bytes();
+            for end in 0..bytes.len() {
+                assert_eq!(parse(&bytes[..end]).unwrap(), None, "{reply:?} until {end}");
+            }
+            let more = [bytes, b":1\r\n"].concat();
+            let (value, length) = parse(&more).unwrap().expect(reply);
+            assert_eq!((value, length), (redis::parse_redis_value(bytes).unwrap(), bytes.len()));
+        }
+    }
+}

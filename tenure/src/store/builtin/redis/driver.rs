@@ -1,0 +1,79 @@
+//! The driver of Redis and Valkey: one server, a socket, Sentinels, or a cluster.
+
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
+#[cfg(all(feature = "redis", feature = "internals"))]
+use crate::store::builtin::layout::Layout;
+use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+
+pub(in crate::store::builtin) const DRIVER: Driver = Driver {
+    kind: "redis",
+    urls: &[
+        Family {
+            names: &["redis", "valkey"],
+            tls_names: &["rediss", "valkeys"],
+            example: "//host",
+            dialect: DIALECT,
+            replicas: Replicas::ByInfo,
+        },
+        Family {
+            names: &["redis+unix", "valkey+unix", "unix"],
+            tls_names: &[],
+            example: "///path",
+            dialect: Dialect { target: Target::Socket, ..DIALECT },
+            replicas: Replicas::None,
+        },
+        Family {
+            names: &["redis-sentinel", "valkey-sentinel"],
+            tls_names: &["rediss-sentinel", "valkeys-sentinel"],
+            example: "//host,host,host/master",
+            dialect: DIALECT,
+            replicas: Replicas::ByOption,
+        },
+        Family {
+            names: &["redis-cluster", "valkey-cluster"],
+            tls_names: &["rediss-cluster", "valkeys-cluster"],
+            example: "//host,host,host",
+            dialect: DIALECT,
+            replicas: Replicas::ByOption,
+        },
+    ],
+    properties: Properties {
+        has_queue: true,
+        wall_clock: WallClock::Common,
+        max_passes: None,
+        verifies_transactions: false,
+        instead_of_commits: CHECK_THE_FENCE,
+    },
+    code: CODE,
+};
+
+#[cfg(feature = "redis")]
+const CODE: Result<Code, &str> = Ok(Code {
+    open: |url| Box::pin(async { Ok(std::sync::Arc::new(super::Redis::connect(url).await?) as _) }),
+    check: |url| super::Config::parse(url).map(drop),
+    #[cfg(feature = "internals")]
+    layout,
+});
+#[cfg(not(feature = "redis"))]
+const CODE: Result<Code, &str> = Err("redis");
+
+pub(in crate::store::builtin) const DIALECT: Dialect = Dialect {
+    target: Target::Hosts,
+    login_end: LoginEnd::LastBeforeBoth,
+    // redis-cli takes the word in `redis://word@host` for a password.
+    user_may_be_password: true,
+    allows_at_in_path: false,
+    reserves_hash: true,
+    refuses_space_at_end: false,
+    ignores_library: false,
+};
+
+#[cfg(all(feature = "redis", feature = "internals"))]
+fn layout(url: &str) -> crate::base::error::Result<Layout> {
+    use super::inspect::{Found, find};
+    Ok(match find(url)? {
+        Found::Server(server) => Layout::Server(server),
+        Found::Sentinels { sentinels, master, data } => Layout::Sentinels { sentinels, master, data },
+        Found::Cluster(seeds) => Layout::Cluster(seeds),
+    })
+}

@@ -1,0 +1,245 @@
+//! Any command to any server that a URL names, for `tenure doctor`.
+
+use std::fmt;
+use std::sync::Arc;
+
+use redis::{Cmd, Value};
+
+use super::connection::dial;
+use super::connection::socket::Socket;
+use super::errors;
+use super::url::{Address, Config, Login, Place};
+use crate::base::env::Env;
+use crate::base::error::Result;
+use crate::store::shared::net::tls::Verify;
+
+/// A Redis server that a URL names, with the login. It is not connected yet.
+#[derive(Clone)]
+pub struct Server {
+    config: Config,
+    /// The whole URL.
+    store: Arc<Config>,
+}
+
+/// The servers that a URL names.
+pub(crate) enum Found {
+    Server(Server),
+    Sentinels { sentinels: Vec<Server>, master: String, data: Server },
+    Cluster(Vec<Server>),
+}
+
+/// Parses the URL of one server, of Sentinels or of a cluster.
+pub(crate) fn find(url: &str) -> Result<Found> {
+    let config = Config::parse(url)?;
+    let store = Arc::new(config.clone());
+    let of = |address: &Address, login: &Login| Server {
+        config: Config { login: login.clone(), ..config.at(address) },
+        store: store.clone(),
+    };
+    Ok(match &config.place {
+        Place::Server(_) => Found::Server(Server { config, store }),
+        Place::Sentinel { sentinels, login, master } => Found::Sentinels {
+            sentinels: sentinels.iter().map(|address| of(address, login)).collect(),
+            master: master.clone(),
+            data: of(&sentinels[0], &config.login),
+        },
+        Place::Cluster { seeds } => Found::Cluster(seeds.iter().map(|address| of(address, &config.login)).collect()),
+    })
+}
+
+impl Server {
+    /// The address, for messages.
+    pub fn name(&self) -> &str {
+        &self.config.server
+    }
+
+    /// The prefix of all keys.
+    pub fn prefix(&self) -> &str {
+        &self.config.prefix
+    }
+
+    /// The user in the URL; `None` for the default one, and for a word that may be a password.
+    pub fn user(&self) -> Option<&str> {
+        self.config.login.user.as_deref().filter(|_| self.config.login.password.is_some())
+    }
+
+    /// The number of replicas that must acknowledge a grant.
+    pub fn replicas(&self) -> u32 {
+        self.config.replicas
+    }
+
+    /// Another server with the same login.
+    #[must_use]
+    pub fn at(&self, host: &str, port: u16) -> Self {
+        Self { config: self.config.at(&Address { host: host.to_owned(), port }), ..self.clone() }
+    }
+
+    /// Whether the record of a lock may have this key.
+    pub fn is_lock(&self, key: &[u8]) -> bool {
+        super::keys::Keys::new(&self.config.prefix).decode(key).is_some()
+    }
+
+    /// Whether a string that begins like this is a lock of tenure. It needs 64 bytes at most.
+    pub fn is_record(head: &[u8]) -> bool {
+        super::locks::lock_script::is_ours(head) || super::locks::legacy::is_record(head)
+    }
+
+    /// Whether the key of a lock is its name.
+    pub fn has_plain_names(&self) -> bool {
+        self.config.has_plain_names
+    }
+
+    /// Whether the URL turns the check of the server's certificate off.
+    pub fn is_insecure(&self) -> bool {
+        self.config.tls.as_ref().is_some_and(|tls| tls.verify == Verify::Nothing)
+    }
+
+    /// The rules of `ACL SETUSER` that the URL's options need, besides those that all locks need.
+    pub fn further_rights(&self) -> Vec<&'static str> {
+        let (store, is_cluster) = (&self.store, matches!(self.store.place, Place::Cluster { .. }));
+        let rights = [
+            (is_cluster, "+asking +cluster|slots +cluster|info"),
+            (is_cluster && store.read_replica, "+readonly"),
+            (store.replicas > 0, "+wait"),
+            (store.login.database != 0, "+select"),
+            (store.has_plain_names, "~tenure:clock* ~LOCK-NAMES*"),
+        ];
+        rights.into_iter().filter_map(|(is_needed, right)| is_needed.then_some(right)).collect()
+    }
+
+    /// Opens the store of the URL. Returns whether the user lacks the rights for crowds, and those for the common clock of plain names.
+    ///
+    /// # Errors
+    ///
+    /// As [`Redis::connect`](super::Redis::connect), and also if the user may only read.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn lacking_rights(&self) -> Result<(bool, bool)> {
+        let probed = super::Redis::open((*self.store).clone(), None).await?.0.probed.clone();
+        probed.read_only.map_or(Ok((!probed.has_ranges, probed.lacks_common_clock)), Err)
+    }
+
+    /// Connects and logs in.
+    ///
+    /// # Errors
+    ///
+    /// As [`Redis::connect`](super::Redis::connect), but it does not check the version and the rights.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn connect(&self) -> Result<Session> {
+        let env = Env::system();
+        match dial::connect(&self.config, &env, Box::new(|_| {})).await {
+            Ok((socket, _)) => Ok(Session { server: self.config.server.clone(), socket: Arc::new(socket) }),
+            Err(error) => Err(dial::explain(&self.config, &env, error).await),
+        }
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("name", &self.config.server).finish_non_exhaustive()
+    }
+}
+
+/// A connection to a [`Server`], which does not reconnect.
+#[derive(Clone)]
+pub struct Session {
+    server: String,
+    socket: Arc<Socket>,
+}
+
+impl Session {
+    /// Whether the server speaks RESP3, which notifications need.
+    pub fn has_pushes(&self) -> bool {
+        self.socket.has_pushes
+    }
+
+    /// Sends one command, and waits for the answer as long as the URL's `response_timeout`.
+    ///
+    /// # Errors
+    ///
+    /// If no answer comes. A refusal is an answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// The command may be carried out.
+    pub async fn ask(&self, words: &[&str]) -> Result<RedisValue> {
+        Ok(self.ask_many(&[words]).await?.into_iter().next().unwrap_or(RedisValue::Nil))
+    }
+
+    /// Sends several commands in one write. The answers have the order of the commands.
+    ///
+    /// # Errors
+    ///
+    /// As [`ask`](Self::ask).
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`ask`](Self::ask).
+    pub async fn ask_many<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<RedisValue>> {
+        let command =
+            |words: &&[W]| words.iter().fold(Cmd::new(), |mut command, word| command.arg(word.as_ref()).take());
+        let commands: Vec<Cmd> = commands.iter().map(command).collect();
+        let values = self.socket.send(&commands).await;
+        let values = values.map_err(|error| errors::of_reading(errors::no_reply(&self.server, &error)))?;
+        Ok(values.into_iter().map(RedisValue::of).collect())
+    }
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session").field("server", &self.server).finish_non_exhaustive()
+    }
+}
+
+/// A server's answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RedisValue {
+    /// Nothing.
+    Nil,
+    /// A number.
+    Number(i64),
+    /// A text, or bytes.
+    Text(Vec<u8>),
+    /// A list. A map is a list of names and values by turns.
+    List(Vec<RedisValue>),
+    /// An error, beginning with its code.
+    Refused(String),
+}
+
+impl RedisValue {
+    fn of(value: Value) -> Self {
+        match value {
+            Value::Nil => Self::Nil,
+            Value::Int(number) => Self::Number(number),
+            Value::BulkString(bytes) => Self::Text(bytes),
+            Value::Array(items) | Value::Set(items) => Self::List(items.into_iter().map(Self::of).collect()),
+            Value::Map(pairs) => {
+                Self::List(pairs.into_iter().flat_map(|(name, value)| [Self::of(name), Self::of(value)]).collect())
+            }
+            Value::ServerError(error) => {
+                Self::Refused(format!("{} {}", error.code(), error.details().unwrap_or_default()))
+            }
+            other => Self::Text(redis::from_redis_value::<String>(other).unwrap_or_default().into_bytes()),
+        }
+    }
+
+    /// The answer as text, if it is a text or a number; else empty.
+    pub fn text(&self) -> String {
+        match self {
+            Self::Text(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Self::Number(number) => number.to_string(),
+            Self::Nil | Self::List(_) | Self::Refused(_) => String::new(),
+        }
+    }
+
+    /// The items of a list; else empty.
+    pub fn items(&self) -> &[Self] {
+        if let Self::List(items) = self { items } else { &[] }
+    }
+}

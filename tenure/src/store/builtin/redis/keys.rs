@@ -1,0 +1,253 @@
+//! The keys and channels of a lock in Redis.
+//!
+//! | | |
+//! | --- | --- |
+//! | `prefix:{name}` | the lock's record; with `names=plain` the key is the name |
+//! | `prefix:clock` | the clock for fences; in a cluster `prefix:clock:{n}`, one for each slot |
+//! | `prefix:tx:{name}:id` | the outcome of a commit under the lock |
+//! | `prefix:note:{name}` | a note, also with `names=plain` |
+//! | `prefix:inbox:id` | the channel for a client's notifications |
+//! | `prefix:quorum` | the marker of a quorum's node; see `connection/data_loss.rs` |
+//!
+//! A cluster hashes only the part in braces, so all keys of a lock are in one slot. Braces, control characters and `%` in a
+//! name are percent-encoded.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+
+use super::url::{Config, PREFIX, Place};
+use crate::base::error::{Result, invalid};
+use crate::base::key::Key;
+use crate::record::Txid;
+use crate::store::shared::commit::Shown;
+
+/// The keys of one store.
+#[derive(Clone, Debug)]
+pub(crate) struct Keys {
+    prefix: String,
+    /// The key of a lock is its name, as in other libraries.
+    is_plain: bool,
+    /// A script may only use the keys of one slot.
+    pub(super) is_sharded: bool,
+}
+
+impl Keys {
+    pub(super) fn new(prefix: impl Into<String>) -> Self {
+        Self { prefix: prefix.into(), is_plain: false, is_sharded: false }
+    }
+
+    /// The keys that the options ask for.
+    pub(super) fn of(config: &Config) -> Self {
+        let is_sharded = matches!(config.place, Place::Cluster { .. });
+        Self { prefix: config.prefix.clone(), is_plain: config.has_plain_names, is_sharded }
+    }
+
+    /// The key of a lock's record.
+    pub(super) fn encode(&self, key: &Key) -> String {
+        if self.is_plain { key.as_str().to_owned() } else { self.in_braces(key) }
+    }
+
+    /// `prefix:{name}`, also if the key of the lock is its name.
+    pub(super) fn in_braces(&self, key: &Key) -> String {
+        use std::fmt::Write;
+        let mut encoded = String::with_capacity(self.prefix.len() + key.as_str().len() + 3);
+        encoded.push_str(&self.prefix);
+        encoded.push_str(":{");
+        let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'{' | b'}' | b'%');
+        if key.as_str().bytes().all(is_plain) {
+            encoded.push_str(key.as_str());
+            encoded.push('}');
+            return encoded;
+        }
+        for c in key.as_str().chars() {
+            if c.is_control() || matches!(c, '{' | '}' | '%') {
+                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+                    let _ = write!(encoded, "%{byte:02X}");
+                }
+            } else {
+                encoded.push(c);
+            }
+        }
+        encoded.push('}');
+        encoded
+    }
+
+    /// The lock whose record has this key, if it is a lock's.
+    pub(super) fn decode(&self, encoded: &[u8]) -> Option<Key> {
+        let name = std::str::from_utf8(encoded).ok()?.strip_prefix(&self.prefix)?;
+        let name = name.strip_prefix(":{")?.strip_suffix('}')?;
+        let key = Key::new(percent_decode_str(name).decode_utf8().ok()?.into_owned()).ok()?;
+        (self.in_braces(&key).as_bytes() == encoded).then_some(key)
+    }
+
+    /// The lock whose record has this key, which is certainly a lock's.
+    pub(super) fn lock(&self, encoded: &[u8]) -> Option<Key> {
+        match self.is_plain {
+            true => Key::new(std::str::from_utf8(encoded).ok()?).ok(),
+            false => self.decode(encoded),
+        }
+    }
+
+    /// The locks among these keys, sorted.
+    pub(super) fn locks(&self, keys: BTreeSet<Vec<u8>>) -> Vec<Key> {
+        let mut locks: Vec<Key> = keys.into_iter().filter_map(|key| self.decode(&key)).collect();
+        locks.sort();
+        locks
+    }
+
+    /// The pattern of all records for `SCAN`; none with plain names. A prefix has no wildcards.
+    pub(super) fn pattern(&self) -> Option<String> {
+        (!self.is_plain).then(|| format!("{}:{{*}}", self.prefix))
+    }
+
+    /// The keys of the notes.
+    pub(super) fn notes(&self) -> Self {
+        Self::new(format!("{}:note", self.prefix))
+    }
+
+    /// With plain names, clients of all prefixes share their locks. So they need a common clock: that of the default prefix. They
+    /// keep their own one too, because older clients use only that.
+    pub(super) fn common(&self) -> Option<Self> {
+        (self.is_plain && self.prefix != PREFIX).then(|| Self { prefix: PREFIX.into(), ..self.clone() })
+    }
+
+    /// The key of a transaction's outcome, in the slot of its lock.
+    pub(super) fn outcome(&self, txid: &Txid) -> String {
+        let in_braces = self.in_braces(&txid.lock);
+        format!("{}:tx{}:{:032x}", self.prefix, &in_braces[self.prefix.len()..], txid.bits)
+    }
+
+    /// The key of the clock for a lock's fences. A cluster has one clock in each slot.
+    pub(super) fn clock(&self, lock: &str) -> String {
+        match self.is_sharded {
+            true => self.clock_of_slot(slot_of(lock.as_bytes())),
+            false => [&*self.prefix, ":clock"].concat(),
+        }
+    }
+
+    pub(super) fn clock_of_slot(&self, slot: u16) -> String {
+        /// For each slot, the smallest number that is in it.
+        static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+            let mut numbers = vec![0; SLOTS.into()];
+            // So many numbers are enough for all slots.
+            for number in (0..110_000).rev() {
+                numbers[usize::from(slot_of(number.to_string().as_bytes()))] = number;
+            }
+            numbers
+        });
+        format!("{}:clock:{{{}}}", self.prefix, NUMBERS[usize::from(slot)])
+    }
+
+    /// # Errors
+    ///
+    /// [`Invalid`](crate::ErrorKind::Invalid) if a cluster cannot write these keys together, because they are in several slots.
+    pub(super) fn check_slots(&self, keys: &[Bytes]) -> Result<()> {
+        let slot = slot_of(&keys[0]);
+        let Some(key) = keys.iter().find(|key| self.is_sharded && slot_of(key) != slot) else { return Ok(()) };
+        let (key, lock) = (Shown(key), Shown(&keys[1]));
+        Err(invalid(format!(
+            "the key {key:?} is not in the slot of the lock {lock:?}, and a cluster commits only in one slot. Put the lock's name in \
+             braces into each key: \"balance:{{account-42}}\" for the lock \"account-42\""
+        )))
+    }
+
+    /// The key of the marker of a quorum's node.
+    pub(super) fn marker(&self) -> String {
+        format!("{}:quorum", self.prefix)
+    }
+
+    /// Whether the key belongs to a lock.
+    pub(super) fn is_ours(&self, key: &[u8]) -> bool {
+        let rest = key.strip_prefix(self.prefix.as_bytes());
+        self.decode(key).is_some()
+            || rest.is_some_and(|rest| {
+                rest.starts_with(b":tx:{") || rest.starts_with(b":note:{") || rest.starts_with(b":clock")
+            })
+    }
+
+    /// The channel for a client's notifications.
+    pub(super) fn inbox(&self, bits: u128) -> String {
+        format!("{}:inbox:{bits:032x}", self.prefix)
+    }
+}
+
+/// The number of slots in a cluster.
+pub(super) const SLOTS: u16 = 16_384;
+
+/// The cluster slot of a key: the CRC-16/XMODEM of its first non-empty tag in braces, or of the whole key. See the
+/// [specification](https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/).
+pub(super) fn slot_of(key: &[u8]) -> u16 {
+    let tag = key.iter().position(|&byte| byte == b'{').and_then(|open| {
+        let rest = &key[open + 1..];
+        rest.iter().position(|&byte| byte == b'}').filter(|&length| length > 0).map(|length| &rest[..length])
+    });
+    let crc = tag.unwrap_or(key).iter().fold(0, |crc, &byte| {
+        let shift = |crc: u16, _| (crc << 1) ^ (0x1021 * (crc >> 15));
+        (0..8).fold(crc ^ (u16::from(byte) << 8), shift)
+    });
+    crc % SLOTS
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn names_are_readable_and_braces_cannot_open_a_tag() {
+        let keys = Keys::new("tenure");
+        let record = |name: &str| keys.encode(&Key::new(name).unwrap());
+        assert_eq!(record("nightly report/é"), "tenure:{nightly report/é}");
+        assert_eq!(record("}{"), "tenure:{%7D%7B}");
+        assert_eq!(record("100%\n\u{85}"), "tenure:{100%25%0A%C2%85}");
+        assert_eq!(keys.decode(b"tenure:{a%7d}"), None, "we write upper case");
+        assert_eq!(keys.decode(b"tenure:{}"), None);
+        assert_eq!(keys.decode(b"tenure:inbox"), None);
+    }
+
+    #[test]
+    fn all_keys_of_a_lock_are_in_one_slot_and_locks_are_spread() {
+        let keys = Keys { is_sharded: true, ..Keys::new("tenure") };
+        for name in ["a", "}{", "{b}", "{}", "a{", "é}"] {
+            let key = Key::new(name).unwrap();
+            let (record, clock) = (keys.encode(&key), keys.clock(&keys.encode(&key)));
+            let outcome = keys.outcome(&Txid { lock: key, until: 1, bits: 7 });
+            let [slot, others @ ..] = [&record, &clock, &outcome].map(|key| slot_of(key.as_bytes()));
+            assert_eq!(others, [slot; 2], "{record} {clock} {outcome}");
+            assert!(keys.is_ours(clock.as_bytes()) && keys.decode(clock.as_bytes()).is_none());
+            assert!(keys.is_ours(record.as_bytes()) && keys.is_ours(outcome.as_bytes()));
+            assert_eq!(keys.decode(outcome.as_bytes()), None, "it is not a lock");
+        }
+        assert!(!keys.is_ours(b"tenure:a") && !keys.is_ours(b"tenure:tx:a") && !keys.is_ours(b"a"));
+        let slots: BTreeSet<_> = (0..100).map(|n| slot_of(format!("tenure:{{{n}}}").as_bytes())).collect();
+        assert!(slots.len() > 90, "{}", slots.len());
+    }
+
+    #[test]
+    fn slots_are_those_of_the_specification() {
+        assert_eq!(slot_of(b"123456789"), 0x31C3 % SLOTS, "the specification's own example");
+        // As `CLUSTER KEYSLOT` answers.
+        assert_eq!(slot_of(b"foo"), 12_182);
+        assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"user1000"));
+        assert_eq!(slot_of(b"foo{}{bar}"), 8_363, "an empty tag is none");
+        assert_eq!(slot_of(b"foo{{bar}}zap"), slot_of(b"{bar"));
+        assert_eq!(slot_of(b"foo{bar}{zap}"), slot_of(b"bar"));
+    }
+
+    proptest! {
+        #[test]
+        fn two_names_never_share_a_key(a in "[{}%\n0-9A-Fa-é\u{80}]{1,12}", b in "[{}%\n0-9A-Fa-é\u{80}]{1,12}") {
+            let keys = Keys::new("p");
+            let (a, b) = (Key::new(a).unwrap(), Key::new(b).unwrap());
+            let record = keys.encode(&a);
+            prop_assert_eq!(keys.decode(record.as_bytes()), Some(a.clone()));
+            prop_assert_eq!(record == keys.encode(&b), a == b);
+            prop_assert_eq!(record.matches(['{', '}']).count(), 2);
+        }
+    }
+}

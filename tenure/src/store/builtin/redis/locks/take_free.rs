@@ -1,0 +1,111 @@
+//! Takes a free lock without the script. That costs the server half as much.
+//!
+//! ```text
+//!   SET lock 't:<id> <ttl> <inbox> <meta>' NX PX ttl     only succeeds while the lock is free
+//!   XADD clock …                                          the fence
+//! ```
+//!
+//! If the lock is busy, the script follows. So that request takes one more round trip, and leaves an entry in the clock. Further
+//! requests for that lock go to the script at once, until one is granted with nobody waiting.
+//!
+//! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the `SET`.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::AtomicBool;
+
+use redis::{Cmd, Value};
+
+use super::lock_script::{fence_of, millis, request_text};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::record::{Acquire, Op, Outcome, Permits, Reply, micros};
+use crate::store::builtin::redis::connection::transport::Transport;
+use crate::store::builtin::redis::topologies::server::ServerConnection;
+
+/// How many of the latest grants the clock remembers, by their ids.
+pub(super) const REMEMBERED: usize = 100;
+
+/// Whether a lock was free.
+pub(crate) enum TakeOutcome {
+    Granted(Reply),
+    /// It was, and the request holds it now. But there is no usable fence, so the script has to give one.
+    WithoutFence,
+    /// It was not, or only the script can carry out the operation.
+    No,
+}
+
+/// Carries out an operation that takes a free lock for one exclusive holder. Others are for the script.
+///
+/// # Errors
+///
+/// As [`Transport::send`].
+pub(crate) async fn take(
+    connection: &ServerConnection,
+    lock: &str,
+    clock: &str,
+    op: &Op,
+    inbox: &str,
+) -> Result<TakeOutcome> {
+    let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::No) };
+    let is_plain = acquire.permits == Permits::EXCLUSIVE
+        && acquire.owner.is_none()
+        && acquire.retention.is_zero()
+        && acquire.fence == 0;
+    if !is_plain || !connection.is_ready() {
+        return Ok(TakeOutcome::No);
+    }
+    let answers = match connection.write(&commands(lock, clock, inbox, acquire)).await {
+        // Nothing was sent. The script waits for the next connection.
+        Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::No),
+        answers => answers?,
+    };
+    let fence = match &answers[..] {
+        [Value::Okay, Value::BulkString(time)] => fence_of(time),
+        [Value::Okay, _] => None,
+        _ => return Ok(TakeOutcome::No),
+    };
+    let Some(fence) = fence else { return Ok(TakeOutcome::WithoutFence) };
+    // The stream's id is `milliseconds-number`. Number 0: these are the server's milliseconds. Otherwise its time may have been set
+    // back, and is unknown.
+    let now = if fence % 1_000 == 0 { fence } else { 0 };
+    let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
+    Ok(TakeOutcome::Granted(Reply { outcome, now }))
+}
+
+impl TakeOutcome {
+    /// The reply of the script that followed. If the lock was taken before, an error is [`ErrorKind::NoReply`]: the request may hold
+    /// the lock.
+    pub(crate) fn and_then(self, reply: Result<Reply>) -> Result<Reply> {
+        match self {
+            Self::WithoutFence => reply.map_err(|error| Error::new(ErrorKind::NoReply, error.to_string())),
+            Self::Granted(_) | Self::No => reply,
+        }
+    }
+}
+
+/// The locks that were contended at their last request, so that `SET NX` would only cost a round trip. Locks may share a flag.
+pub(crate) struct Contended([AtomicBool; 1024]);
+
+impl Contended {
+    pub(crate) fn new() -> Self {
+        Self([const { AtomicBool::new(false) }; 1024])
+    }
+
+    pub(crate) fn of(&self, key: &Key) -> &AtomicBool {
+        &self.0[BuildHasherDefault::<DefaultHasher>::new().hash_one(key.as_str()) as usize % self.0.len()]
+    }
+}
+
+/// The commands that take a free lock.
+pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd; 2] {
+    let (id, ttl) = (request_text(acquire.id), millis(acquire.ttl));
+    let ttl_text = ttl.to_string();
+    let value = [id.as_bytes(), b" ", ttl_text.as_bytes(), b" ", inbox.as_bytes(), b" ", &acquire.meta].concat();
+    let (mut set, mut xadd) = (Cmd::with_capacity(6, 512), Cmd::with_capacity(8, 128));
+    set.arg("SET").arg(lock).arg(value).arg("NX").arg("PX").arg(ttl);
+    // For `tenure doctor`, which looks for clients that disagree on the option `names`.
+    let name = clock.rsplit_once("clock").and_then(|(prefix, _)| lock.strip_prefix(prefix));
+    let names = if name.is_some_and(|name| name.starts_with('{')) { "prefixed" } else { "plain" };
+    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*").arg(names).arg(id);
+    [set, xadd]
+}

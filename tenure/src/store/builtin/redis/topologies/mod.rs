@@ -1,0 +1,149 @@
+//! The servers of a store: one, the master behind Sentinels, or a cluster.
+//!
+//! `server.rs` stays connected to one server. `sentinel.rs` tells it where the master is, and `cluster.rs` has one such
+//! connection for each node. This file gives all three the same methods. `replica.rs` finds the replica of a single
+//! server for a quorum.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use redis::{Cmd, Value};
+
+use self::cluster::Cluster;
+use self::sentinel::Sentinels;
+use self::server::{ServerConnection, Target};
+use super::connection::transport::Transport;
+use super::scripts::Script;
+use super::url::{Config, Place};
+use super::{errors, scripts};
+use crate::base::env::Env;
+use crate::base::error::Result;
+use crate::record::Micros;
+
+mod cluster;
+pub(super) mod replica;
+mod sentinel;
+pub(super) mod server;
+
+pub(super) enum Servers {
+    One {
+        master: ServerConnection,
+        /// With `read=replica`.
+        replica: Option<ServerConnection>,
+    },
+    Cluster(Arc<Cluster>),
+}
+
+impl Servers {
+    /// Connects to them. `connect` makes the connection to a master.
+    pub(super) async fn open(
+        config: &Config,
+        env: Env,
+        connect: impl Fn(Config, Target) -> ServerConnection + Send + Sync + 'static,
+    ) -> Result<Self> {
+        if let Place::Cluster { seeds } = &config.place {
+            let connect = Box::new(move |config| connect(config, Target::Server));
+            return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, connect).await?));
+        }
+        let sentinels = Sentinels::new(config, env.clone());
+        let master = connect(config.clone(), sentinels.clone().map_or(Target::Server, Target::Master));
+        master.open().await?;
+        let replica = sentinels
+            .filter(|_| config.read_replica)
+            .map(|sentinels| ServerConnection::new(config.clone(), Target::Replica(sentinels), env));
+        Ok(Self::One { master, replica })
+    }
+
+    pub(super) fn masters(&self) -> Vec<ServerConnection> {
+        match self {
+            Self::One { master, .. } => vec![master.clone()],
+            Self::Cluster(cluster) => cluster.masters().iter().map(|master| master.connection.clone()).collect(),
+        }
+    }
+
+    /// The earliest time since which no master has lost anything that it acknowledged.
+    pub(super) fn kept_since(&self) -> Micros {
+        match self {
+            Self::One { master, .. } => master.kept_since(),
+            Self::Cluster(cluster) => {
+                cluster.masters().iter().map(|master| master.connection.kept_since()).max().unwrap_or(0)
+            }
+        }
+    }
+
+    /// The master that has a lock, if that is known.
+    pub(super) fn master_of(&self, lock: &str) -> Option<ServerConnection> {
+        match self {
+            Self::One { master, .. } => Some(master.clone()),
+            Self::Cluster(cluster) => Some(cluster.owner(lock)?.connection.clone()),
+        }
+    }
+
+    /// A number for the master that has a lock.
+    pub(super) fn node_of(&self, lock: &str) -> usize {
+        match self {
+            Self::One { .. } => 0,
+            Self::Cluster(cluster) => cluster.owner(lock).map_or(0, |master| Arc::as_ptr(&master).addr()),
+        }
+    }
+
+    /// Runs a script on a lock, and then `last`. With a single server, also on several locks.
+    ///
+    /// # Errors
+    ///
+    /// As [`Transport::send`].
+    pub(super) async fn run(
+        &self,
+        lock: &str,
+        script: &Script,
+        commands: &[Cmd],
+        last: Option<&Cmd>,
+    ) -> Result<Vec<Value>> {
+        match self {
+            Self::One { master, .. } => scripts::run(master, script, commands, last).await,
+            Self::Cluster(cluster) => cluster.run(lock, script, commands, last).await,
+        }
+    }
+
+    /// Sends commands that only read a lock. With `read=replica` a replica answers them, if one does.
+    ///
+    /// # Errors
+    ///
+    /// As [`Transport::send`], but never [`ErrorKind::NoReply`](crate::ErrorKind::NoReply).
+    pub(super) async fn read(&self, lock: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let answers = match self {
+            Self::One { master, replica } => {
+                if let Some(replica) = replica
+                    && let Some(answers) = replica.read(commands).await
+                {
+                    return Ok(answers);
+                }
+                master.send(commands).await
+            }
+            Self::Cluster(cluster) => cluster.read(lock, commands).await,
+        };
+        answers.map_err(errors::of_reading)
+    }
+
+    /// Looks for a new master, because one has failed.
+    pub(super) fn refresh(&self) {
+        if let Self::Cluster(cluster) = self {
+            cluster.refresh();
+        }
+    }
+
+    /// All keys that match a pattern. With `read=replica` replicas answer, if they do.
+    pub(super) async fn scan(&self, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
+        match self {
+            Self::One { master, replica } => {
+                if let Some(replica) = replica
+                    && let Ok(found) = replica.scan(what, pattern).await
+                {
+                    return Ok(found);
+                }
+                master.scan(what, pattern).await
+            }
+            Self::Cluster(cluster) => cluster.scan(what, pattern).await,
+        }
+    }
+}

@@ -1,0 +1,568 @@
+//! The connection to one server. It reconnects by itself.
+//!
+//! ```text
+//!               connected                  lost
+//!   connecting ───────────▶ a session ──────────────▶ connecting: again and again, with a growing pause,
+//!                                                     while a command or a waiter needs the connection
+//! ```
+//!
+//! Commands and notifications share one connection, so a notification keeps its place among the replies. Nothing is sent
+//! twice. A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
+//! Then it fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the session ends before the reply,
+//! the command fails as [`NoReply`](ErrorKind::NoReply).
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use redis::{Cmd, PushKind, Value};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::sentinel::Sentinels;
+use crate::base::env;
+use crate::base::env::{Env, Moment};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::record::{Inbox, Micros, Notification, NotificationKind};
+use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::role::{Identity, Role};
+use crate::store::builtin::redis::connection::socket::{Push, Socket};
+use crate::store::builtin::redis::connection::transport::Transport;
+use crate::store::builtin::redis::connection::user_connection::RedisConnection;
+use crate::store::builtin::redis::connection::{dial, role, user_connection};
+use crate::store::builtin::redis::errors;
+use crate::store::builtin::redis::keys::Keys;
+use crate::store::builtin::redis::url::{Address, Config};
+use crate::store::shared::Hub;
+use crate::store::shared::net::listener::keep_listening;
+
+/// How long a command waits for a session that is not the first one.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// How long a replica may take before the master is asked.
+const REPLICA_LIMIT: Duration = Duration::from_millis(500);
+/// The shortest and the longest pause between two attempts to connect.
+const CONNECT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
+
+/// The server to connect to.
+pub(crate) enum Target {
+    /// The one in the configuration.
+    Server,
+    /// The master that the Sentinels agree on.
+    Master(Arc<Sentinels>),
+    /// A replica that the Sentinels know, or the master if no replica is fit.
+    Replica(Arc<Sentinels>),
+}
+
+/// Clones share one connection.
+#[derive(Clone)]
+pub(crate) struct ServerConnection(Arc<Inner>);
+
+struct Inner {
+    env: Env,
+    config: Config,
+    target: Arc<Target>,
+    /// The program's connection, which then gets all commands. Ours is only for notifications.
+    user: Option<Arc<dyn RedisConnection>>,
+    role_of_user: Mutex<Role>,
+    hub: Hub,
+    /// Where this store's notifications are published.
+    channel: Arc<str>,
+    /// Whether each session subscribes to `channel`.
+    subscribes: AtomicBool,
+    /// The key of a quorum node's marker; see `connection/data_loss.rs`.
+    marker: Option<String>,
+    kept_since: AtomicU64,
+    state: watch::Sender<State>,
+}
+
+struct State {
+    session: Option<Arc<Session>>,
+    /// The server's run at the last session.
+    run: Run,
+    /// Why there is no session.
+    error: Error,
+    /// The number of finished attempts to connect.
+    attempts: u64,
+    /// The background task that connects.
+    connector: Option<JoinHandle<()>>,
+    /// The pause before the next attempt.
+    pause: Duration,
+}
+
+struct Session {
+    socket: Socket,
+    identity: Identity,
+    role: Mutex<Role>,
+    opened: Moment,
+    run: Run,
+    /// The user lacked a right.
+    has_refused: AtomicBool,
+    ended: Arc<watch::Sender<bool>>,
+}
+
+impl ServerConnection {
+    /// A connection that is made when a command first needs it.
+    pub(crate) fn new(config: Config, target: Target, env: Env) -> Self {
+        Self(Arc::new(Inner::new(config, target, env)))
+    }
+
+    /// The connection of a store on one server. Notifications on `channel` go to `hub` after [`subscribe`](Self::subscribe).
+    /// Commands go to the program's connection `user`, if there is one.
+    pub(crate) fn with_inbox(
+        config: Config,
+        target: Target,
+        env: Env,
+        hub: Hub,
+        channel: Arc<str>,
+        user: Option<Arc<dyn RedisConnection>>,
+    ) -> Self {
+        // Nobody notices when the program's connection reaches another run of the server.
+        let marker = user.is_none().then(|| Keys::new(&config.prefix).marker());
+        let kept_since = AtomicU64::new(if user.is_some() { Micros::MAX } else { 0 });
+        Self(Arc::new(Inner { user, hub, channel, marker, kept_since, ..Inner::new(config, target, env) }))
+    }
+
+    /// What the server says about itself, and whether it can push notifications.
+    pub(crate) async fn identity(&self) -> Result<(Identity, bool)> {
+        if self.0.user.is_none() {
+            let session = self.session().await?;
+            return Ok((session.identity.clone(), session.socket.has_pushes));
+        }
+        Ok((self.ask_role(None).await?, !self.0.config.is_resp2))
+    }
+
+    /// The role of the server behind a session, or behind the program's connection.
+    fn role<'a>(&'a self, session: Option<&'a Session>) -> MutexGuard<'a, Role> {
+        session.map_or(&self.0.role_of_user, |session| &session.role).lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn ask_role(&self, session: Option<&Session>) -> Result<Identity> {
+        let asked = self.0.env.now();
+        let answers = self.send_on(session, &[who(session), Role::setting()]).await.map_err(errors::of_reading)?;
+        let identity = Identity::of(&answers[0]);
+        *self.role(session) = Role::new(&identity, &answers[1], asked);
+        Ok(identity)
+    }
+
+    /// Writes, and asks for the server's role; see `connection/role.rs`.
+    async fn write_checked(&self, session: Option<&Session>, commands: &[Cmd]) -> Result<Vec<Value>> {
+        // The next attempt to connect may find the new master.
+        let leave = || session.iter().for_each(|session| self.0.lost(&session.ended));
+        let was_replica = matches!(*self.role(session), Role::Replica);
+        if was_replica && self.ask_role(session).await?.is_replica {
+            leave();
+            return Ok(vec![role::refusal(); commands.len()]);
+        }
+        let asked = self.0.env.now();
+        let mut replies = self.send_on(session, &[commands, &[who(session)]].concat()).await?;
+        if !Identity::of(&replies.pop().unwrap_or_default()).is_replica {
+            if let Role::Master { since, .. } = &mut *self.role(session) {
+                *since = asked;
+            }
+            return Ok(replies);
+        }
+        *self.role(session) = Role::Replica;
+        leave();
+        if replies.iter().all(|reply| matches!(reply, Value::ServerError(_))) {
+            return Ok(replies);
+        }
+        // It may have been a master until just after the write.
+        let problem =
+            "has become a replica, so its answer does not count. Connect to its master, or use redis-sentinel://";
+        Err(Error::new(ErrorKind::NoReply, format!("Redis at {} {problem}", self.server())))
+    }
+
+    /// The session for commands; none if they go to the program's connection.
+    async fn own_session(&self) -> Result<Option<Arc<Session>>> {
+        if self.0.user.is_some() { Ok(None) } else { self.session().await.map(Some) }
+    }
+
+    async fn send_on(&self, session: Option<&Session>, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let Some(session) = session else {
+            let user = self.0.user.as_deref().expect("commands without a session are for the program's connection");
+            return Box::pin(user_connection::send(user, self.server(), commands)).await;
+        };
+        let mut replies =
+            session.socket.send(commands).await.map_err(|error| errors::no_reply(self.server(), &error))?;
+        for reply in &mut replies {
+            errors::reveal(reply);
+            // The next attempt to connect finds the new master, or logs in with the new password.
+            if matches!(reply, Value::ServerError(error) if matches!(error.code(), "READONLY" | "UNBLOCKED" | "NOAUTH"))
+            {
+                self.0.lost(&session.ended);
+            }
+        }
+        Ok(replies)
+    }
+
+    /// Connects now.
+    ///
+    /// # Errors
+    ///
+    /// Why the first attempt failed.
+    pub(crate) async fn open(&self) -> Result<()> {
+        if self.0.user.is_some() {
+            return Ok(());
+        }
+        match (self.0.connect().await, &*self.0.target) {
+            (Err(error), Target::Server) => Err(dial::explain(&self.0.config, &self.0.env, error).await),
+            (session, _) => session.map(|session| self.0.connected(session)),
+        }
+    }
+
+    /// Subscribes this and all later sessions to the store's channel. Returns at once. All waiters are woken when it is done,
+    /// as they may have missed a notification.
+    pub(crate) fn subscribe(&self) {
+        if self.0.subscribes.load(Ordering::Relaxed) || self.0.subscribes.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let session = self.0.state.borrow().session.clone();
+        match session {
+            Some(session) => self.0.subscribe(&session),
+            None => self.0.reconnect(),
+        }
+    }
+
+    /// Whether [`subscribe`](Self::subscribe) was called.
+    pub(super) fn is_subscribed(&self) -> bool {
+        self.0.subscribes.load(Ordering::Relaxed)
+    }
+
+    /// The earliest time, by the server's clock, since which it has lost nothing that it acknowledged. If asked after a reply,
+    /// it is valid for that reply.
+    pub(crate) fn kept_since(&self) -> u64 {
+        self.0.kept_since.load(Ordering::Acquire)
+    }
+
+    /// Sends commands that only read to this replica. `None`: it does not answer soon, or refuses them, so ask the master.
+    pub(crate) async fn read(&self, commands: &[Cmd]) -> Option<Vec<Value>> {
+        let answers = self.0.env.timeout(REPLICA_LIMIT, self.send(commands)).await?.ok()?;
+        let is_refused = answers.iter().any(|answer| matches!(answer, Value::ServerError(_)));
+        (!is_refused).then_some(answers)
+    }
+
+    /// Reads the marker again, and writes it if it is missing; see [`Store::mark`](crate::store::Store::mark).
+    pub(crate) async fn mark(&self, is_new: bool) -> Result<()> {
+        let Some(key) = &self.0.marker else { return Ok(()) };
+        let run = Run::of(self.server(), &self.send(&Run::questions(Some(key))).await?)?;
+        let mut run = run.after(&self.0.state.borrow().run);
+        if let Some(command) = run.mark(key, is_new) {
+            errors::check(
+                &self.0.config.server,
+                || "marking the server's data".into(),
+                self.write(&[command]).await?.remove(0),
+            )?;
+        }
+        // Under the lock of the state, as a new session may be of another run, and then counts alone.
+        let state = self.0.state.borrow();
+        if let Some(since) = run.marked_since().filter(|_| state.run.is(&run)) {
+            self.0.kept_since.store(since, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Whether commands would be sent at once and in their order, and the server has refused the user none in this session.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.0.user.is_none()
+            && self
+                .0
+                .state
+                .borrow()
+                .session
+                .as_ref()
+                .is_some_and(|session| !session.has_refused.load(Ordering::Relaxed))
+    }
+
+    /// The present session, or the next one if it comes soon.
+    async fn session(&self) -> Result<Arc<Session>> {
+        let present = self.0.state.borrow().session.clone();
+        match present {
+            Some(session) => Ok(session),
+            // In a box, so that the futures of all operations are small.
+            None => Box::pin(self.next_session()).await,
+        }
+    }
+
+    /// The next session, if it comes soon.
+    async fn next_session(&self) -> Result<Arc<Session>> {
+        let mut changes = self.0.state.subscribe();
+        let attempts = changes.borrow_and_update().attempts;
+        self.0.reconnect();
+        let attempted = changes.wait_for(|state| state.session.is_some() || state.attempts > attempts);
+        let Config { connect_timeout, response_timeout, .. } = self.0.config;
+        let limit = if attempts == 0 { connect_timeout + response_timeout } else { CONNECT_WAIT };
+        let _ = self.0.env.timeout(limit, attempted).await.map(drop);
+        let state = self.0.state.borrow();
+        state.session.clone().ok_or_else(|| state.error.clone())
+    }
+}
+
+impl Transport for ServerConnection {
+    fn server(&self) -> &str {
+        &self.0.config.server
+    }
+
+    async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        self.send_on(self.own_session().await?.as_deref(), commands).await
+    }
+
+    async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let session = self.own_session().await?;
+        let session = session.as_deref();
+        let role = *self.role(session);
+        let is_due = match role {
+            Role::Master { since, period } => self.0.env.now() - since >= period,
+            Role::Replica => true,
+            Role::Unchecked => false,
+        };
+        let replies = match is_due {
+            true => Box::pin(self.write_checked(session, commands)).await?,
+            false => self.send_on(session, commands).await?,
+        };
+        if let Some(session) = session.filter(|_| replies.iter().any(|reply| errors::has_code(reply, "NOPERM"))) {
+            session.has_refused.store(true, Ordering::Relaxed);
+        }
+        Ok(replies)
+    }
+}
+
+/// The question for the server's [`Identity`]. Redis 6.0 needs the protocol, but on the program's connection that could change it.
+fn who(session: Option<&Session>) -> Cmd {
+    match session {
+        Some(session) if session.socket.has_pushes => redis::cmd("HELLO").arg(3).take(),
+        Some(_) => redis::cmd("INFO"),
+        None => redis::cmd("HELLO"),
+    }
+}
+
+impl Inner {
+    fn new(config: Config, target: Target, env: Env) -> Self {
+        let state = State {
+            session: None,
+            run: Run::default(),
+            error: unavailable(&config, "not connected yet"),
+            attempts: 0,
+            connector: None,
+            pause: Duration::ZERO,
+        };
+        Self {
+            env,
+            config,
+            target: target.into(),
+            user: None,
+            role_of_user: Mutex::new(Role::Unchecked),
+            hub: Hub::new(),
+            channel: "".into(),
+            subscribes: AtomicBool::new(false),
+            marker: None,
+            kept_since: AtomicU64::new(0),
+            state: watch::Sender::new(state),
+        }
+    }
+
+    async fn connect(self: &Arc<Self>) -> Result<Session> {
+        let ended = Arc::new(watch::Sender::new(false));
+        let (inner, its_end) = (Arc::downgrade(self), ended.clone());
+        let on_push = move |push: Option<Push>| match (inner.upgrade(), push) {
+            (Some(inner), Some(push)) => inner.received(&push),
+            (Some(inner), None) => inner.lost(&its_end),
+            (None, _) => {}
+        };
+        let address = self.target.address().await?;
+        let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
+        let asked = self.env.now();
+        let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
+        let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
+        let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
+        let run = Run::of(&config.server, &answers[1..])?;
+        let role = Mutex::new(Role::new(&identity, &answers[0], asked));
+        if let Some(address) = address {
+            self.target.check_role(&self.config, &address, &identity)?;
+            self.watch_for_failover(address, &ended);
+        }
+        Ok(Session { socket, identity, role, opened: self.env.now(), run, has_refused: false.into(), ended })
+    }
+
+    /// Ends the session when the Sentinels name another server.
+    fn watch_for_failover(self: &Arc<Self>, address: Address, ended: &Arc<watch::Sender<bool>>) {
+        let (target, mut has_ended) = (self.target.clone(), ended.subscribe());
+        let (inner, ended) = (Arc::downgrade(self), Arc::downgrade(ended));
+        env::spawn(async move {
+            tokio::select! {
+                () = target.moved(&address) => {}
+                _ = has_ended.wait_for(|ended| *ended) => return,
+            }
+            if let Some((inner, ended)) = inner.upgrade().zip(ended.upgrade()) {
+                tracing::info!(server = %inner.config.server, from = %address, "the master has moved");
+                inner.lost(&ended);
+            }
+        });
+    }
+
+    fn received(&self, push: &Push) {
+        if let (PushKind::Message, [_channel, Value::BulkString(text)]) = (&push.0, &push.1[..])
+            && let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from(""))
+        {
+            match notification.kind {
+                // The replicas may not have the grant yet. The waiter asks again, and that reply waits for them.
+                NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
+                _ => self.hub.deliver(&notification),
+            }
+        }
+    }
+
+    fn connected(self: &Arc<Self>, session: Session) {
+        let session = Arc::new(session);
+        self.state.send_modify(|state| {
+            state.run = session.run.clone().after(&state.run);
+            self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
+            state.session = Some(session.clone());
+            state.attempts += 1;
+            state.connector = None;
+        });
+        if self.subscribes.load(Ordering::Acquire) {
+            self.subscribe(&session);
+        }
+        // It may have ended before it was the present one.
+        if *session.ended.borrow() {
+            self.lost(&session.ended);
+        }
+    }
+
+    /// Ends a session. If it is the present one, starts to connect again.
+    fn lost(self: &Arc<Self>, ended: &Arc<watch::Sender<bool>>) {
+        ended.send_replace(true);
+        let was_present = self.state.send_if_modified(|state| {
+            let Some(session) = state.session.take_if(|session| Arc::ptr_eq(&session.ended, ended)) else {
+                return false;
+            };
+            session.socket.close();
+            // The next attempt follows at once, unless the session was lost at once, too.
+            let was_short = self.env.now() - session.opened < Duration::from_secs(1);
+            state.pause = if was_short { longer(state.pause) } else { Duration::ZERO };
+            state.error = unavailable(&self.config, "the connection was lost");
+            true
+        });
+        if was_present {
+            self.reconnect();
+        }
+    }
+
+    /// Connects in the background, unless that is under way. If the task's runtime ended, this starts another task.
+    fn reconnect(self: &Arc<Self>) {
+        self.state.send_if_modified(|state| {
+            if state.session.is_none() && state.connector.as_ref().is_none_or(JoinHandle::is_finished) {
+                state.connector = env::spawn(connect_while_needed(Arc::downgrade(self)));
+            }
+            false
+        });
+    }
+
+    /// Subscribes a session to the store's channel. If the server refuses, waiters poll, and the subscription is tried again
+    /// while the session lasts, as somebody may grant the right.
+    fn subscribe(&self, session: &Arc<Session>) {
+        if !session.socket.has_pushes {
+            return;
+        }
+        let (mut ended, session) = (session.ended.subscribe(), Arc::downgrade(session));
+        let (server, channel, mut is_first) = (self.config.server.clone(), self.channel.clone(), true);
+        let listening = keep_listening(self.env.clone(), self.hub.clone(), move |listener| {
+            let (session, server, is_first) = (session.upgrade(), server.clone(), std::mem::take(&mut is_first));
+            let command = redis::cmd("SUBSCRIBE").arg(&*channel).take();
+            async move {
+                let Some(session) = session else { return Ok(()) };
+                let refusal =
+                    session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&server, &error))?;
+                // The session has to end with the store.
+                drop(session);
+                if refusal.is_none() || is_first {
+                    listener.began();
+                }
+                let Some(Value::ServerError(error)) = refusal else { return std::future::pending().await };
+                let error = errors::refused(&server, "subscribing", &error);
+                if is_first {
+                    tracing::warn!(%error, "no notifications of grants: waiters poll instead");
+                }
+                Err(error)
+            }
+        });
+        // It is sent at once, because the present runtime may end soon.
+        env::start(async move {
+            tokio::select! {
+                biased;
+                _ = ended.wait_for(|ended| *ended) => {}
+                () = listening => {}
+            }
+        });
+    }
+}
+
+async fn connect_while_needed(connection: Weak<Inner>) {
+    let mut is_first = true;
+    while let Some(inner) = connection.upgrade() {
+        let (env, pause) = (inner.env.clone(), inner.state.borrow().pause);
+        drop(inner);
+        env.sleep(env.jitter(pause)).await;
+        let Some(inner) = connection.upgrade() else { return };
+        let is_unneeded = inner.state.send_if_modified(|state| {
+            // Each waiting command has a receiver of the state. Waiters in the hub need notifications. If commands go to the program's
+            // connection, no later command would connect again.
+            let is_for_notifications = inner.user.is_some() && inner.subscribes.load(Ordering::Relaxed);
+            let is_awaited = inner.state.receiver_count() > 0 || !inner.hub.is_empty() || is_for_notifications;
+            let is_unneeded = !is_first && !is_awaited;
+            if is_unneeded {
+                state.connector = None;
+            }
+            is_unneeded
+        });
+        if is_unneeded {
+            return;
+        }
+        is_first = false;
+        match inner.connect().await {
+            Ok(session) => return inner.connected(session),
+            Err(error) => inner.state.send_modify(|state| {
+                (state.error, state.pause) = (error, longer(state.pause));
+                state.attempts += 1;
+            }),
+        }
+    }
+}
+
+impl Target {
+    /// The address of the server to connect to now, if the Sentinels name it.
+    async fn address(&self) -> Result<Option<Address>> {
+        match self {
+            Self::Server => Ok(None),
+            Self::Master(sentinels) => sentinels.master().await.map(Some),
+            Self::Replica(sentinels) => sentinels.reader().await.map(Some),
+        }
+    }
+
+    /// Checks that a master considers itself one. During a failover the Sentinels may know of it earlier or later.
+    fn check_role(&self, config: &Config, address: &Address, identity: &Identity) -> Result<()> {
+        if matches!(self, Self::Replica(_)) || !identity.is_replica {
+            return Ok(());
+        }
+        let message =
+            format!("the Sentinels name {address} as master, but it is a replica. A failover is under way: try again");
+        Err(unavailable(config, &message))
+    }
+
+    /// Completes when the Sentinels no longer name this server.
+    async fn moved(&self, from: &Address) {
+        match self {
+            Self::Server => std::future::pending().await,
+            Self::Master(sentinels) => sentinels.master_moved(from).await,
+            Self::Replica(sentinels) => sentinels.reader_moved(from).await,
+        }
+    }
+}
+
+fn unavailable(config: &Config, why: &str) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("Redis at {}: {why}", config.server))
+}
+
+fn longer(pause: Duration) -> Duration {
+    (2 * pause).clamp(CONNECT_PAUSE.0, CONNECT_PAUSE.1)
+}

@@ -1,0 +1,44 @@
+//! The driver of SQLite.
+
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
+#[cfg(all(feature = "sqlite", feature = "internals"))]
+use crate::store::builtin::layout::Layout;
+use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+
+pub(in crate::store::builtin) const DRIVER: Driver = Driver {
+    kind: "sqlite",
+    urls: &[Family {
+        names: &["sqlite"],
+        tls_names: &[],
+        example: "path",
+        dialect: Dialect {
+            target: Target::File,
+            login_end: LoginEnd::LastBeforeBoth,
+            user_may_be_password: false,
+            allows_at_in_path: true,
+            reserves_hash: false,
+            refuses_space_at_end: true,
+            ignores_library: false,
+        },
+        replicas: Replicas::None,
+    }],
+    properties: Properties {
+        has_queue: true,
+        // The file's clock ignores it when the wall clock is set.
+        wall_clock: WallClock::None,
+        max_passes: None,
+        verifies_transactions: false,
+        instead_of_commits: CHECK_THE_FENCE,
+    },
+    code: CODE,
+};
+
+#[cfg(feature = "sqlite")]
+const CODE: Result<Code, &str> = Ok(Code {
+    open: |url| Box::pin(async { Ok(std::sync::Arc::new(super::Sqlite::connect(url).await?) as _) }),
+    check: |url| super::Options::parse(url).map(drop),
+    #[cfg(feature = "internals")]
+    layout: |url| Ok(Layout::File(super::Options::parse(url)?.path)),
+});
+#[cfg(not(feature = "sqlite"))]
+const CODE: Result<Code, &str> = Err("sqlite");

@@ -1,0 +1,44 @@
+//! What the errors of SQLite mean, and what to do about each.
+
+use std::path::Path;
+
+use rusqlite::ErrorCode;
+
+use super::place::why_denied;
+use crate::base::error::{Error, ErrorKind};
+
+/// SQLite returns `PROTOCOL` when very many processes open the file at once.
+pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
+    use ErrorCode::{DatabaseBusy, DatabaseLocked, FileLockingProtocolFailed};
+    matches!(error.sqlite_error_code(), Some(DatabaseBusy | DatabaseLocked | FileLockingProtocolFailed))
+}
+
+pub(super) fn missing(path: &Path) -> Error {
+    Error::new(ErrorKind::Missing, format!("there is no store yet at {}", path.display()))
+}
+
+/// Explains an error of SQLite.
+#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
+    use ErrorCode::{CannotOpen, DatabaseCorrupt, DiskFull, NotADatabase, PermissionDenied, ReadOnly, SystemIoFailure};
+    let (kind, problem) = match error.sqlite_error_code() {
+        _ if is_busy(&error) => (
+            ErrorKind::Unavailable,
+            "was kept locked by another process. End its transaction (fuser shows the process), or set a longer busy_timeout",
+        ),
+        Some(ReadOnly | PermissionDenied | CannotOpen) => {
+            let message = format!("{} cannot be written: {}", path.display(), why_denied(path));
+            return Error::with_source(ErrorKind::Denied, message, error);
+        }
+        // A disk without room for the shared memory is a failure of the system.
+        Some(DiskFull | SystemIoFailure) => (ErrorKind::Unavailable, "cannot be written: its disk is full or fails"),
+        Some(NotADatabase) => {
+            (ErrorKind::Foreign, "is no SQLite database, or its header is damaged. It was left alone. Use another file")
+        }
+        Some(DatabaseCorrupt) => {
+            (ErrorKind::Corrupt, "is damaged. It was left alone. Stop all processes that use it, and move it away")
+        }
+        _ => (ErrorKind::Corrupt, "has lost some of its contents"),
+    };
+    Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error)
+}

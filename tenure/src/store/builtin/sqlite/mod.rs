@@ -1,0 +1,242 @@
+//! Records in a SQLite file, for the processes of one machine.
+//!
+//! ```text
+//!   tasks ──operations──▶ worker.rs, on one thread ──one transaction for many operations──▶ file.rs
+//!     ▲                       │
+//!     └───────answers─────────┴──notifications──▶ notifications.rs of other processes
+//! ```
+//!
+//! SQLite blocks, so all tasks send their operations to this thread. `batch.rs` applies them to a record, `clock.rs`
+//! has the time, `format.rs` has the tables, and `place.rs` creates the file.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak, mpsc};
+
+use async_trait::async_trait;
+use tokio::sync::oneshot;
+
+use self::clock::Clock;
+use self::file::File;
+use self::format::Format;
+use self::notifications::{Receiver, send};
+use self::url::Options;
+use self::worker::{Request, Worker};
+use crate::base::env::spawn_thread;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::record::{Inbox, Notification, Op, Reply, RequestId};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+
+mod batch;
+mod clock;
+pub(super) mod driver;
+mod errors;
+mod file;
+mod format;
+mod legacy;
+mod notes;
+mod notifications;
+mod place;
+mod url;
+mod worker;
+
+/// A store in a SQLite file, `sqlite:path`, for the processes of one machine.
+///
+/// | URL | file |
+/// | --- | --- |
+/// | `sqlite:locks.db` | in the current folder |
+/// | `sqlite:/run/app/locks.db`, `sqlite:///run/app/locks.db` | an absolute path; `%20` is a space |
+///
+/// | option | |
+/// | --- | --- |
+/// | `?busy_timeout=1500ms` | how long an operation waits for transactions of other processes |
+/// | `?synchronous=normal` | or `full`: the store answers when the transaction is on the disk |
+/// | `?create=true` | creates a missing file; `false`: does not; `all`: creates its folders too |
+///
+/// Only this user can use a new file (mode 0600). Its group can use it as well (0660) if the umask lets the group write, or if the
+/// folder has the set-group-ID bit and its group may write to it. Anybody who can read the file can release the locks in it.
+/// If root creates the file or its folders in the folder of another user, they belong to that user.
+///
+/// # Limits
+///
+/// * All processes must run on one machine, and the file must be on a local disk.
+/// * All processes must use the same path. A file with several hard links, or one that is mounted by itself into a container, is
+///   refused. Mount its folder instead.
+/// * Do not remove or replace the file while it is in use, nor the files beside it that end in `-wal` and `-shm`. Otherwise each
+///   operation fails with [`ErrorKind::Foreign`].
+/// * With `synchronous=normal`, locks survive `kill -9`, but a power cut or a crash of the system may lose the last operations. The
+///   processes that held the locks are gone as well, and fences still rise. Use `full` if something outside of the machine relies
+///   on the locks.
+/// * The holders and waiters of a lock, multiplied by the number of their clients, can be 1,000,000 at most. Further requests fail
+///   with [`ErrorKind::Overloaded`].
+/// * On Linux, setting the wall clock has no effect. On other systems the store uses the wall clock, and has no notifications.
+/// * Containers with separate networks do not receive each other's notifications. Their waiters ask from time to time.
+///
+/// Clones share one connection and one thread.
+#[derive(Clone)]
+pub struct Sqlite(Arc<Inner>);
+
+struct Inner {
+    path: PathBuf,
+    is_durable: bool,
+    format: Format,
+    hub: Hub,
+    /// `None` on systems without such notifications.
+    receiver: Option<Receiver>,
+    requests: mpsc::Sender<Request>,
+    jobs: mpsc::Sender<Job>,
+}
+
+/// Something to do on the store's thread.
+type Job = Box<dyn FnOnce(&Worker) + Send>;
+
+impl Sqlite {
+    /// The store in the file at `path`, which is created if it is missing.
+    ///
+    /// This blocks the thread, usually for a millisecond, and up to the busy timeout if others keep the file locked.
+    ///
+    /// # Errors
+    ///
+    /// * [`ErrorKind::Denied`] if this user may not write to the file or its folder;
+    /// * [`ErrorKind::Missing`] if there is no such folder;
+    /// * [`ErrorKind::Foreign`] if the file is something else, or of a later version;
+    /// * [`ErrorKind::Corrupt`] if it is damaged;
+    /// * [`ErrorKind::Unsupported`] if it has several hard links or is a mount point;
+    /// * [`ErrorKind::Unavailable`] if others kept it locked, or the disk is full;
+    /// * [`ErrorKind::Invalid`] if no file can have that path.
+    ///
+    /// ```
+    /// # fn main() -> tenure::Result<()> {
+    /// # let folder = tempfile::tempdir().unwrap();
+    /// # let path = folder.path().join("locks.db");
+    /// let store = tenure::store::Sqlite::open(path)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
+        Self::with(&Options::new(path.as_ref())?)
+    }
+
+    /// The store at a URL, `sqlite:path?option=value`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`open`](Self::open), [`ErrorKind::Invalid`] for an invalid URL, and [`ErrorKind::Missing`] if the file is missing
+    /// and must not be created.
+    ///
+    /// # Cancel safety
+    ///
+    /// The file may be created although the future was dropped.
+    pub async fn connect(url: &str) -> Result<Self> {
+        let options = Options::parse(url)?;
+        let path = options.path.clone();
+        let (reply_to, opened) = oneshot::channel();
+        spawn("tenure-open", &path, move || drop(reply_to.send(Self::with(&options))))?;
+        opened.await.map_err(|_| ended(&path))?
+    }
+
+    fn with(options: &Options) -> Result<Self> {
+        let file = File::open(options)?;
+        let (clock, hub, format) = (Clock::of(&file)?, Hub::new(), file.format);
+        let receiver = Receiver::new(hub.clone()).ok();
+        let inbox = receiver.as_ref().map_or_else(|| Inbox::from(""), |receiver| receiver.name.clone());
+        let ((requests, arrived), (jobs, queue)) = (mpsc::channel(), mpsc::channel::<Job>());
+        let worker = Worker { file, clock, hub: hub.clone(), inbox, requests: arrived };
+        let (path, is_durable) = (options.path.clone(), options.is_durable);
+        spawn("tenure-sqlite", &path, move || queue.into_iter().for_each(|job| job(&worker)))?;
+        Ok(Self(Arc::new(Inner { path, is_durable, format, hub, receiver, requests, jobs })))
+    }
+
+    /// Runs `work` on the store's thread.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Worker) -> Result<T> + Send + 'static) -> Result<T> {
+        let (reply_to, answer) = oneshot::channel();
+        // If the thread has ended, there is no answer either.
+        let _ = self.0.jobs.send(Box::new(move |worker| drop(reply_to.send(work(worker)))));
+        answer.await.map_err(|_| ended(&self.0.path))?
+    }
+}
+
+fn spawn(name: &str, path: &Path, run: impl FnOnce() + Send + 'static) -> Result<()> {
+    spawn_thread(name, run).map_err(|error| {
+        let message = format!("the operating system refused a thread for {}: {error}", path.display());
+        Error::with_source(ErrorKind::Unavailable, message, error)
+    })
+}
+
+fn ended(path: &Path) -> Error {
+    Error::new(ErrorKind::NoReply, format!("the thread for {} has ended", path.display()))
+}
+
+// For the journal of `tenure-transactions`.
+#[cfg(feature = "internals")]
+pub use self::errors::explain as sqlite_explain;
+#[cfg(feature = "internals")]
+pub use self::place::create as sqlite_create;
+
+/// The file of a `sqlite:` URL, by its absolute path, its `busy_timeout`, and whether it may be created.
+///
+/// # Errors
+///
+/// [`ErrorKind::Invalid`] for an invalid URL.
+#[cfg(feature = "internals")]
+pub fn sqlite_options(url: &str) -> Result<(PathBuf, std::time::Duration, bool)> {
+    Options::parse(url).map(|options| (options.path, options.busy_timeout, options.create != url::Create::Nothing))
+}
+
+impl fmt::Debug for Sqlite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sqlite").field("path", &self.0.path).field("hub", &self.0.hub).finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Store for Sqlite {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let (reply_to, answer) = oneshot::channel();
+        let _ = self.0.requests.send(Request { key: key.clone(), op: op.clone(), reply_to });
+        let _ = self.0.jobs.send(Box::new(Worker::apply));
+        answer.await.map_err(|_| ended(&self.0.path))?
+    }
+
+    fn watch(&self, _key: &Key, id: RequestId) -> Watch {
+        self.0.hub.watch(id)
+    }
+
+    fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
+        self.0.hub.listen(holders);
+        // Processes that need the first format do not notify holders.
+        self.0.receiver.is_some() && self.0.format == Format::Second
+    }
+
+    async fn notify(&self, _key: &Key, notification: Notification) {
+        send(vec![notification]);
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        let key = key.clone();
+        self.run(move |worker| worker.read(&[key])?.swap_remove(0)).await
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let all = keys.to_vec();
+        self.run(move |worker| worker.read(&all)).await.unwrap_or_else(|error| vec![Err(error); keys.len()])
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.run(|worker| worker.file.check_in_place()).await
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        self.run(|worker| worker.scan()).await
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let notifications = self.0.receiver.is_some();
+        Capabilities { notifications, durable: self.0.is_durable, ..Capabilities::new("sqlite") }
+    }
+}

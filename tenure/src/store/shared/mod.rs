@@ -1,0 +1,25 @@
+//! The trait `Store`, and the parts from which stores are made. No code here chooses by the kind of store.
+//!
+//! | | |
+//! | --- | --- |
+//! | `contract.rs` | the trait, and what a store promises |
+//! | `notes.rs`, `commit.rs` | optional parts of a store: notes for jobs, and commits that check a lock |
+//! | `notifications.rs` | how a notification finds its waiter or holder in this process |
+//! | `scheme.rs`, `url.rs` | how a store describes its URLs, and the parser that follows the description |
+//! | `net/` | connecting, TLS and passwords |
+
+pub(super) mod commit;
+mod contract;
+#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
+pub(super) mod net;
+mod notes;
+pub(super) mod notifications;
+pub(super) mod scheme;
+pub(crate) mod url;
+
+pub use commit::{Commit, CommitHold, CommitStep, CommitStore, Verdict};
+pub use contract::{Capabilities, Snapshot, Store};
+#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
+pub use net::password::Password;
+pub use notes::{Note, NoteStore};
+pub use notifications::{HoldListener, Hub, Wakeup, Watch};

@@ -1,0 +1,76 @@
+//! The loop that keeps a connection for notifications open.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crate::base::backoff::Backoff;
+use crate::base::env::{Env, Moment};
+use crate::base::error::Result;
+use crate::record::Notification;
+use crate::store::shared::Hub;
+
+/// A connection that has listened for so long ends a row of failures. A server that accepts and hangs up at once does not.
+const STABLE: Duration = Duration::from_millis(500);
+
+/// Where one connection reports what it hears.
+#[derive(Clone)]
+pub(crate) struct Listener {
+    env: Env,
+    hub: Hub,
+    since: Arc<OnceLock<Moment>>,
+}
+
+impl Listener {
+    /// The server has confirmed the subscription. All waiters ask again, because they may have missed a notification.
+    pub(crate) fn began(&self) {
+        let _ = self.since.set(self.env.now());
+        self.hub.wake_all();
+    }
+
+    /// Delivers the text of a notification, and ignores any other text.
+    pub(crate) fn deliver(&self, text: &str) {
+        if let Some(notification) = Notification::parse(text, "".into()) {
+            self.hub.deliver(&notification);
+        }
+    }
+}
+
+/// Calls `listen`, which connects and listens until its connection ends, again and again. Drop the future to end it.
+pub(crate) async fn keep_listening<F>(env: Env, hub: Hub, mut listen: impl FnMut(Listener) -> F)
+where
+    F: Future<Output = Result<()>>,
+{
+    let mut backoff = Backoff::default();
+    loop {
+        let since = Arc::new(OnceLock::new());
+        if let Err(error) = listen(Listener { env: env.clone(), hub: hub.clone(), since: since.clone() }).await {
+            tracing::debug!(%error, "no notifications for a while");
+        }
+        if since.get().is_some_and(|since| env.now() - *since >= STABLE) {
+            backoff = Backoff::default();
+        }
+        env.sleep(backoff.failed(&env)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_that_lasted_resets_the_backoff() {
+        let (env, mut starts) = (&Env::simulated(1), Vec::new());
+        let listen = |listener: Listener| {
+            starts.push(env.now());
+            let lasts = if starts.len() == 10 { STABLE } else { Duration::ZERO };
+            listener.began();
+            async move {
+                env.sleep(lasts).await;
+                Ok(())
+            }
+        };
+        env.timeout(Duration::from_secs(10), keep_listening(env.clone(), Hub::new(), listen)).await;
+        assert!(starts[9] - starts[8] >= Duration::from_millis(500), "{starts:?}");
+        assert!(starts[10] - starts[9] < STABLE + Duration::from_millis(20), "{starts:?}");
+    }
+}

@@ -1,0 +1,255 @@
+//! Notifications: how a grant finds the task that waits for it, and how a holder learns that its lock was taken away.
+//!
+//! ```text
+//!   another process's release ──▶ store ──▶ this process's inbox ──▶ Hub ──▶ the Watch of that request
+//! ```
+//!
+//! Notifications are best effort: they may be lost, late or spurious. A client that waits also asks from time to time.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::{Arc, PoisonError, Weak};
+use std::task::{Context, Poll};
+
+use crate::base::sync::atomic::{AtomicU64, Ordering};
+use crate::base::sync::{AtomicWaker, Mutex, MutexGuard};
+use crate::record::{Notification, NotificationKind, RequestId};
+
+/// What a [`Watch`] reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wakeup {
+    /// The request was probably granted under this fence. Only the store's reply to a further request makes that certain.
+    Granted(u64),
+    /// Something may have changed: ask the store.
+    Changed,
+}
+
+/// Learns what others do with a lock that this process holds. See [`Store::listen`](crate::store::Store::listen).
+pub trait HoldListener: Send + Sync {
+    /// The lock of this request may have been taken away: ask the store. Ignore requests that hold nothing here, and return at
+    /// once. `by` says who took it, if that is known. Anybody who can reach the store may have written it.
+    fn broken(&self, id: RequestId, by: &str);
+
+    /// Somebody else asks for the lock of this request.
+    fn wanted(&self, id: RequestId);
+}
+
+/// Delivers the notifications of one store to the tasks of this process. Clones share it.
+#[derive(Clone, Default)]
+pub struct Hub(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    waiting: Mutex<Waiting>,
+    listeners: Mutex<Vec<Weak<dyn HoldListener>>>,
+}
+
+/// By request and by the address of the slot, because several tasks may watch one request. All attempts at a request in a quorum
+/// count as one.
+type Waiting = BTreeMap<(RequestId, usize), Arc<Slot>>;
+
+/// What a watch has not reported yet: the fence of a grant, [`CHANGED`] or [`NOTHING`].
+#[derive(Debug, Default)]
+struct Slot {
+    unread: AtomicU64,
+    waker: AtomicWaker,
+}
+
+const NOTHING: u64 = 0;
+/// Fences are below 2^53.
+const CHANGED: u64 = u64::MAX;
+
+impl Hub {
+    /// A hub without watches.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Watches for notifications to a request, until the watch is dropped.
+    pub fn watch(&self, id: RequestId) -> Watch {
+        let (id, slot) = (id.without_attempt(), Arc::<Slot>::default());
+        self.waiting().insert((id, Arc::as_ptr(&slot).addr()), slot.clone());
+        Watch(Source::Hub(Registration { id, hub: self.clone(), slot }))
+    }
+
+    /// Tells the listener from now on of locks that were taken away, as long as it lives.
+    pub fn listen(&self, listener: Weak<dyn HoldListener>) {
+        let mut listeners = self.listeners();
+        listeners.retain(|listener| listener.strong_count() > 0);
+        listeners.push(listener);
+    }
+
+    /// A listener that passes on to all listeners of this hub, also to later ones. A store over other stores gives it to them.
+    pub(crate) fn relay(&self) -> Weak<dyn HoldListener> {
+        let shared: Weak<Shared> = Arc::downgrade(&self.0);
+        shared
+    }
+
+    /// Delivers a notification: that of a grant to those who watch the request, others to the hold listeners.
+    pub fn deliver(&self, notification: &Notification) {
+        match &notification.kind {
+            NotificationKind::Granted(fence) => {
+                for slot in slots(&self.waiting(), notification.id) {
+                    // This uses `swap` as all other writes to `unread` do. With a plain `store`, loom would let their
+                    // `swap` read an older value, and the model would lose the notification.
+                    slot.unread.swap(*fence, Ordering::AcqRel);
+                    slot.waker.wake();
+                }
+            }
+            NotificationKind::Broken(by) => self.0.broken(notification.id, by),
+            NotificationKind::Wanted => self.0.wanted(notification.id),
+        }
+    }
+
+    /// Reports [`Wakeup::Changed`] to those who watch a request: a notification may have been lost.
+    pub fn wake(&self, id: RequestId) {
+        slots(&self.waiting(), id).for_each(Slot::wake);
+    }
+
+    /// The same for all requests.
+    pub fn wake_all(&self) {
+        self.waiting().values().for_each(|slot| slot.wake());
+    }
+
+    /// Whether anybody watches that request.
+    pub fn is_waiting(&self, id: RequestId) -> bool {
+        slots(&self.waiting(), id).next().is_some()
+    }
+
+    /// Whether nobody watches any request.
+    pub fn is_empty(&self) -> bool {
+        self.waiting().is_empty()
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn listeners(&self) -> MutexGuard<'_, Vec<Weak<dyn HoldListener>>> {
+        self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Shared {
+    fn each_listener(&self, tell: impl Fn(&dyn HoldListener)) {
+        let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        listeners.iter().filter_map(Weak::upgrade).for_each(|listener| tell(&*listener));
+    }
+}
+
+impl HoldListener for Shared {
+    fn broken(&self, id: RequestId, by: &str) {
+        self.each_listener(|listener| listener.broken(id, by));
+    }
+
+    fn wanted(&self, id: RequestId) {
+        self.each_listener(|listener| listener.wanted(id));
+    }
+}
+
+fn slots(waiting: &Waiting, id: RequestId) -> impl Iterator<Item = &Slot> {
+    let id = id.without_attempt();
+    waiting.range((id, 0)..=(id, usize::MAX)).map(|(_, slot)| &**slot)
+}
+
+impl fmt::Debug for Hub {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hub").field("waiting", &self.waiting().len()).finish()
+    }
+}
+
+/// Reports the notifications to one request. Create it before you send the request, so that it misses none.
+#[derive(Debug)]
+pub struct Watch(Source);
+
+#[derive(Debug)]
+enum Source {
+    Hub(Registration),
+    /// Several stores that decide together. A grant at one of them decides nothing, so it is reported as a change. Its fence is
+    /// kept for the next request.
+    Stores(Arc<Watches>, Arc<AtomicU64>),
+}
+
+/// The watches of one request at several stores, by the number of the store. Stores can be added while the request waits.
+#[derive(Debug, Default)]
+pub(crate) struct Watches {
+    by_store: Mutex<BTreeMap<usize, Watch>>,
+    waker: AtomicWaker,
+}
+
+impl Watches {
+    /// Watches at that store too, if it does not yet.
+    pub(crate) fn add(&self, store: usize, watch: impl FnOnce() -> Watch) {
+        if let Entry::Vacant(entry) = self.by_store.lock().unwrap_or_else(PoisonError::into_inner).entry(store) {
+            entry.insert(watch());
+            self.waker.wake();
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Registration {
+    id: RequestId,
+    hub: Hub,
+    slot: Arc<Slot>,
+}
+
+impl Watch {
+    /// The next notification. Set a timer as well, because notifications may be lost.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is lost when the future is dropped.
+    pub async fn next(&mut self) -> Wakeup {
+        poll_fn(|context| self.poll_next(context)).await
+    }
+
+    /// Watches at several stores that decide together. `fence` gets the fence of the latest grant.
+    pub(crate) fn at_all(watches: Arc<Watches>, fence: Arc<AtomicU64>) -> Self {
+        Self(Source::Stores(watches, fence))
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Wakeup> {
+        match &mut self.0 {
+            Source::Hub(registration) => registration.slot.poll(context),
+            Source::Stores(watches, fence) => {
+                watches.waker.register(context.waker());
+                let mut watches = watches.by_store.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut notifications = watches.values_mut().map(|watch| watch.poll_next(context));
+                let Some(Poll::Ready(notification)) = notifications.find(Poll::is_ready) else { return Poll::Pending };
+                if let Wakeup::Granted(granted) = notification {
+                    fence.store(granted, Ordering::Release);
+                }
+                Poll::Ready(Wakeup::Changed)
+            }
+        }
+    }
+}
+
+impl Slot {
+    fn wake(&self) {
+        // A grant that was not reported yet says more.
+        let _ = self.unread.compare_exchange(NOTHING, CHANGED, Ordering::AcqRel, Ordering::Relaxed);
+        self.waker.wake();
+    }
+
+    fn poll(&self, context: &mut Context<'_>) -> Poll<Wakeup> {
+        self.waker.register(context.waker());
+        match self.unread.swap(NOTHING, Ordering::AcqRel) {
+            NOTHING => Poll::Pending,
+            CHANGED => Poll::Ready(Wakeup::Changed),
+            fence => Poll::Ready(Wakeup::Granted(fence)),
+        }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.hub.waiting().remove(&(self.id, Arc::as_ptr(&self.slot).addr()));
+    }
+}
+
+#[cfg(all(test, loom))]
+#[path = "../../loom/notification.rs"]
+mod model;

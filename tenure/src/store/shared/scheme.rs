@@ -1,0 +1,96 @@
+//! How a store describes its URLs. The description has no defaults, so each store has to answer each question.
+
+/// The schemes that mean the same form of URL, such as `redis`, `rediss` and `valkey`.
+#[derive(Debug)]
+pub(crate) struct Family {
+    /// The schemes without TLS. The first one names the family.
+    pub(crate) names: &'static [&'static str],
+    /// The schemes with TLS.
+    pub(crate) tls_names: &'static [&'static str],
+    /// The text after the colon in an example.
+    pub(crate) example: &'static str,
+    pub(crate) dialect: Dialect,
+    #[cfg_attr(not(feature = "redis"), expect(dead_code, reason = "the URL of a quorum needs that feature"))]
+    pub(crate) replicas: Replicas,
+}
+
+/// How a URL is read. Each store follows its own tools in this, so that users can give both the same URL.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Dialect {
+    pub(crate) target: Target,
+    pub(crate) login_end: LoginEnd,
+    /// The word in `scheme://word@host` may be a password, so it is never shown.
+    #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "only the command shows URLs"))]
+    pub(crate) user_may_be_password: bool,
+    /// The path may contain an `@` if the URL has a login.
+    pub(crate) allows_at_in_path: bool,
+    /// A `#` only ever begins `#insecure`. Otherwise it is a character like others, and `#insecure` needs TLS.
+    pub(crate) reserves_hash: bool,
+    /// A space at the end is an error, because it would silently lead to other locks.
+    pub(crate) refuses_space_at_end: bool,
+    /// The scheme may name a client library after a `+`, which is ignored.
+    pub(crate) ignores_library: bool,
+}
+
+/// What follows the scheme's colon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Target {
+    /// Hosts after `//`. Text without the slashes may be a login, so it is never shown.
+    Hosts,
+    /// The absolute path of a socket, with or without `//` before it.
+    Socket,
+    /// The path of a file, even if it begins with `//`. The URL has no login.
+    File,
+}
+
+/// Which `@` ends the login.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LoginEnd {
+    /// The first one before the path. A password may contain a `?`.
+    FirstBeforePath,
+    /// The last one before the options. A password may contain a `/`.
+    LastBeforeOptions,
+    /// The last one before the path and the options.
+    LastBeforeBoth,
+}
+
+/// How a quorum finds a replica of a node that has such a URL.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Replicas {
+    /// It finds none.
+    None,
+    /// The store finds one itself if its URL has the option `read=replica`.
+    ByOption,
+    /// The quorum asks the server with `INFO replication`.
+    ByInfo,
+}
+
+/// The scheme of one URL.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scheme {
+    /// In lower case.
+    pub(crate) name: &'static str,
+    pub(crate) is_tls: bool,
+    pub(crate) family: &'static Family,
+}
+
+impl Family {
+    /// The scheme of this family that `given` names, in any case of letters.
+    pub(crate) fn find(&'static self, given: &str) -> Option<Scheme> {
+        let given = match given.split_once('+') {
+            Some((name, _)) if self.dialect.ignores_library && name.starts_with(self.name()) => name,
+            _ => given,
+        };
+        let name = self.names.iter().chain(self.tls_names).find(|name| name.eq_ignore_ascii_case(given))?;
+        Some(Scheme { name, is_tls: self.tls_names.contains(name), family: self })
+    }
+
+    pub(crate) fn name(&self) -> &'static str {
+        self.names[0]
+    }
+
+    /// An example of a URL without TLS, and one with TLS if the family has such a scheme.
+    pub(crate) fn examples(&self) -> impl Iterator<Item = String> {
+        self.names.first().into_iter().chain(self.tls_names.first()).map(|name| format!("{name}:{}", self.example))
+    }
+}

@@ -1,0 +1,343 @@
+//! A circuit breaker around a store. When the store keeps failing, requests for locks fail at once instead of waiting for it.
+//!
+//! ```text
+//!             failures in a row                 cool-down over: one request is the trial
+//!   ┌────────┐ ──────────────▶ ┌──────┐ ─────────────────────────────────▶ ┌───────────┐
+//!   │ closed │                 │ open │                                    │ half-open │
+//!   └────────┘ ◀────────────── └──────┘ ◀───────────────────────────────── └───────────┘
+//!        ▲     any answer, such as              the trial failed                 │
+//!        │     one to a renewal                                                  │
+//!        └───────────────────────────────────────────────────────────────────────┘
+//!                                    the trial was answered
+//! ```
+//!
+//! While it is open, `Acquire`, `read` and `scan` fail fast. `Renew`, `Release` and `ping` always pass, so the breaker never costs
+//! a hold. There are few of them, and an answer to one closes the breaker before the cool-down is over.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+
+use self::circuit::{Circuit, Pass};
+use crate::base::duration::within;
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::health::NodeHealth;
+use crate::base::key::Key;
+use crate::record::{Notification, Op, Reply, RequestId};
+use crate::store::shared::{Capabilities, CommitStore, HoldListener, Note, NoteStore, Snapshot, Store, Watch};
+
+mod circuit;
+
+/// A store behind a circuit breaker. Clones share the breaker; keep one to look at its [state](Self::state).
+///
+/// ```
+/// # fn main() -> tenure::Result<()> {
+/// use std::sync::Arc;
+/// use std::time::Duration;
+/// use tenure::store::{Breaker, Memory};
+///
+/// let breaker = Breaker::builder(Arc::new(Memory::new())).failures(3).cool_down(Duration::from_secs(1)).build()?;
+/// let client = tenure::Client::new(breaker.clone());
+/// # Ok(())
+/// # }
+/// ```
+///
+/// These are failures: [`Unavailable`](ErrorKind::Unavailable), [`NoReply`](ErrorKind::NoReply), and a request that its caller
+/// gave up after [`silence`](BreakerBuilder::silence). Any other answer shows that the store is up. A request that fails fast
+/// was not sent, so it was certainly not carried out.
+///
+/// Around a Redis Cluster or a ring, each node has a circuit of its own, so only the locks of a failing node are refused. A quorum
+/// counts as one node: it leaves out its dead members itself.
+///
+/// A client that waits for a lock keeps asking. The first one that asks after the cool-down finds out whether the store is back.
+#[derive(Clone, Debug)]
+pub struct Breaker(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    store: Arc<dyn Store>,
+    /// For node 0, which is the whole store, and for requests without a key.
+    circuit: Arc<Circuit>,
+    /// For the other nodes, by [`Store::node_of`].
+    nodes: Mutex<BTreeMap<usize, NodeCircuit>>,
+}
+
+#[derive(Debug)]
+struct NodeCircuit {
+    circuit: Arc<Circuit>,
+    /// One of the node's keys. When another node has it, this one may be gone, and nothing would close its circuit.
+    key: Key,
+}
+
+impl Inner {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn present_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
+        let mut nodes = self.nodes();
+        nodes.retain(|number, node| self.store.node_of(&node.key) == *number);
+        nodes
+    }
+
+    fn circuit_of(&self, key: &Key) -> Arc<Circuit> {
+        let number = self.store.node_of(key);
+        if number == 0 {
+            return self.circuit.clone();
+        }
+        if let Some(node) = self.nodes().get(&number) {
+            return node.circuit.clone();
+        }
+        let new = || NodeCircuit { circuit: Arc::new(self.circuit.sibling()), key: key.clone() };
+        self.present_nodes().entry(number).or_insert_with(new).circuit.clone()
+    }
+
+    /// Sends a request through the circuit of the key's node.
+    async fn guard<T>(&self, key: &Key, pass: Pass, send: impl Future<Output = Result<T>>) -> Result<T> {
+        let circuit = self.circuit_of(key);
+        let request = circuit.admit(pass)?;
+        request.end(send.await)
+    }
+
+    /// Sends requests in one batch for each node and pass. A batch counts as one request.
+    async fn guard_many<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
+        &self,
+        items: &[I],
+        about: fn(&I) -> (&Key, Pass),
+        send: impl Fn(Vec<I>) -> F,
+    ) -> Vec<Result<T>> {
+        let mut batches: BTreeMap<(usize, Pass), Vec<usize>> = BTreeMap::new();
+        for (place, (key, pass)) in items.iter().map(about).enumerate() {
+            batches.entry((self.store.node_of(key), pass)).or_default().push(place);
+        }
+        let mut batches: Vec<Vec<usize>> = batches.into_values().collect();
+        batches.sort_unstable();
+        let (send, mut sent) = (&send, Vec::new());
+        for places in &batches {
+            let (key, pass) = about(&items[places[0]]);
+            let (circuit, batch): (_, Vec<I>) =
+                (self.circuit_of(key), places.iter().map(|place| items[*place].clone()).collect());
+            sent.push(async move {
+                let mut request = match circuit.admit(pass) {
+                    Ok(request) => request,
+                    Err(refusal) => return vec![Err(refusal); batch.len()],
+                };
+                let replies = send(batch).await;
+                // One answer shows that the node is up.
+                let answered = replies.iter().any(|reply| !reply.as_ref().is_err_and(Error::is_transient));
+                request.judge(replies.iter().find_map(|reply| reply.as_ref().err()).filter(|_| !answered));
+                replies
+            });
+        }
+        let replies = join_all(sent).await.into_iter().flatten();
+        batches.iter().flatten().zip(replies).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    fn notes(&self) -> Result<&dyn NoteStore> {
+        self.store
+            .note_store()
+            .ok_or_else(|| Error::new(ErrorKind::Unsupported, "the store behind the breaker has no notes"))
+    }
+}
+
+/// The state of a [`Breaker`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BreakerState {
+    /// All requests pass.
+    Closed,
+    /// Requests for locks fail fast.
+    Open {
+        /// How long until one of them passes. Zero: the next one does.
+        retry_in: Duration,
+    },
+    /// One request is on its way to the store. The others fail fast until it is answered.
+    HalfOpen,
+}
+
+impl Breaker {
+    /// A breaker around the store, with the default thresholds.
+    pub fn new(store: Arc<dyn Store>) -> Self {
+        Self::builder(store).build().expect("the default thresholds are valid")
+    }
+
+    /// A breaker around the store, with other thresholds.
+    pub fn builder(store: Arc<dyn Store>) -> BreakerBuilder {
+        let (cool_down, silence) = (Duration::from_secs(2), Duration::from_millis(250));
+        BreakerBuilder { store, failures: 5, cool_down, silence, env: Env::system() }
+    }
+
+    /// Its present state. Around several nodes it is `Closed` only if it is closed for all of them.
+    pub fn state(&self) -> BreakerState {
+        let nodes = self.0.present_nodes();
+        let mut states = nodes.values().map(|node| node.circuit.state());
+        states.find(|state| *state != BreakerState::Closed).unwrap_or_else(|| self.0.circuit.state())
+    }
+
+    /// Its present state for the node that has that lock.
+    pub fn state_of(&self, key: &Key) -> BreakerState {
+        self.0.circuit_of(key).state()
+    }
+}
+
+/// The thresholds of a [`Breaker`].
+#[derive(Clone, Debug)]
+#[must_use = "nothing is made before `build`"]
+pub struct BreakerBuilder {
+    store: Arc<dyn Store>,
+    failures: u32,
+    cool_down: Duration,
+    silence: Duration,
+    env: Env,
+}
+
+impl BreakerBuilder {
+    /// How many failures in a row open it: 5 by default, 1 to 1,000,000. Operations that are sent together count as one.
+    pub fn failures(mut self, failures: u32) -> Self {
+        self.failures = failures;
+        self
+    }
+
+    /// How long it stays open before a request for a lock may try the store: 2 s by default, 1 ms to 1 h.
+    pub fn cool_down(mut self, cool_down: Duration) -> Self {
+        self.cool_down = cool_down;
+        self
+    }
+
+    /// A request that its caller gives up counts as a failure if it went without a reply for so long: 250 ms by default, 1 ms to
+    /// 10 min.
+    ///
+    /// Give less than the client's [`op_timeout`](crate::ClientBuilder::op_timeout), and less than the timeouts of the locks. Otherwise
+    /// a silent store never opens the breaker.
+    pub fn silence(mut self, silence: Duration) -> Self {
+        self.silence = silence;
+        self
+    }
+
+    /// Where time comes from: the system by default.
+    #[cfg(feature = "internals")]
+    pub fn env(mut self, env: Env) -> Self {
+        self.env = env;
+        self
+    }
+
+    /// Makes the breaker. It is closed.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for a threshold out of its range.
+    pub fn build(self) -> Result<Breaker> {
+        let Self { store, failures, cool_down, silence, env } = self;
+        if !(1..=1_000_000).contains(&failures) {
+            return Err(invalid(format!("failures of {failures} is out of range: give 1 to 1000000")));
+        }
+        within("cool_down", cool_down, (Duration::from_millis(1), Duration::from_secs(3600)))?;
+        within("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
+        let (kind, status) = (store.capabilities().kind, Default::default());
+        let circuit = Circuit { kind, failures, cool_down, silence, env, status };
+        Ok(Breaker(Arc::new(Inner { store, circuit: Arc::new(circuit), nodes: Mutex::default() })))
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "what is not passed on is lost")]
+#[async_trait]
+impl Store for Breaker {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.0.guard(key, Pass::of(op), self.0.store.apply(key, op)).await
+    }
+
+    async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
+        let send = |ops: Vec<(Key, Op)>| async move { self.0.store.apply_many(&ops).await };
+        self.0.guard_many(ops, |(key, op)| (key, Pass::of(op)), send).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.0.guard(key, Pass::AsTrial, self.0.store.read(key)).await
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        let request = self.0.circuit.admit(Pass::AsTrial)?;
+        request.end(self.0.store.scan().await)
+    }
+
+    async fn ping(&self) -> Result<()> {
+        let request = self.0.circuit.admit(Pass::Always)?;
+        request.end(self.0.store.ping().await)
+    }
+
+    async fn mark(&self, is_new: bool) -> Result<()> {
+        let request = self.0.circuit.admit(Pass::Always)?;
+        request.end(self.0.store.mark(is_new).await)
+    }
+
+    fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        self.0.store.watch(key, id)
+    }
+
+    fn listen(&self, listener: Weak<dyn HoldListener>) -> bool {
+        self.0.store.listen(listener)
+    }
+
+    async fn notify(&self, key: &Key, notification: Notification) {
+        self.0.store.notify(key, notification).await;
+    }
+
+    async fn hand_over(&self, key: &Key, id: RequestId) {
+        self.0.store.hand_over(key, id).await;
+    }
+
+    fn node_of(&self, key: &Key) -> usize {
+        self.0.store.node_of(key)
+    }
+
+    fn nodes(&self) -> Vec<NodeHealth> {
+        self.0.store.nodes()
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let send = |keys: Vec<Key>| async move { self.0.store.read_many(&keys).await };
+        self.0.guard_many(keys, |key| (key, Pass::AsTrial), send).await
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        self.0.store.note_store().and(Some(&*self.0))
+    }
+
+    /// A commit is made under a hold, so it always passes.
+    fn commit_store(&self) -> Option<&dyn CommitStore> {
+        self.0.store.commit_store()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.0.store.capabilities()
+    }
+}
+
+#[async_trait]
+impl NoteStore for Inner {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        self.guard(key, Pass::AsTrial, self.notes()?.get(key)).await
+    }
+
+    async fn peek(&self, key: &Key) -> Result<Option<Note>> {
+        self.guard(key, Pass::AsTrial, self.notes()?.peek(key)).await
+    }
+
+    /// It always passes, because it may record work that was done under a hold.
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        self.guard(key, Pass::Always, self.notes()?.raise(key, note)).await
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        let request = self.circuit.admit(Pass::AsTrial)?;
+        request.end(self.notes()?.list().await)
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        self.guard(key, Pass::AsTrial, self.notes()?.remove(key)).await
+    }
+}

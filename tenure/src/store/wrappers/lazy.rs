@@ -1,0 +1,262 @@
+//! A store that opens when it is first needed, so that a program can start while its store is down.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::base::env::{Env, spawn};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::health::NodeHealth;
+use crate::base::key::Key;
+use crate::record::{Notification, Op, Reply, RequestId, Txid};
+use crate::store::shared::{
+    Capabilities, Commit, CommitStore, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Verdict, Watch,
+};
+
+/// A store that opens when it is first needed. Until that succeeds, each operation tries it, and fails as in any other outage.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> tenure::Result<()> {
+/// let client = tenure::Client::new(tenure::store::Lazy::new("memory:")?); // only checks the URL
+/// let guard = client.lock("invoice-42").await?; // connects
+/// # guard.release().await
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Lazy(Arc<Inner>);
+
+type Opened = Result<Arc<dyn Store>>;
+
+struct Inner {
+    kind: &'static str,
+    has_queue: bool,
+    open: Box<dyn Fn() -> BoxFuture<'static, Opened> + Send + Sync>,
+    store: OnceLock<Arc<dyn Store>>,
+    /// For those who watch or listen before the store is open.
+    hub: Hub,
+    early: Mutex<Early>,
+}
+
+#[derive(Default)]
+struct Early {
+    /// The result of the latest attempt to open, which all operations share.
+    attempt: Option<watch::Receiver<Option<Result<()>>>>,
+    watched: BTreeMap<RequestId, Key>,
+}
+
+/// An attempt that hangs must not keep the next one from being made.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Lazy {
+    /// The public constructors are beside the table of drivers, which knows whether a kind of store has a queue.
+    pub(in crate::store) fn of(
+        kind: &'static str,
+        has_queue: bool,
+        open: impl Fn() -> BoxFuture<'static, Opened> + Send + Sync + 'static,
+    ) -> Self {
+        let (store, hub, early) = Default::default();
+        Self(Arc::new(Inner { kind, has_queue, open: Box::new(open), store, hub, early }))
+    }
+
+    fn early(&self) -> MutexGuard<'_, Early> {
+        self.0.early.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn store(&self) -> Result<&dyn Store> {
+        if self.0.store.get().is_none()
+            && let Ok(result) = self.attempt().wait_for(Option::is_some).await
+        {
+            result.clone().transpose()?;
+        }
+        let store = self.0.store.get().map(|store| &**store);
+        store.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the task that opened the store has ended. Try again"))
+    }
+
+    /// The running attempt, or a new one. It is a task, because opening may take longer than any one operation waits.
+    fn attempt(&self) -> watch::Receiver<Option<Result<()>>> {
+        let mut early = self.early();
+        if let Some(attempt) = &early.attempt
+            && attempt.borrow().as_ref().map_or(attempt.has_changed().is_ok(), Result::is_ok)
+        {
+            return attempt.clone();
+        }
+        let (lazy, (done, attempt)) = (self.clone(), watch::channel(None));
+        spawn(async move { _ = done.send(Some(lazy.open().await)) });
+        early.watched.retain(|id, _| self.0.hub.is_waiting(*id));
+        early.attempt.insert(attempt).clone()
+    }
+
+    async fn open(&self) -> Result<()> {
+        let unavailable = |message| Error::new(ErrorKind::Unavailable, message);
+        let store = match Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await {
+            None => return Err(unavailable(format!("the store did not open within {OPEN_TIMEOUT:?}"))),
+            // The caller's operation was not sent.
+            Some(Err(error)) if error.is_ambiguous() => return Err(unavailable(error.to_string())),
+            Some(opened) => opened?,
+        };
+        store.listen(self.0.hub.relay());
+        let mut early = self.early();
+        for (id, key) in std::mem::take(&mut early.watched) {
+            spawn(forward(store.watch(&key, id), id, self.0.hub.clone()));
+        }
+        let _ = self.0.store.set(store);
+        Ok(())
+    }
+
+    async fn notes(&self) -> Result<&dyn NoteStore> {
+        self.store().await?.note_store().ok_or_else(|| self.lacks("notes, which jobs need"))
+    }
+
+    async fn commits(&self) -> Result<&dyn CommitStore> {
+        self.store().await?.commit_store().ok_or_else(|| self.lacks("commits"))
+    }
+
+    fn lacks(&self, what: &str) -> Error {
+        Error::new(ErrorKind::Unsupported, format!("the {} store has no {what}. Use another store", self.0.kind))
+    }
+}
+
+/// Wakes a waiter that began to watch before the store was open, for as long as it waits.
+async fn forward(mut watch: Watch, id: RequestId, hub: Hub) {
+    while hub.is_waiting(id) {
+        if Env::system().timeout(Duration::from_secs(1), watch.next()).await.is_some() {
+            hub.wake(id);
+        }
+    }
+}
+
+impl fmt::Debug for Lazy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lazy").field("kind", &self.0.kind).field("store", &self.0.store.get()).finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+#[warn(clippy::missing_trait_methods)]
+impl Store for Lazy {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.store().await?.apply(key, op).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.store().await?.read(key).await
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        self.store().await?.scan().await
+    }
+
+    fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        let mut early = self.early();
+        let Some(store) = self.0.store.get() else {
+            early.watched.insert(id, key.clone());
+            return self.0.hub.watch(id);
+        };
+        drop(early);
+        store.watch(key, id)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let unopened = Capabilities { queue: self.0.has_queue, kept_since: u64::MAX, ..Capabilities::new(self.0.kind) };
+        self.0.store.get().map_or(unopened, |store| store.capabilities())
+    }
+
+    async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
+        match self.store().await {
+            Ok(store) => store.apply_many(ops).await,
+            Err(error) => vec![Err(error); ops.len()],
+        }
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        match self.store().await {
+            Ok(store) => store.read_many(keys).await,
+            Err(error) => vec![Err(error); keys.len()],
+        }
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.store().await?.ping().await
+    }
+
+    fn listen(&self, listener: Weak<dyn HoldListener>) -> bool {
+        let Some(store) = self.0.store.get() else {
+            self.0.hub.listen(listener);
+            // Nobody knows yet whether notifications will come, so the client must not rely on them.
+            return false;
+        };
+        store.listen(listener)
+    }
+
+    async fn notify(&self, key: &Key, notification: Notification) {
+        if let Ok(store) = self.store().await {
+            store.notify(key, notification).await;
+        }
+    }
+
+    async fn hand_over(&self, key: &Key, id: RequestId) {
+        if let Some(store) = self.0.store.get() {
+            store.hand_over(key, id).await;
+        }
+    }
+
+    fn node_of(&self, key: &Key) -> usize {
+        self.0.store.get().map_or(0, |store| store.node_of(key))
+    }
+
+    fn nodes(&self) -> Vec<NodeHealth> {
+        self.0.store.get().map(|store| store.nodes()).unwrap_or_default()
+    }
+
+    async fn mark(&self, is_new: bool) -> Result<()> {
+        self.store().await?.mark(is_new).await
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        self.0.store.get().map_or(Some(self), |store| store.note_store())
+    }
+
+    fn commit_store(&self) -> Option<&dyn CommitStore> {
+        self.0.store.get().map_or(Some(self), |store| store.commit_store())
+    }
+}
+
+#[async_trait]
+impl NoteStore for Lazy {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        self.notes().await?.get(key).await
+    }
+
+    async fn peek(&self, key: &Key) -> Result<Option<Note>> {
+        self.notes().await?.peek(key).await
+    }
+
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        self.notes().await?.raise(key, note).await
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        self.notes().await?.list().await
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        self.notes().await?.remove(key).await
+    }
+}
+
+#[async_trait]
+impl CommitStore for Lazy {
+    async fn commit(&self, commit: &Commit) -> Result<Verdict> {
+        self.commits().await?.commit(commit).await
+    }
+
+    async fn resolve(&self, txid: &Txid) -> Result<Verdict> {
+        self.commits().await?.resolve(txid).await
+    }
+}
