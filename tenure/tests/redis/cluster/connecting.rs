@@ -96,7 +96,7 @@ async fn the_documented_rights_are_sufficient_and_each_is_needed() {
             assert_eq!(node.command(&[&["ACL", "SETUSER", "locks", "on", ">pw"], rights].concat()), "");
         }
     };
-    let mut rights = documented_rights(include_str!("../../../src/store/redis/mod.rs"), "locks");
+    let mut rights = documented_rights(include_str!("../../../src/store/builtin/redis/mod.rs"), "locks");
     rights.extend(["+asking", "+cluster|slots", "+cluster|info"]);
     let url = cluster.url().replace("redis-cluster://", "redis-cluster://locks:pw@");
     grant(&rights);

@@ -217,7 +217,7 @@ async fn a_wrong_master_name_and_a_wrong_login_have_their_own_errors() {
     for node in &group.nodes {
         node.command(&["ACL", "SETUSER", "locks", "on", ">data/1", "~*", "&*", "+@all"]);
     }
-    let rights = documented_rights(include_str!("../../../src/store/redis/mod.rs"), "watcher");
+    let rights = documented_rights(include_str!("../../../src/store/builtin/redis/mod.rs"), "watcher");
     for sentinel in &group.sentinels {
         let user = [&["ACL", "SETUSER", "watcher", "on", ">watch/2"], &rights[..]].concat();
         assert_eq!(sentinel.command(&user), "");

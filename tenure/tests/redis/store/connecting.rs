@@ -148,7 +148,7 @@ async fn a_url_that_leads_to_a_wrong_server_fails_soon_and_says_what_to_use() {
 }
 
 pub(super) fn documented_rights() -> Vec<&'static str> {
-    crate::documented_rights(include_str!("../../../src/store/redis/mod.rs"), "locks")
+    crate::documented_rights(include_str!("../../../src/store/builtin/redis/mod.rs"), "locks")
 }
 
 #[tokio::test]
