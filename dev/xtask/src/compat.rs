@@ -110,6 +110,8 @@ fn old_programs() -> Result<usize, String> {
     mark_version(&copy, "api")?;
     // The release's tests include files from its own folders.
     copy_tree(&old.join("compat"), &copy.join("compat")).map_err(failed)?;
+    // They read the rights that a Redis user needs from the release's documentation, whose file has moved since.
+    copy_tree(&old.join("tenure/src/store/redis"), &copy.join("tenure/src/store/redis")).map_err(failed)?;
     let mut targets = Vec::new();
     for (library, kind) in LIBRARIES.into_iter().flat_map(|library| [(library, "example"), (library, "test")]) {
         let folder = format!("{library}/{kind}s");
