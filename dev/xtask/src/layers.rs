@@ -52,11 +52,14 @@ fn check(sources: &Sources, layers: &[&str]) -> Result<Vec<String>, String> {
     // What belongs to no layer comes after the last.
     let layer = |module: &Path| layers.iter().position(|layer| module.starts_with(layer)).unwrap_or(layers.len());
     let is_old = |import: &Import| import.to.starts_with("deprecated") && !import.from.starts_with("deprecated");
-    let (mut old, imports): (Vec<_>, Vec<_>) = imports(sources)?.into_iter().partition(is_old);
-    old.retain(|import| !OLD_NAMES.contains(&(&import.from.to_string_lossy(), &import.path)));
+    let (old, imports): (Vec<_>, Vec<_>) = imports(sources)?.into_iter().partition(is_old);
+    let is_export = |import: &Import| OLD_NAMES.contains(&(&import.from.to_string_lossy(), &import.path));
+    let (exports, old): (Vec<_>, Vec<_>) = old.into_iter().partition(is_export);
     let old = old.iter().map(|import| uses(import) + "  deprecated/ is only for old programs. Use today's name.");
-    let (upward, allowed): (Vec<_>, Vec<_>) =
+    let (upward, mut allowed): (Vec<_>, Vec<_>) =
         imports.into_iter().partition(|import| layer(&import.from) < layer(&import.to));
+    // An export of old names may go against the layers, but must not close a circle.
+    allowed.extend(exports);
     let upward = upward.chunk_by(|a, b| a.from == b.from).map(|imports| {
         let layer = layer(&imports[0].from);
         format!(
@@ -133,8 +136,14 @@ mod tests {
 
     /// Modules without a fault. `base` and `base/error` use each other, as parent and child may.
     const CRATE: &[(&str, &str)] = &[
-        ("", "mod base; mod client; mod deprecated; mod hold; pub use {client::guard::Guard, deprecated::in_root::*};"),
-        ("deprecated", "pub mod in_root { pub type Old = crate::Guard; }"),
+        (
+            "",
+            "mod base; mod client; mod deprecated; mod hold; mod store; pub use {client::guard::Guard, deprecated::in_root::*};",
+        ),
+        ("deprecated", "pub mod in_root { pub type Old = crate::Guard; } pub mod in_store;"),
+        ("deprecated/in_store", "pub type Seen = crate::store::Snapshot;"),
+        ("store", "mod shared; pub use {crate::deprecated::in_store::*, shared::Snapshot}; pub fn open() {}"),
+        ("store/shared", "pub struct Snapshot;"),
         ("base", "pub mod error; pub mod key; pub fn run(_: error::Error) {}"),
         ("base/error", "pub struct Error; fn f() { super::run(Error) }"),
         ("base/key", "pub struct Key(super::error::Error);"),
@@ -167,6 +176,12 @@ mod tests {
         // Not even `lib.rs` may use a deprecated name.
         ("", "fn f(_: Old) {}", "2: uses Old (deprecated)\n  deprecated/ is only"),
         ("client", "use crate::Old;", "2: uses crate::Old (deprecated)\n  deprecated/ is only"),
+        // A module exports old names, and they use an item that the module itself defines.
+        (
+            "deprecated/in_store",
+            "use crate::store::open;",
+            "2: uses crate::store::open (store)\nstore:1: uses crate::deprecated::in_store::* (deprecated/in_store)\n  a circle.",
+        ),
         // Siblings.
         (
             "base/error",
