@@ -70,10 +70,10 @@ pub(crate) async fn break_lock(store: &Choice, name: &str, yes: bool, out: Outpu
     let broken = client.break_lock(name).await?;
     if broken.is_empty() && !held_by.is_empty() && holders(&client, name).await? == held_by {
         let by = by(&held_by);
-        let message = match client.store().capabilities().kind {
+        let message = match tenure::internals::verifies_transactions(&**client.store()) {
             // A verified transaction, whose description says how to end it.
-            "postgres" => format!("{name} is still held{by}"),
-            _ => format!("{name} is still held{by}, which uses another library: delete the lock's key in Redis"),
+            true => format!("{name} is still held{by}"),
+            false => format!("{name} is still held{by}, which uses another library: delete the lock's key in Redis"),
         };
         return Err(Failure::new(STORE, message));
     }
