@@ -12,7 +12,7 @@
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
-use tenure::record::{Acquire, Op, Outcome, Permits, Record, Renew, RequestId};
+use tenure::store::{Acquire, Op, Outcome, Permits, Record, Renew, RequestId};
 use tenure::store::{Postgres, Store};
 use tenure::{Client, Key};
 use testkit::bench::{Limit, figure, median};

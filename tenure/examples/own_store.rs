@@ -11,7 +11,10 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use tenure::store::{Capabilities, Hub, Op, Record, Reply, RequestId, Snapshot, Store, Watch};
+use tenure::store::{
+    Acquire, Capabilities, Entry, Hub, Inbox, Micros, Op, Outcome, Permits, Record, Reply, RequestId, Snapshot, Store,
+    Watch,
+};
 use tenure::{Client, Error, ErrorKind, Key, Result};
 
 /// All records in one file, for the processes of one machine. Each change writes the whole file, so it is for a few locks.
@@ -55,9 +58,8 @@ impl OneFile {
     }
 }
 
-/// In microseconds.
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+fn now() -> Micros {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as Micros
 }
 
 #[async_trait]
@@ -67,8 +69,8 @@ impl Store for OneFile {
         let (mut records, now) = (self.load()?, now());
         records.retain(|_, record| record.expires > now);
         let record = records.entry(key.as_str().to_owned()).or_default();
-        // Other processes cannot be notified here, so there is no inbox.
-        let (reply, grants) = record.apply(op, now, &"".into());
+        // Other processes cannot be notified here, so the inbox is empty.
+        let (reply, grants) = record.apply(op, now, &Inbox::from(""));
         self.save(&records)?;
         drop(lock);
         grants.iter().for_each(|grant| self.hub.deliver(grant));
@@ -101,5 +103,16 @@ async fn main() -> Result<()> {
     let client = Client::new(OneFile::new(std::env::temp_dir().join("tenure-example")));
     let guard = client.lock("nightly-report").ttl(Duration::from_secs(30)).await?;
     println!("held under fence {}", guard.fence());
+
+    // You can also try a store without a client: read a record, and send an operation.
+    let (store, key) = (client.store(), Key::new("nightly-report")?);
+    for Entry { id, until, .. } in store.read(&key).await?.record.holders {
+        println!("the request {id} holds the lock until {until}");
+    }
+    let rival = Acquire::new(RequestId::new(1), Permits::EXCLUSIVE, Duration::from_secs(1));
+    match store.apply(&key, &Op::Acquire(rival)).await?.outcome {
+        Outcome::Busy { retry_in, .. } => println!("a rival should ask again in {retry_in:?}"),
+        other => println!("a rival got {other:?}"),
+    }
     guard.release().await
 }

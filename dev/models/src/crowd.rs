@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tenure::record::{Acquire, Entry, Op, Outcome, Permits, Record, Release, RequestId};
+use tenure::store::{Acquire, Entry, Op, Outcome, Permits, Record, Release, RequestId};
 
 use crate::node::Id;
 

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tenure::record::{Acquire, Entry, Op, Outcome, Permits, Record, Release, Renew, RequestId, Tombstone};
+use tenure::store::{Acquire, Entry, Op, Outcome, Permits, Record, Release, Renew, RequestId, Tombstone};
 
 /// The node's clock. It stands still, for tokens are proposed by clients, and a term passes when the model says so.
 const NOW: u64 = 1;
