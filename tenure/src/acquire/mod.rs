@@ -30,7 +30,7 @@ use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::renewal_task::RenewalTask;
-use crate::store::client_store::ClientStore;
+use crate::store::ClientStore;
 
 mod closing;
 pub(crate) mod held_lock;

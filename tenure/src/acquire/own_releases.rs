@@ -3,7 +3,7 @@
 use crate::acquire::request::Request;
 use crate::base::error::Result;
 use crate::record::{Op, Outcome, Reply};
-use crate::store::client_store::ClientStore;
+use crate::store::ClientStore;
 
 /// Asks for a lock while `releases` of this client are on their way to it, which the request may overtake.
 ///

@@ -8,7 +8,7 @@ use crate::acquire::request::Request;
 use crate::base::env::Moment;
 use crate::base::error::ErrorKind;
 use crate::hold::hold::Hold;
-use crate::store::client_store::ClientStore;
+use crate::store::ClientStore;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::metrics::Gauge;
 use crate::telemetry::span::LockSpan;

@@ -18,8 +18,8 @@ use crate::client::lease::{Lease, Ticket};
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::{Options, option_setters};
 use crate::record::{Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
+use crate::store::ClientStore;
 use crate::store::Store;
-use crate::store::client_store::ClientStore;
 use crate::telemetry::event::{Callback, Event, Events};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::{Export, Telemetry};
@@ -152,7 +152,7 @@ impl Client {
         batches.try_flatten_stream().map_ok(stream::iter).try_flatten()
     }
 
-    /// Who holds the lock of that name, and who waits for it.
+    /// The holders and waiters of the lock with that name.
     ///
     /// # Errors
     ///

@@ -41,8 +41,8 @@ use crate::hold::hold::{
     End, Granted, Hold, LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING, NEVER, SharedHold, State, Terms,
 };
 use crate::record::RequestId;
+use crate::store::ClientStore;
 use crate::store::HoldListener;
-use crate::store::client_store::ClientStore;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::metrics::Gauge;
 use crate::telemetry::span;
