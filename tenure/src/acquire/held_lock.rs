@@ -53,7 +53,8 @@ impl HeldLock {
     pub(crate) fn unlocked(client: Arc<ClientCore>, terms: Arc<Terms>) -> Self {
         let env = &client.store.env;
         let (id, now, fence) = (RequestId::new(env.bits()), env.now(), Fence::NONE);
-        let granted = Granted { id, fence, now, deadline: NEVER, ambiguous: false, contact: None, is_wanted: false };
+        let granted =
+            Granted { id, fence, now, deadline: NEVER, ambiguous: false, store_clock: None, is_wanted: false };
         Self::new(client, None, Hold::new(terms, granted, Estimate::default(), 0, Duration::ZERO), None)
     }
 

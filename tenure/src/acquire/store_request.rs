@@ -24,16 +24,15 @@ use tracing::Span;
 
 use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
-use crate::acquire::request_limit::RequestLimit;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
-use crate::hold::hold::{Contact, Granted, NEVER};
+use crate::hold::hold::{ClockReading, Granted, NEVER};
 use crate::hold::renewal_task::RenewalTask;
 use crate::hold::renewal_task::pending_release::PendingRelease;
 use crate::record::{Outcome, Reply, RequestId};
-use crate::store::Watch;
+use crate::store::{UnderWay, Watch};
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
 const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -65,6 +64,7 @@ enum State {
     Sent {
         reply: BoxFuture<'static, Result<Reply>>,
         queue_ttl: Duration,
+        under_way: Option<UnderWay>,
         /// The timers in `reply` work only while this runtime does.
         runtime: Option<runtime::Id>,
     },
@@ -120,24 +120,24 @@ impl StoreRequest {
     /// # Cancel safety
     ///
     /// An operation that was sent stays under way.
-    pub(crate) async fn ask(&mut self, limit: &RequestLimit, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
+    pub(crate) async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
         let store = self.renewals.store.clone();
         tokio::select! {
             biased;
-            answer = self.send_and_receive(limit, if_busy) => return answer,
+            answer = self.send_and_receive(if_busy) => return answer,
             () = store.env.sleep_until(give_up), if give_up < NEVER => {}
         }
         Ok(self.is_sent().then(|| store.overdue(self.sent)).flatten().map_or(Answer::TimedOut, Answer::Failed))
     }
 
-    async fn send_and_receive(&mut self, limit: &RequestLimit, if_busy: IfBusy) -> Result<Answer> {
+    async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
         loop {
             if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
                 let (queue_ttl, reply) = (*queue_ttl, reply.await);
                 return self.answer(queue_ttl, reply);
             }
             let (store, request) = (self.renewals.store.clone(), self.request.clone());
-            let slot = limit.slot(store.inner.node_of(request.key()), &store.env).await;
+            let under_way = store.request_limit.enter(&*store.inner, request.key(), &store.env).await;
             self.sent = store.env.now();
             let mut queue_ttl = Duration::ZERO;
             if if_busy == IfBusy::Queue {
@@ -148,17 +148,14 @@ impl StoreRequest {
             let op = request.op(self.id, queue_ttl);
             // A request that is queued has its position, and later releases of this client cannot take it away.
             let releases = if self.is_queued() { None } else { self.renewals.releasing.answered(request.key()) };
-            let reply: BoxFuture<'_, _> = match releases {
-                None => Box::pin(async move {
-                    let _slot = slot;
-                    store.apply(request.key(), &op, request.terms.op_timeout).await
-                }),
-                Some(releases) => Box::pin(async move {
-                    let _slot = slot;
-                    apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await
-                }),
-            };
-            self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
+            let reply: BoxFuture<'_, _> =
+                match releases {
+                    None => Box::pin(async move { store.apply(request.key(), &op, request.terms.op_timeout).await }),
+                    Some(releases) => Box::pin(async move {
+                        apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await
+                    }),
+                };
+            self.state = State::Sent { reply, queue_ttl, under_way, runtime: env::runtime_id() };
         }
     }
 
@@ -225,8 +222,8 @@ impl StoreRequest {
                 // From here on the hold has to release it.
                 self.ahead = None;
                 let (id, ambiguous) = (self.id, std::mem::take(&mut self.is_ambiguous));
-                let (fence, contact, is_wanted) = (Fence::new(fence), Contact::of(&reply, now), waiting > 0);
-                Ok(Answer::Granted(Granted { id, fence, now, deadline, ambiguous, contact, is_wanted }))
+                let (fence, store_clock, is_wanted) = (Fence::new(fence), ClockReading::of(&reply, now), waiting > 0);
+                Ok(Answer::Granted(Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted }))
             }
             Outcome::Busy { ahead, retry_in } => {
                 self.backoff = Backoff::default();
@@ -291,8 +288,11 @@ impl Drop for StoreRequest {
         if self.ahead.is_none() && !may_reach_store {
             return;
         }
-        // The store has to see the end of the operation under way before the release.
-        (self.state, self.notifications) = (State::Over, None);
+        // The store may still be working on a cancelled request, so it counts as under way until its release is answered.
+        let under_way = if let State::Sent { under_way, .. } = &mut self.state { under_way.take() } else { None };
+        // The store has to see the end of the operation before the release.
+        self.state = State::Over;
+        self.notifications = None;
         let Request { terms, queue_ttl, .. } = &*self.request;
         let (now, longest) = (self.renewals.store.env.now(), terms.ttl.max(*queue_ttl));
         self.renewals.release(PendingRelease {
@@ -306,6 +306,7 @@ impl Drop for StoreRequest {
             after: self.span.clone(),
             backoff: Backoff::default(),
             first_attempt: None,
+            under_way,
         });
     }
 }

@@ -227,7 +227,7 @@ impl<'a> Acquisition<'a> {
     /// Those after which asking again cannot help.
     async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
         let (client, give_up) = (self.client, give_up.max(self.now + Duration::from_millis(1)));
-        let answer = self.asking().ask(&client.request_limit, if_busy, give_up).await?;
+        let answer = self.asking().ask(if_busy, give_up).await?;
         self.now = client.store.env.now();
         self.was_busy |= matches!(answer, Answer::Busy { .. });
         self.track_outage(&answer);

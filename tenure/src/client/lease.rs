@@ -25,7 +25,7 @@ use crate::base::key::Key;
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
 pub(crate) use crate::client::ticket::Ticket;
-use crate::hold::hold::{Contact, Granted, Renewal, TTL, Terms};
+use crate::hold::hold::{ClockReading, Granted, Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Reply, Role};
 use crate::telemetry::event::EventKind;
 
@@ -57,7 +57,7 @@ pub struct Lease {
     since: Moment,
     deadline: Moment,
     /// The store's clock at its last reply, for a guard that is made of the lease.
-    contact: Option<Contact>,
+    store_clock: Option<ClockReading>,
 }
 
 impl Lease {
@@ -71,7 +71,7 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let now = client.store.env.now();
-        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, contact: None };
+        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None };
         // A renewal never shortens a hold, so the shortest one only reads its state.
         lease.renew(Duration::from_micros(1)).await?;
         Ok(lease)
@@ -90,9 +90,9 @@ impl Lease {
             store.env.timeout(spare.min(*op_timeout), hand_over).await;
         }
         let hold = held.into_hold();
-        let (deadline, contact) = {
+        let (deadline, store_clock) = {
             let state = hold.shared.lock_state();
-            (state.deadline, state.contact)
+            (state.deadline, state.store_clock)
         };
         let ticket = Ticket {
             store: store.kind.to_owned(),
@@ -106,7 +106,7 @@ impl Lease {
             tombstone: hold.shared.ambiguous,
         };
         let (since, op_timeout) = (hold.since, *op_timeout);
-        Self { client, op_timeout, ticket, since, deadline, contact }
+        Self { client, op_timeout, ticket, since, deadline, store_clock }
     }
 
     /// The lock's name.
@@ -196,12 +196,12 @@ impl Lease {
 
     /// Turns the lease into a guard, which renews the lock in the background and releases it on drop.
     pub fn into_guard(self) -> Guard {
-        let Self { client, op_timeout, ticket, deadline, contact, .. } = self;
+        let Self { client, op_timeout, ticket, deadline, store_clock, .. } = self;
         let Ticket { key, id, owner, fence, permits, term: ttl, tombstone: ambiguous, .. } = ticket;
         let (max_hold, renewal, keep_for) = (None, Renewal::Adaptive, Duration::ZERO);
         let terms = Terms { key, permits, ttl, max_hold, renewal, op_timeout, keep_for };
         let (now, is_wanted) = (client.store.env.now(), false);
-        let granted = Granted { id, fence, now, deadline, ambiguous, contact, is_wanted };
+        let granted = Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted };
         let hold = client.renewals.hold(terms.into(), granted);
         Guard::new(HeldLock::new(client, Some(owner), hold, None))
     }
@@ -227,7 +227,7 @@ impl Lease {
         let env = &self.client.store.env;
         let left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, left);
-        self.contact = Contact::of(&reply, env.now());
+        self.store_clock = ClockReading::of(&reply, env.now());
         self.ticket.expires = env.wall() + left.as_micros() as Micros;
         Ok(())
     }

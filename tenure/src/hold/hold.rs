@@ -110,7 +110,7 @@ pub(crate) struct State {
     pub(crate) backoff: Backoff,
     /// How many commits under it may still reach the store.
     pub(crate) commits: u32,
-    pub(crate) contact: Option<Contact>,
+    pub(crate) store_clock: Option<ClockReading>,
     /// Somebody outside of this process asks for the lock.
     pub(crate) is_wanted: bool,
     /// Who broke the lock.
@@ -162,7 +162,7 @@ pub(crate) enum End {
 
 /// A reading of the store's clock, from its latest reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Contact {
+pub(crate) struct ClockReading {
     pub(crate) now: Micros,
     /// When the reply arrived.
     pub(crate) at: Moment,
@@ -176,7 +176,7 @@ pub(crate) struct Granted {
     pub(crate) deadline: Moment,
     pub(crate) ambiguous: bool,
     /// `None` if the reply did not have the store's time.
-    pub(crate) contact: Option<Contact>,
+    pub(crate) store_clock: Option<ClockReading>,
     /// Others are queued in the store.
     pub(crate) is_wanted: bool,
 }
@@ -198,7 +198,7 @@ const EARLY: Micros = 3_000;
 impl Hold {
     /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `passing`.
     pub(crate) fn new(terms: Arc<Terms>, granted: Granted, estimate: Estimate, serial: u64, passing: Duration) -> Self {
-        let Granted { id, fence, now, deadline, ambiguous, contact, is_wanted } = granted;
+        let Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted } = granted;
         let mut state = State {
             fence,
             since: now,
@@ -210,7 +210,7 @@ impl Hold {
             look_at: NEVER,
             backoff: Backoff::default(),
             commits: 0,
-            contact,
+            store_clock,
             is_wanted,
             broken_by: None,
             span: None,
@@ -385,9 +385,9 @@ impl State {
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let is_short = ends_by_max_hold && self.deadline - now < now - self.since;
         let fence = Fence::new(self.fence.get() + 1);
-        let is_passed = |contact: Contact| fence.get() < contact.clock(now) + EARLY;
+        let is_passed = |clock: ClockReading| fence.get() < clock.earliest_at(now) + EARLY;
         let may_be_renewed = next.is_kept() && self.renewals > 0;
-        if !(is_certain && is_free && self.contact.is_some_and(is_passed)) || is_short || may_be_renewed {
+        if !(is_certain && is_free && self.store_clock.is_some_and(is_passed)) || is_short || may_be_renewed {
             return false;
         }
         if ends_by_max_hold {
@@ -408,8 +408,8 @@ impl State {
 
     /// When the store's clock is certainly later than the fence.
     pub(crate) fn fence_is_passed_at(&self) -> Moment {
-        let ahead = |contact: Contact| Duration::from_micros((self.fence.get() + 1_000).saturating_sub(contact.now));
-        self.contact.map_or(NEVER, |contact| contact.at + ahead(contact).mul_f64(1.02))
+        let ahead = |clock: ClockReading| Duration::from_micros((self.fence.get() + 1_000).saturating_sub(clock.now));
+        self.store_clock.map_or(NEVER, |clock| clock.at + ahead(clock).mul_f64(1.02))
     }
 
     /// Whether it ends by `max_hold`, so that no renewal can extend it.
@@ -447,14 +447,14 @@ impl Terms {
     }
 }
 
-impl Contact {
+impl ClockReading {
     /// From a reply that arrived at `at`. `None` if the store did not tell its time.
     pub(crate) fn of(reply: &Reply, at: Moment) -> Option<Self> {
         (reply.now > 0).then_some(Self { now: reply.now, at })
     }
 
     /// The earliest time that the store's clock can show at `now`.
-    pub(crate) fn clock(&self, now: Moment) -> Micros {
+    pub(crate) fn earliest_at(&self, now: Moment) -> Micros {
         // Two clocks may drift apart by a hundredth. A store may count in milliseconds.
         let since = now - self.at;
         let clock = self.now + (since - since / 100).as_micros() as Micros;

@@ -9,7 +9,7 @@ use crate::base::env::{Env, Moment};
 use crate::base::sync::model;
 use crate::client::client::Client;
 use crate::client::lock::Lock;
-use crate::hold::hold::{Contact, Granted, Hold};
+use crate::hold::hold::{ClockReading, Granted, Hold};
 use crate::record::RequestId;
 use crate::store::Memory;
 use tenure_fence::Fence;
@@ -47,10 +47,10 @@ impl World {
     /// A hold that the store granted just now.
     pub(crate) fn hold(&self, request: &Request) -> Hold {
         let now = self.now();
-        let contact = Some(Contact { now: 1_000_000_000, at: now });
+        let store_clock = Some(ClockReading { now: 1_000_000_000, at: now });
         let deadline = now + Duration::from_secs(29);
         let (id, fence) = (RequestId::new(1), Fence::new(10));
-        let granted = Granted { id, fence, now, deadline, ambiguous: false, contact, is_wanted: false };
+        let granted = Granted { id, fence, now, deadline, ambiguous: false, store_clock, is_wanted: false };
         self.client().renewals.hold(request.terms.clone(), granted)
     }
 

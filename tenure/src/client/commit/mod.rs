@@ -33,7 +33,7 @@ use crate::client::guard::{Guard, Guards};
 use crate::client::lock::Lock;
 use crate::client::lock_all::lock_all;
 use crate::client::wait::Wait;
-use crate::hold::hold::{Contact, Hold};
+use crate::hold::hold::{ClockReading, Hold};
 use crate::record::{Txid, micros};
 use crate::store::ClientStore;
 use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict, properties_of};
@@ -130,8 +130,8 @@ impl Transaction {
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         // If the store did not tell its time, the fence is as good.
-        let granted = Contact { now: first.fence.get(), at: first.since };
-        let Contact { now, at } = first.shared.lock_state().contact.unwrap_or(granted);
+        let granted = ClockReading { now: first.fence.get(), at: first.since };
+        let ClockReading { now, at } = first.shared.lock_state().store_clock.unwrap_or(granted);
         // The store's clock may run faster by a hundredth.
         let clock = now + micros((store.env.now() - at).mul_f64(1.01));
         let (lock, until) = (first.key().clone(), clock + micros(DEFAULT_RETENTION));

@@ -10,10 +10,6 @@ use crate::hold::hold::{Hold, Terms, User};
 use crate::hold::renewal_task::RenewalTask;
 use crate::telemetry::event::EventKind;
 
-/// How often a hold in etcd is passed on. Other stores have a clock that passes the fences of this process. etcd has none, and only
-/// makes sure that the next grant is 1,000 above the last one.
-const PASSES_IN_ETCD: u64 = 999;
-
 impl RenewalTask {
     /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time. False if the
     /// store has to decide who is next.
@@ -24,7 +20,8 @@ impl RenewalTask {
     pub(super) fn pass(self: &Arc<Self>, hold: &Hold, next: impl FnOnce(Moment) -> User) -> bool {
         let shared = &hold.shared;
         let passed = self.update(shared, |state, now| {
-            let has_fence = self.store.kind != "etcd" || state.fence.get() - shared.granted.get() < PASSES_IN_ETCD;
+            let passes = state.fence.get() - shared.granted.get();
+            let has_fence = self.store.properties.max_passes.is_none_or(|most| passes < most);
             let may_pass =
                 has_fence && !self.is_closed.load(Ordering::Acquire) && !shared.has_been_passed_on_for_long(now);
             let is_passed = may_pass && state.pass_on(&shared.terms, now, next(now));

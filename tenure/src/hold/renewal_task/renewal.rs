@@ -12,7 +12,7 @@ use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::base::margin::certain_until;
-use crate::hold::hold::{Contact, NEVER, Renewal, SharedHold};
+use crate::hold::hold::{ClockReading, NEVER, Renewal, SharedHold};
 use crate::hold::renewal_task::{BATCH, RenewalTask};
 use crate::record::{Op, Outcome, Renew, Reply};
 use crate::telemetry::event::EventKind;
@@ -87,7 +87,7 @@ impl RenewalTask {
         let news = self.update(hold, |state, now| match reply {
             _ if state.end.is_some() => None,
             Ok(reply @ Reply { outcome: Outcome::Held { waiting, .. }, .. }) => {
-                state.contact = Contact::of(&reply, now).or(state.contact);
+                state.store_clock = ClockReading::of(&reply, now).or(state.store_clock);
                 state.is_wanted |= waiting > 0;
                 let is_in_time = state.extend(certain_until(attempt.sent, attempt.ttl), &hold.terms, now);
                 is_in_time.then(|| {

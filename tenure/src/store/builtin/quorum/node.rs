@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{OnceCell, Semaphore, oneshot};
+use tokio::sync::{OnceCell, oneshot};
 
 use super::voters::Voters;
 use crate::base::env::{Env, Moment, spawn};
@@ -27,10 +27,6 @@ const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_s
 /// For how long one request tries a node for the others.
 const TRIAL: Duration = Duration::from_millis(500);
 
-/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that the
-/// renewals and releases of holders never queue behind a crowd.
-const AT_ONCE: usize = 64;
-
 pub(super) struct Node {
     pub(super) name: Arc<str>,
     /// Empty until the node was reached for the first time.
@@ -43,10 +39,6 @@ pub(super) struct Node {
     /// When it failed last, and why.
     last_failure: Mutex<Option<(Moment, Error)>>,
     health: Health,
-    /// Admits requests for locks.
-    pub(super) arriving: Arc<Semaphore>,
-    /// Admits the releases of requests that hold nothing.
-    pub(super) leaving: Arc<Semaphore>,
 }
 
 /// How far an answer of a node is to be trusted, by how long the node has kept all its data.
@@ -72,8 +64,6 @@ impl Node {
             rests_until: AtomicU64::new(0),
             last_failure: Mutex::default(),
             health: Health::default(),
-            arriving: Arc::new(Semaphore::new(AT_ONCE)),
-            leaving: Arc::new(Semaphore::new(AT_ONCE)),
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::ask::{Answer, admit};
+use super::ask::Answer;
 use super::requests::State;
 use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit, is_remembered};
 use crate::base::error::{Result, invalid};
@@ -49,7 +49,6 @@ impl Inner {
         let op = &Acquire { retention: self.retention, ..op.clone() };
         let ttl = op.ttl.max(op.queue_ttl) + 2 * self.node_timeout;
         self.requests().entry(op.id, self.env.now(), ttl).begin(op);
-        let admission = admit(&self.preferred(key).arriving).await;
         let voters = self.voters_now(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
         let (notified, home, granted, has_deferred) = {
@@ -62,7 +61,7 @@ impl Inner {
             request.acquire.get_or_insert_with(|| op.clone());
             (request.take_notified(), request.home, request.fence, std::mem::take(&mut request.has_deferred))
         };
-        let mut ballot = Ballot { key, op, voters, nodes, home: None, admission };
+        let mut ballot = Ballot { key, op, voters, nodes, home: None };
         let mut fence = match granted.max(op.fence) {
             // One node alone chooses the fence itself.
             0 if ballot.nodes.len() == 1 => 0,
@@ -177,7 +176,6 @@ impl Inner {
         let renews = bid == Bid::Drawn;
         let (first, mut others) = self.first_and_others(ballot);
         let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
-        pending.admission = ballot.admission.clone();
         let votes = vec![Vote::Pending; self.node_count()];
         let is_new = self.requests().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
         let may_defer = is_new && bid == Bid::First && !ballot.op.queue_ttl.is_zero();
@@ -218,8 +216,6 @@ impl Inner {
                 }
             }
         };
-        // A slow node must not hold up the next requests.
-        pending.admission = None;
         if let Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) = &mut decision
             && round.defers()
         {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::requests::{State, longest};
@@ -27,15 +27,6 @@ pub(super) type Answer = (usize, Result<Reply>);
 /// Operations under way, at one node each. Dropping it cancels none of them.
 pub(super) struct Pending {
     answers: FuturesUnordered<BoxFuture<'static, Answer>>,
-    /// A request that is cancelled keeps its admission until the nodes have answered.
-    pub(super) admission: Admission,
-}
-
-/// The right of a request to be under way; see [`Node::arriving`](super::node::Node::arriving).
-pub(super) type Admission = Option<Arc<OwnedSemaphorePermit>>;
-
-pub(super) async fn admit(gate: &Arc<Semaphore>) -> Admission {
-    gate.clone().acquire_owned().await.ok().map(Arc::new)
 }
 
 impl Pending {
@@ -68,11 +59,7 @@ impl Drop for Pending {
     fn drop(&mut self) {
         let mut answers = std::mem::take(&mut self.answers);
         if !answers.is_empty() {
-            let admission = self.admission.take();
-            spawn(async move {
-                while answers.next().await.is_some() {}
-                drop(admission);
-            });
+            spawn(async move { while answers.next().await.is_some() {} });
         }
     }
 }
@@ -84,7 +71,7 @@ impl Inner {
             let (inner, key) = (self.clone(), key.clone());
             async move { (node, inner.ask(node, &key, &op).await) }.boxed()
         };
-        Pending { answers: ops.into_iter().map(ask).collect(), admission: None }
+        Pending { answers: ops.into_iter().map(ask).collect() }
     }
 
     /// Carries out an operation at one node.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::acquire::SLOW;
-use super::ask::{admit, left};
+use super::ask::left;
 use super::lease::{Survey, Verdict};
 use super::requests::{State, longest};
 use super::votes::{Vote, common_reply};
@@ -124,7 +124,6 @@ impl Inner {
             Some(request) => (op.fence > 0 || request.fence > 0, request.is_lease, !request.nodes().is_empty()),
             None => (op.fence > 0, true, false),
         };
-        let _admission = if is_holder { None } else { admit(&self.preferred(key).leaving).await };
         if is_known && !is_lease {
             return Ok(self.release_at_all(key, op, is_holder, None).await?.0);
         }

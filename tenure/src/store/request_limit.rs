@@ -1,6 +1,7 @@
 //! Limits the requests for locks that a client has under way. Renewals and releases have no such limit here, so a flood of new
 //! requests delays them only a little.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,41 +10,58 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
+use super::builtin::RequestsAtOnce;
+use super::shared::Store;
 use crate::base::env::Env;
+use crate::base::key::Key;
 
-/// How many requests may be under way at one node.
-const UNDER_WAY: usize = 256;
 /// Nodes whose numbers differ by a multiple of this share their limit.
 const NODES: usize = 8;
 /// If no request ends for so long, the limit is lifted. The futures of those under way might never be polled again.
 const STALL: Duration = Duration::from_millis(250);
 
-#[derive(Debug, Default)]
-pub(crate) struct RequestLimit([Arc<Node>; NODES]);
-
 #[derive(Debug)]
-struct Node {
+pub(crate) struct RequestLimit {
+    at_once: RequestsAtOnce,
+    groups: [Arc<Group>; NODES],
+}
+
+/// The requests that share one limit.
+#[derive(Debug)]
+struct Group {
     room: Semaphore,
     ended: AtomicU64,
 }
 
 /// A request counts as under way until this is dropped.
-pub(crate) struct Slot(Arc<Node>);
+#[derive(Debug)]
+pub(crate) struct UnderWay(Arc<Group>);
 
 impl RequestLimit {
-    /// Waits until the node has room for a request. `None` if the limit was lifted.
-    pub(crate) async fn slot(&self, node: usize, env: &Env) -> Option<Slot> {
-        let node = &self.0[node % NODES];
-        match node.room.try_acquire() {
+    pub(super) fn new(at_once: RequestsAtOnce) -> Self {
+        let (RequestsAtOnce::PerNode(room) | RequestsAtOnce::PerQuarterOfTheLocks(room)) = at_once;
+        let group = |_| Arc::new(Group { room: Semaphore::new(room), ended: AtomicU64::new(0) });
+        Self { at_once, groups: std::array::from_fn(group) }
+    }
+
+    /// Waits until the store has room for a request for that lock. `None` if the limit was lifted.
+    pub(crate) async fn enter(&self, store: &dyn Store, key: &Key, env: &Env) -> Option<UnderWay> {
+        let group = &self.groups[match self.at_once {
+            RequestsAtOnce::PerNode(_) => store.node_of(key) % NODES,
+            RequestsAtOnce::PerQuarterOfTheLocks(_) => {
+                BuildHasherDefault::<DefaultHasher>::new().hash_one(key.as_str()) as usize % 4
+            }
+        }];
+        match group.room.try_acquire() {
             Ok(permit) => permit.forget(),
             // In a box, so that the future of a free lock stays small.
-            Err(_) => Box::pin(node.wait_for_room(env)).await?,
+            Err(_) => Box::pin(group.wait_for_room(env)).await?,
         }
-        Some(Slot(node.clone()))
+        Some(UnderWay(group.clone()))
     }
 }
 
-impl Node {
+impl Group {
     async fn wait_for_room(&self, env: &Env) -> Option<()> {
         let (mut room, mut patience) = (pin!(self.room.acquire()), STALL);
         loop {
@@ -57,13 +75,7 @@ impl Node {
     }
 }
 
-impl Default for Node {
-    fn default() -> Self {
-        Self { room: Semaphore::new(UNDER_WAY), ended: AtomicU64::new(0) }
-    }
-}
-
-impl Drop for Slot {
+impl Drop for UnderWay {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Relaxed);
         self.0.room.add_permits(1);
