@@ -85,6 +85,8 @@ impl Etcd {
 
     /// Turns logins on. The users `app` and `reader` have their names as passwords, and the documented rights for `tenure/`.
     pub fn add_users(&self) {
+        // A write that is sent to a leader that has just died only times out.
+        self.wait();
         for (user, right) in [("app", "readwrite"), ("reader", "read")] {
             self.etcdctl(&["user", "add", &format!("{user}:{user}")]);
             self.etcdctl(&["role", "add", user]);

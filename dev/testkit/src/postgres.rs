@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use self::program::{copy, folder, program, template};
-use crate::{TIMEOUT, eventually, free_port};
+use crate::{Clock, TIMEOUT, eventually, free_port};
 
 mod bouncer;
 mod program;
@@ -36,6 +36,7 @@ pub struct Postgres {
     dir: TempDir,
     port: u16,
     options: Vec<String>,
+    environment: Vec<(&'static str, PathBuf)>,
     server: Child,
     watchman: Child,
 }
@@ -54,15 +55,24 @@ impl Postgres {
 
     /// The same with its files on a disk, as in production. The files of the others are in memory.
     pub fn start_on_disk() -> Self {
-        Self::start_in(std::env::temp_dir(), &[])
+        Self::start_in(std::env::temp_dir(), &[], &[])
     }
 
     /// Starts a server with further settings: `&["max_connections=300"]`.
     pub fn start_with(settings: &[&str]) -> Self {
-        Self::start_in(folder(), settings)
+        Self::start_in(folder(), settings, &[])
     }
 
-    fn start_in(folder: PathBuf, settings: &[&str]) -> Self {
+    /// The same by a clock of its own, which must outlive it.
+    pub fn start_by_clock(settings: &[&str], clock: &Clock) -> Self {
+        let environment = clock.environment();
+        for (_, file) in &environment {
+            file.ancestors().take(2).for_each(give);
+        }
+        Self::start_in(folder(), settings, &environment)
+    }
+
+    fn start_in(folder: PathBuf, settings: &[&str], environment: &[(&'static str, PathBuf)]) -> Self {
         let dir = tempfile::Builder::new().prefix("tenure-postgres-").tempdir_in(folder);
         let dir = dir.expect("a temporary folder can be made");
         give(dir.path());
@@ -71,9 +81,9 @@ impl Postgres {
         // Between looking for a free port and binding it, somebody else may take it.
         for _ in 0..5 {
             let port = free_port();
-            if let Some(server) = launch(dir.path(), port, &options) {
+            if let Some(server) = launch(dir.path(), port, &options, environment) {
                 let watchman = watch(server.id(), dir.path());
-                return Self { dir, port, options, server, watchman };
+                return Self { dir, port, options, environment: environment.to_vec(), server, watchman };
             }
         }
         panic!("postgres did not start; its log says:\n{}", log(dir.path()));
@@ -132,7 +142,7 @@ impl Postgres {
     /// Kills it if it still runs and starts it again, with the same port, folder and settings.
     pub fn restart(&mut self) {
         self.kill();
-        let server = launch(self.dir.path(), self.port, &self.options);
+        let server = launch(self.dir.path(), self.port, &self.options, &self.environment);
         self.server = server.unwrap_or_else(|| panic!("postgres does not start again:\n{}", log(self.dir.path())));
         self.watchman = watch(self.server.id(), self.dir.path());
     }
@@ -191,10 +201,10 @@ impl Drop for Postgres {
     }
 }
 
-fn launch(dir: &Path, port: u16, options: &[String]) -> Option<Child> {
+fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static str, PathBuf)]) -> Option<Child> {
     let log = std::fs::File::create(dir.join("log")).expect("the log can be created");
     let mut command = program("postgres", dir);
-    command.arg("-D").arg(dir.join("data"));
+    command.arg("-D").arg(dir.join("data")).envs(environment.iter().cloned());
     let fixed = ["listen_addresses=127.0.0.1", "unix_socket_directories=", "shared_buffers=32MB", "jit=off"];
     let port = format!("port={port}");
     for setting in fixed.iter().chain([&port.as_str()]).copied().chain(options.iter().map(String::as_str)) {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::checks::{closing, holds, jobs, leaders, leases, locks, outages, owners, sharing, transactions, waiting};
+use crate::checks::{closing, holds, jobs, leaders, leases, locks, maintenance, outages, owners};
+use crate::checks::{rights, servers, sharing, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Redis, Sentinel};
 use crate::incident::Incident;
@@ -14,7 +15,19 @@ pub(crate) struct Promise {
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
     pub(crate) check: fn(&World) -> LocalBoxFuture<'_, tenure::Result<()>>,
+    pub(crate) runs: Runs,
     pub(crate) exceptions: &'static [&'static Exception],
+}
+
+/// When the check of a promise runs on a store.
+#[derive(Clone, Copy)]
+pub(crate) enum Runs {
+    /// In each run of the tests, and again after each incident in the long step.
+    Always,
+    /// The check starts servers of its own, so it is not repeated after incidents. Stores with costly servers have it in the long step.
+    Once,
+    /// The same, but all stores have it in the long step.
+    Long,
 }
 
 #[derive(PartialEq)]
@@ -96,6 +109,55 @@ const ONLY_POSTGRES: &Exception = &Exception {
     effect: Effect::Unsupported,
     text: "Only one Postgres has `verify`. The other stores answer `Unsupported`.",
 };
+const NO_SERVER: &Exception = &Exception {
+    label: "no server",
+    stores: &[Memory, Sqlite],
+    during: None,
+    effect: Effect::NotKept,
+    text: "Memory and SQLite have no server with its own users, replicas or clock, so this is not checked there.",
+};
+const CLOCK_AS_ON_REDIS: &Exception = &Exception {
+    label: "as one Redis",
+    stores: &[Sentinel, Cluster],
+    during: None,
+    effect: Effect::NotKept,
+    text: "Sentinel and Cluster make their fences as one Redis does. They are not checked with a wrong clock.",
+};
+const ONE_ADDRESS: &Exception = &Exception {
+    label: "one address",
+    stores: &[Memory, Sqlite, Redis],
+    during: None,
+    effect: Effect::NotKept,
+    text: "The URL of memory, SQLite or one Redis cannot name two deployments.",
+};
+const TWO_PRIMARIES: &Exception = &Exception {
+    label: "two primaries",
+    stores: &[Postgres],
+    during: None,
+    effect: Effect::NotKept,
+    text: "A client of Postgres uses any host of its URL that accepts writes, so two primaries each grant the lock. `tenure doctor` reports such a URL.",
+};
+const TWO_CLUSTERS: &Exception = &Exception {
+    label: "two clusters",
+    stores: &[Cluster],
+    during: None,
+    effect: Effect::NotKept,
+    text: "A client of Redis Cluster does not check that the hosts of its URL belong to one cluster. Two clusters each grant the lock, so name the nodes of only one.",
+};
+const NO_MEMBERS: &Exception = &Exception {
+    label: "no members",
+    stores: &[Memory, Sqlite, Postgres, Redis, Sentinel],
+    during: None,
+    effect: Effect::NotKept,
+    text: "Memory, SQLite, Postgres, one Redis and Sentinel have no members that could change.",
+};
+const NO_RETURN: &Exception = &Exception {
+    label: "no return",
+    stores: &[Etcd, Cluster],
+    during: None,
+    effect: Effect::NotKept,
+    text: "etcd and Cluster move their data themselves, and no former member returns with old data.",
+};
 
 impl Exception {
     pub(crate) fn effect_on(&self, kind: Kind, incident: Option<Incident>) -> Option<Effect> {
@@ -114,11 +176,14 @@ pub(crate) fn promises() -> impl Iterator<Item = &'static Promise> {
 }
 
 macro_rules! promises {
-    ($($module:ident::$name:ident: $text:literal $(, except $exception:ident)*;)*) => {
+    (@runs) => { Runs::Always };
+    (@runs $runs:ident) => { Runs::$runs };
+    ($($([$runs:ident])? $module:ident::$name:ident: $text:literal $(, except $exception:ident)*;)*) => {
         &[$(Promise {
             name: stringify!($name),
             text: $text,
             check: |world| Box::pin($module::$name(world)),
+            runs: promises!(@runs $($runs)?),
             exceptions: &[$($exception),*],
         }),*]
     };
@@ -269,6 +334,25 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "`close` waits until a leader has handed over, and a candidate has left the queue.";
             closing::close_lets_a_job_finish_a_short_run:
                 "`close` lets a job finish and record a run that takes no longer than the ttl.";
+        },
+    ),
+    (
+        "Servers, users and maintenance",
+        promises! {
+            rights::a_user_with_the_documented_rights_takes_locks:
+                "A user with only the documented rights takes locks, waits for them and runs jobs. On Redis, that user needs no `SCAN`.", except NO_SERVER;
+            rights::a_user_who_may_only_read_lists_locks_and_jobs:
+                "A user who may only read lists locks and jobs.", except NO_SERVER, except RING_LISTS_ALL;
+            [Once] servers::a_url_of_two_separate_deployments_gives_no_second_holder:
+                "A URL that names two separate deployments is refused, or its clients exclude each other.", except ONE_ADDRESS, except TWO_PRIMARIES, except TWO_CLUSTERS;
+            [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
+                "No grant or renewal is acknowledged before a synchronous standby, the `replicas` of the URL or a majority of etcd has it.", except NO_SERVER;
+            [Once] servers::a_fence_rises_after_a_break_although_the_clock_of_the_client_is_behind:
+                "A fence rises after `break_lock` also if the client's clock is a day behind.", except NO_SERVER, except CLOCK_AS_ON_REDIS;
+            [Long] maintenance::a_contended_lease_survives_a_change_of_members:
+                "A change of members costs no ticket while others ask for the locks. Processes with the old and with the new URL can use it.", except NO_MEMBERS;
+            [Long] maintenance::a_forgotten_job_stays_forgotten_when_a_former_member_returns:
+                "A forgotten job stays forgotten when a former member returns.", except NO_MEMBERS, except NO_RETURN;
         },
     ),
     (

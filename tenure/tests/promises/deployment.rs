@@ -14,6 +14,8 @@ use crate::incident::Incident;
 pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(60);
 /// Their `members_ttl` and their `retention`.
 pub(crate) const MEMBERS_TTL: Duration = Duration::from_secs(3);
+/// The lock whose time is ahead after [`Deployment::start_ahead`]. On etcd, that does not hold for all locks.
+pub(crate) const LOCK_AHEAD: &str = "ahead";
 /// A busy machine must not look like a server that is down.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// In milliseconds. A failover may lose locks, so a busy machine must not cause one.
@@ -98,14 +100,8 @@ pub(crate) struct Deployment {
 impl Deployment {
     /// Starts the servers that the incident needs. The incident does not happen yet.
     pub(crate) fn start(kind: Kind, incident: Option<Incident>, longest_ttl: Duration) -> Self {
-        let named = match kind {
-            Kind::Memory | Kind::Sqlite => 0,
-            Kind::Postgres | Kind::Redis => 1,
-            Kind::Etcd if incident.is_none() => 1,
-            _ => 3,
-        };
-        let count = named + usize::from(kind.has_members() && incident == Some(Incident::MembersChange));
         let wrong_clock = (incident == Some(Incident::WrongClock)).then(a_day_ahead);
+        let (count, spare) = size(kind, incident);
         let redis = |n: usize| match &wrong_clock {
             Some(clock) if n == count - 1 => Redis::start_by_clock(clock),
             _ if incident.is_some() => Redis::start_durable(),
@@ -114,18 +110,56 @@ impl Deployment {
         let servers = match kind {
             Kind::Memory => Servers::Memory(Memory::new()),
             Kind::Sqlite => Servers::Sqlite(tempfile::tempdir().unwrap()),
-            Kind::Postgres | Kind::PostgresQuorum => Servers::Postgres((0..count).map(|_| postgres()).collect()),
-            Kind::Redis | Kind::RedisQuorum | Kind::Ring => Servers::Redis((0..count).map(redis).collect()),
+            Kind::Postgres | Kind::PostgresQuorum => {
+                Servers::Postgres((0..count + spare).map(|_| postgres(None)).collect())
+            }
+            Kind::Redis | Kind::RedisQuorum | Kind::Ring => Servers::Redis((0..count + spare).map(redis).collect()),
             Kind::Etcd => Servers::Etcd(Etcd::start_cluster(count)),
             Kind::Sentinel => Servers::Sentinel(sentinels()),
             Kind::Cluster => Servers::Cluster(cluster()),
         };
+        Self::of(kind, incident, longest_ttl, servers, wrong_clock)
+    }
+
+    /// Two separate deployments that are as alike as the default settings make them.
+    pub(crate) fn start_twins(kind: Kind) -> [Self; 2] {
+        match kind {
+            Kind::Etcd => {
+                Etcd::start_twins().map(|one| Self::of(kind, None, LONGEST_TTL, Servers::Etcd(vec![one]), None))
+            }
+            _ => [(); 2].map(|()| Self::start(kind, None, LONGEST_TTL)),
+        }
+    }
+
+    /// A deployment whose time is a day ahead. To the store, the clock of this process is a day behind.
+    pub(crate) fn start_ahead(kind: Kind) -> Self {
+        let (clock, count) = (a_day_ahead(), size(kind, None).0);
+        let servers = match kind {
+            Kind::Postgres | Kind::PostgresQuorum => {
+                Servers::Postgres((0..count).map(|_| postgres(Some(&clock))).collect())
+            }
+            Kind::Redis | Kind::RedisQuorum | Kind::Ring => {
+                Servers::Redis((0..count).map(|_| Redis::start_by_clock(&clock)).collect())
+            }
+            Kind::Etcd => Servers::Etcd(vec![etcd_ahead(&clock)]),
+            _ => unreachable!("the catalog has an exception for {kind:?}"),
+        };
+        Self::of(kind, None, LONGEST_TTL, servers, Some(clock))
+    }
+
+    fn of(
+        kind: Kind,
+        incident: Option<Incident>,
+        longest_ttl: Duration,
+        servers: Servers,
+        wrong_clock: Option<Clock>,
+    ) -> Self {
         let deployment = Self {
             kind,
             incident,
             longest_ttl,
             ports: servers.ports(),
-            named: Mutex::new((0..named).collect()),
+            named: Mutex::new((0..size(kind, incident).0).collect()),
             servers: Mutex::new(servers),
             _wrong_clock: wrong_clock,
         };
@@ -141,6 +175,11 @@ impl Deployment {
 
     pub(crate) fn url(&self) -> String {
         self.url_with(&self.ports)
+    }
+
+    /// One URL that names the servers of both deployments, ours first.
+    pub(crate) fn url_beside(&self, other: &Self) -> String {
+        self.url_of([self.named_of(&self.ports), other.named_of(&other.ports)].concat())
     }
 
     /// Opens the store as another process would.
@@ -222,7 +261,14 @@ impl Deployment {
     }
 
     fn url_with(&self, ports: &[u16]) -> String {
-        let ports: Vec<u16> = self.named.lock().unwrap().iter().map(|n| ports[*n]).collect();
+        self.url_of(self.named_of(ports))
+    }
+
+    fn named_of(&self, ports: &[u16]) -> Vec<u16> {
+        self.named.lock().unwrap().iter().map(|n| ports[*n]).collect()
+    }
+
+    fn url_of(&self, ports: Vec<u16>) -> String {
         let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
         let redis = format!("response_timeout={REPLY_TIMEOUT:?}");
         let members = format!(
@@ -264,6 +310,17 @@ impl Servers {
     }
 }
 
+/// How many servers a URL names, and how many more wait to become members.
+fn size(kind: Kind, incident: Option<Incident>) -> (usize, usize) {
+    let named = match kind {
+        Kind::Memory | Kind::Sqlite => 0,
+        Kind::Postgres | Kind::Redis => 1,
+        Kind::Etcd if incident.is_none() => 1,
+        _ => 3,
+    };
+    (named, usize::from(kind.has_members() && incident == Some(Incident::MembersChange)))
+}
+
 /// `block_on` panics in async code.
 fn outside_of_async(work: impl FnOnce() + Send) {
     std::thread::scope(|scope| _ = scope.spawn(work));
@@ -272,17 +329,30 @@ fn outside_of_async(work: impl FnOnce() + Send) {
 /// A server that has been in use: it has deleted an unused lock.
 ///
 /// It trusts this system's user. The name of a member has no login, and an unoptimised build takes long to hash a password.
-fn postgres() -> Postgres {
-    let server = Postgres::start_with(&["fsync=off", "max_connections=600"]);
+fn postgres(clock: Option<&Clock>) -> Postgres {
+    let settings = ["fsync=off", "max_connections=600"];
+    let server =
+        clock.map_or_else(|| Postgres::start_with(&settings), |clock| Postgres::start_by_clock(&settings, clock));
     let user = String::from_utf8(std::process::Command::new("id").arg("-un").output().unwrap().stdout).unwrap();
     if user.trim() != "postgres" {
         server.psql(&format!("CREATE ROLE \"{}\" SUPERUSER LOGIN", user.trim()));
     }
-    std::fs::write(server.dir().join("data/pg_hba.conf"), "host all all 127.0.0.1/32 trust\n").unwrap();
+    std::fs::write(server.dir().join("data/pg_hba.conf"), "host all,replication all 127.0.0.1/32 trust\n").unwrap();
     server.psql("SELECT pg_reload_conf()");
     server.psql(store::Postgres::MIGRATION);
     server.psql("INSERT INTO tenure_lock VALUES ('unused', 1, tenure_now() - 120000000, 0); SELECT tenure_clean('')");
     server
+}
+
+/// etcd has no time of its own. Its keys `tenure/clock/…` keep that of the clients, so this writes the time of a client with that clock.
+fn etcd_ahead(clock: &Clock) -> Etcd {
+    let etcd = Etcd::start();
+    let take = async { tenure::open(&etcd.url()).await?.lock(LOCK_AHEAD).await?.release().await };
+    outside_of_async(|| block_on(take).unwrap());
+    let found = etcd.etcdctl(&["get", "--prefix", "tenure/clock/"]);
+    let (key, time) = found.split_once('\n').expect("the lock has left its clock");
+    etcd.etcdctl(&["put", key, &(time.parse::<i64>().unwrap() + clock.ahead()).to_string()]);
+    etcd
 }
 
 fn sentinels() -> SentinelGroup {

@@ -6,12 +6,13 @@
 //! | `checks/` | one function for each promise |
 //! | `world.rs` | what a check gets: clients, and names that nobody has used |
 //! | `deployment.rs`, `incident.rs` | the servers of each store, and what happens to them |
+//! | `users.rs`, `copies.rs` | users with the documented rights, and standbys or replicas that can hang |
 //! | `survival.rs` | what has to survive an incident while others contend |
 //! | `workload/` | random use of one lock over failing networks |
 //! | `table.rs` | writes the catalog into `docs/guarantees.md` |
 //!
 //! A test is named `store::promise`. Those named `long_incident::store::promise` check each promise again after an incident. All
-//! tests that begin with `long_` are ignored, and `cargo xtask ci long` runs them.
+//! tests that begin with `long_` are ignored, and `cargo xtask ci long` runs them. `Runs` in the catalog says which those are.
 //!
 //! A slow machine must not make a check fail. So a check never demands that something is quick. It asks the store after a time has
 //! certainly passed, or it sets the alternative to a notification far beyond its patience.
@@ -20,10 +21,12 @@
 
 mod catalog;
 mod checks;
+mod copies;
 mod deployment;
 mod incident;
 mod survival;
 mod table;
+mod users;
 mod workload;
 mod world;
 
@@ -36,7 +39,7 @@ use libtest_mimic::{Arguments, Conclusion, Trial};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenure::ErrorKind;
 
-use crate::catalog::{Effect, Promise, promises};
+use crate::catalog::{Effect, Promise, Runs, promises};
 use crate::deployment::{Deployment, Kind, LONGEST_TTL};
 use crate::incident::Incident;
 use crate::world::World;
@@ -56,7 +59,7 @@ fn main() -> ExitCode {
         for incident in Incident::ALL.into_iter().filter(|incident| incident.can_happen_to(kind)) {
             trials.push(survival_trial(kind, incident));
             if incident != Incident::WrongClock {
-                trials.extend(promise_trials(kind, Some(incident)).map(|trial| trial.with_ignored_flag(true)));
+                trials.extend(promise_trials(kind, Some(incident)));
             }
         }
     }
@@ -67,8 +70,7 @@ fn main() -> ExitCode {
     let is_crowd = |trial: &Trial| trial.name().contains("hundreds_of_holders") || trial.name().contains("a_crowd_of");
     let (crowds, others): (Vec<_>, Vec<_>) = trials.into_iter().partition(is_crowd);
     // These lose their holds if other checks stall the machine for some seconds.
-    let (survivals, others) =
-        others.into_iter().partition(|trial: &Trial| trial.name().contains("everything_survives"));
+    let (survivals, others) = others.into_iter().partition(|trial: &Trial| trial.name().contains("_survives_"));
     let in_parallel = arguments.test_threads;
     let ends = [(others, in_parallel), (survivals, in_parallel), (crowds, Some(2))]
         .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
@@ -95,11 +97,20 @@ fn promise_trials(kind: Kind, incident: Option<Incident>) -> impl Iterator<Item 
         Arc::new(deployment)
     };
     let deployment = Arc::new(LazyLock::new(start));
-    let prefix = incident.map(|incident| format!("long_{}::", incident.name())).unwrap_or_default();
     promises().filter_map(move |promise| {
+        let prefix = match (incident, promise.runs) {
+            (Some(incident), Runs::Always) => format!("long_{}::", incident.name()),
+            (Some(_), _) => return None,
+            (None, Runs::Once) if matches!(kind, Kind::Sentinel | Kind::Cluster | Kind::PostgresQuorum) => {
+                "long_".to_owned()
+            }
+            (None, Runs::Long) => "long_".to_owned(),
+            (None, _) => String::new(),
+        };
         let (deployment, effect) = (deployment.clone(), promise.effect_on(kind, incident));
         let name = format!("{prefix}{}::{}", kind.name(), promise.name);
-        (effect != Some(Effect::NotKept)).then(|| trial(name, move || check(promise, Arc::clone(&deployment), effect)))
+        let trial = trial(name, move || check(promise, Arc::clone(&deployment), effect));
+        (effect != Some(Effect::NotKept)).then(|| trial.with_ignored_flag(!prefix.is_empty()))
     })
 }
 

@@ -21,7 +21,7 @@ const TTL: Duration = Duration::from_secs(12);
 const NAMES: usize = 8;
 
 pub(crate) async fn check(kind: Kind, incident: Incident) {
-    let world = World::new(Arc::new(Deployment::start(kind, Some(incident), TTL)), None);
+    let world = World::apart(Deployment::start(kind, Some(incident), TTL));
     let holder = client(&world).await;
     let (mut guards, mut tickets) = (Vec::new(), Vec::new());
     for n in 0..NAMES {
@@ -38,7 +38,7 @@ pub(crate) async fn check(kind: Kind, incident: Incident) {
     let held: Vec<_> = guards.iter().map(Guard::name).chain(tickets.iter().map(Ticket::name)).collect();
     let (contender, step, is_over) = (client(&world).await, client(&world).await, Cell::new(false));
     let happening = async {
-        blocking(&world, move |deployment| incident.happen(deployment)).await;
+        world.blocking(move |deployment| incident.happen(deployment)).await;
         // After this time, each hold that was not renewed since the incident has expired.
         sleep(TTL).await;
         is_over.set(true);
@@ -80,16 +80,6 @@ fn report_trouble(client: &Client) {
             }
         }
     });
-}
-
-async fn blocking(world: &World, work: impl FnOnce(&Deployment) + Send + 'static) {
-    let (deployment, (done, is_done)) = (world.deployment.clone(), tokio::sync::oneshot::channel());
-    // The threads of `spawn_blocking` belong to a runtime, where `block_on` may not be called.
-    std::thread::spawn(move || {
-        work(&deployment);
-        done.send(())
-    });
-    is_done.await.expect("the incident has happened");
 }
 
 async fn run(client: &Client, job: &str) -> Outcome {
@@ -189,7 +179,7 @@ async fn jobs_go_on(world: &World, incident: Incident, jobs: &[Arc<str>]) {
             forgotten.push(job);
         }
     }
-    blocking(world, move |deployment| incident.undo(deployment)).await;
+    world.blocking(move |deployment| incident.undo(deployment)).await;
     let after = client(world).await;
     let listed = patiently(async || after.jobs().await).await.unwrap();
     assert!(listed.iter().all(|job| forgotten.iter().all(|name| ***name != *job.name)), "a job is back: {listed:?}");

@@ -43,6 +43,11 @@ impl World {
         Self { deployment, effect }
     }
 
+    /// The world of a check that needs servers of its own.
+    pub(crate) fn apart(deployment: Deployment) -> Self {
+        Self::new(Arc::new(deployment), None)
+    }
+
     /// A client as in another process. Its locks have a [`LONG`] ttl and `queue_ttl`, so nothing heals by expiry.
     pub(crate) async fn client(&self) -> Client {
         self.builder().await.build().unwrap()
@@ -56,6 +61,17 @@ impl World {
         let links = self.deployment.links();
         let store = patiently(async || self.deployment.open_through(&links).await).await.unwrap();
         FarClient { client: builder(store).build().unwrap(), links }
+    }
+
+    /// Runs an incident or other work that blocks its thread.
+    pub(crate) async fn blocking(&self, work: impl FnOnce(&Deployment) + Send + 'static) {
+        let (deployment, (done, is_done)) = (self.deployment.clone(), tokio::sync::oneshot::channel());
+        // The threads of `spawn_blocking` belong to a runtime, where `block_on` may not be called.
+        std::thread::spawn(move || {
+            work(&deployment);
+            done.send(())
+        });
+        is_done.await.expect("the work has succeeded");
     }
 
     /// Two clients, and a name.
@@ -99,6 +115,11 @@ impl World {
             _ => end + CLOCK_ERROR,
         }
     }
+}
+
+/// A client like [`World::client`] with another URL.
+pub(crate) async fn client_at(url: &str) -> Result<Client> {
+    builder(patiently(async || tenure::store::open(url).await).await?).build()
 }
 
 fn builder(store: Arc<dyn Store>) -> ClientBuilder {
