@@ -40,8 +40,9 @@ pub(crate) async fn a_contended_lease_survives_a_change_of_members(world: &World
     };
     let steps = async {
         while !is_over.get() {
-            contend_and_extend(&old_url, &tickets).await?;
+            // The change has to begin before a round, or only the later of its two clients might know the new member.
             sleep(TTL / 6).await;
+            contend_and_extend(&old_url, &tickets).await?;
         }
         Result::Ok(())
     };
