@@ -137,13 +137,6 @@ const TWO_PRIMARIES: &Exception = &Exception {
     effect: Effect::NotKept,
     text: "A client of Postgres uses any host of its URL that accepts writes, so two primaries each grant the lock. `tenure doctor` reports such a URL.",
 };
-const TWO_CLUSTERS: &Exception = &Exception {
-    label: "two clusters",
-    stores: &[Cluster],
-    during: None,
-    effect: Effect::NotKept,
-    text: "A client of Redis Cluster does not check that the hosts of its URL belong to one cluster. Two clusters each grant the lock, so name the nodes of only one.",
-};
 const NO_MEMBERS: &Exception = &Exception {
     label: "no members",
     stores: &[Memory, Sqlite, Postgres, Redis, Sentinel],
@@ -344,7 +337,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             rights::a_user_who_may_only_read_lists_locks_and_jobs:
                 "A user who may only read lists locks and jobs.", except NO_SERVER, except RING_LISTS_ALL;
             [Once] servers::a_url_of_two_separate_deployments_gives_no_second_holder:
-                "A URL that names two separate deployments is refused, or its clients exclude each other.", except ONE_ADDRESS, except TWO_PRIMARIES, except TWO_CLUSTERS;
+                "A URL that names two separate deployments is refused, or its clients exclude each other.", except ONE_ADDRESS, except TWO_PRIMARIES;
             [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
                 "No grant or renewal is acknowledged before a synchronous standby, the `replicas` of the URL or a majority of etcd has it.", except NO_SERVER;
             [Once] servers::a_fence_rises_after_a_break_although_the_clock_of_the_client_is_behind:

@@ -64,6 +64,15 @@ pub(crate) struct Master {
     replicas: Mutex<Vec<ServerConnection>>,
 }
 
+/// The cluster as one node knows it.
+struct NodeMap<'a> {
+    address: &'a Address,
+    epoch: u64,
+    ranges: Vec<Range>,
+    /// The ids of the nodes in those ranges.
+    ids: BTreeSet<String>,
+}
+
 /// Slots with one master.
 #[derive(Debug, PartialEq, Eq)]
 struct Range {
@@ -196,34 +205,36 @@ impl Cluster {
 
     async fn newest_map(&self, nodes: &[Address]) -> Result<Vec<Range>> {
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|address| self.map_of(address)).collect();
-        let mut newest: Option<(u64, Vec<Range>)> = None;
+        let mut maps: Vec<NodeMap<'_>> = Vec::new();
         let mut failure = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
-        while let Some(answer) = match newest {
-            None => pending.next().await,
-            Some(_) => self.env.timeout(MORE_MAPS, pending.next()).await.flatten(),
+        while let Some(answer) = match maps.is_empty() {
+            true => pending.next().await,
+            false => self.env.timeout(MORE_MAPS, pending.next()).await.flatten(),
         } {
             match answer {
-                Ok(map) if newest.as_ref().is_none_or(|(epoch, _)| map.0 > *epoch) => newest = Some(map),
+                Ok(map) => maps.push(map),
                 // A refused login explains more than a node that cannot be reached.
                 Err(error) if failure.is_transient() => failure = error,
-                Ok(_) | Err(_) => {}
+                Err(_) => {}
             }
         }
-        newest.map(|(_, ranges)| ranges).ok_or(failure)
+        check_one_cluster(&maps)?;
+        // Of equal maps, the first that arrived.
+        maps.into_iter().rev().max_by_key(|map| map.epoch).map(|map| map.ranges).ok_or(failure)
     }
 
-    /// The epoch and the map that a node knows.
-    async fn map_of(&self, address: &Address) -> Result<(u64, Vec<Range>)> {
+    async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
         let node = self.master(address);
         let ask =
             async |what: &str| node.connection.ask("reading the cluster's map", redis::cmd("CLUSTER").arg(what)).await;
         let info: String = redis::from_redis_value(ask("INFO").await?).unwrap_or_default();
         let epoch = info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:")?.trim().parse().ok());
-        let ranges = ranges(&ask("SLOTS").await?, &address.host).filter(|ranges| !ranges.is_empty());
+        let slots = ask("SLOTS").await?;
+        let ranges = ranges(&slots, &address.host).filter(|ranges| !ranges.is_empty());
         let problem =
             || format!("Redis at {address} belongs to a cluster without slots. Run redis-cli --cluster check");
         let ranges = ranges.ok_or_else(|| Error::new(ErrorKind::Unavailable, problem()))?;
-        Ok((epoch.unwrap_or(0), ranges))
+        Ok(NodeMap { address, epoch: epoch.unwrap_or(0), ranges, ids: node_ids(&slots) })
     }
 
     fn adopt(&self, ranges: &[Range]) {
@@ -297,6 +308,26 @@ fn redirect(error: &ServerError, asked: &str) -> Option<Address> {
     let (host, port) = error.details()?.split_whitespace().nth(1)?.rsplit_once(':')?;
     let host = if matches!(host, "" | "?") { asked } else { host };
     Some(Address { host: host.to_owned(), port: port.parse().ok()? })
+}
+
+/// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
+fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
+    // A proxy may leave the ids out.
+    let mut maps = maps.iter().filter(|map| !map.ids.is_empty());
+    let Some(first) = maps.next() else { return Ok(()) };
+    let Some(other) = maps.find(|map| map.ids.is_disjoint(&first.ids)) else { return Ok(()) };
+    let message = format!(
+        "Redis at {} and at {} belong to separate clusters, each of which would grant the same lock. Name the nodes of \
+         only one cluster",
+        first.address, other.address
+    );
+    Err(Error::new(ErrorKind::Invalid, message))
+}
+
+/// The ids of all masters and replicas in the answer to `CLUSTER SLOTS`.
+fn node_ids(answer: &Value) -> BTreeSet<String> {
+    let nodes = answer.as_sequence().into_iter().flatten().filter_map(|range| range.as_sequence()?.get(2..)).flatten();
+    nodes.filter_map(|node| redis::from_redis_value_ref(node.as_sequence()?.get(2)?).ok()).collect()
 }
 
 /// Parses the answer to `CLUSTER SLOTS`. A node that does not know its own host gets the one at which it was asked.
