@@ -133,7 +133,11 @@ async fn the_store_refuses_an_older_fence_in_every_encoding() {
         assert_eq!(commit(fence - 1).await, Verdict::NotHeld { lock: key.clone() });
         // The hold was passed on within its process.
         assert_eq!(commit(fence + 1).await, Verdict::Committed);
-        assert_eq!(client.store().read(&key).await.unwrap().record, before, "with {others} others");
+        let mut after = client.store().read(&key).await.unwrap().record;
+        // A reading computes the key's expiry from two commands, between which time passes.
+        assert!(after.expires.abs_diff(before.expires) < 1_000_000);
+        after.expires = before.expires;
+        assert_eq!(after, before, "with {others} others");
         count += 3;
         assert_eq!(get(&server, "count"), count.to_string());
         assert!(pool.lock().await.unwrap().fence().get() > fence, "fences rise");
