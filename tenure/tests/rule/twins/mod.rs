@@ -1,8 +1,8 @@
 //! The script `lock.lua` does what the Rust rule does.
 //!
 //! Random operations run on a real server and in [`Record::apply`]. After each one the replies, the notifications and the stored
-//! records must be equal. The script gets its time from the test: see `server.lua`. In a third of the histories, the script
-//! of the release before carries out some of the operations.
+//! records must be equal. The script gets its time from the test: see `server.lua`. In two thirds of the histories, the script
+//! of an earlier release carries out some of the operations.
 //!
 //! A failure prints the seed. `TENURE_SEED` repeats a run, and `TENURE_OPS` is its length.
 
@@ -54,8 +54,8 @@ struct Twins {
     rng: StdRng,
     server: Connection,
     notifications: Connection,
-    /// The script, the same with crowds from three entries on, and that of the release before.
-    scripts: [String; 3],
+    /// Today's script and those of two releases. The second of each has crowds from three entries on.
+    scripts: [[String; 2]; 3],
     now: Micros,
     ops: u64,
     histories: u64,
@@ -73,16 +73,23 @@ impl Twins {
             notifications.send_packed_command(&redis::cmd("SUBSCRIBE").arg(channel).get_packed_command()).unwrap();
             notifications.recv_response().unwrap();
         }
-        let small_crowds =
-            script::LOCK.source.replace("CROWD = 16", "CROWD = 2").replace("32, 64, 2 ^ 53", "32, 4, 2 ^ 53");
-        let scripts =
-            [script::LOCK.source, &small_crowds, include_str!("../../redis/released/b513435.lua")].map(|source| {
-                redis::cmd("SCRIPT")
-                    .arg("LOAD")
-                    .arg([include_str!("server.lua"), source].concat())
-                    .query(&mut server)
-                    .unwrap()
-            });
+        let mut load = |source: &str| -> String {
+            let source = [include_str!("server.lua"), source].concat();
+            redis::cmd("SCRIPT").arg("LOAD").arg(source).query(&mut server).unwrap()
+        };
+        let small_crowds = |source: &str| {
+            assert!(source.contains("CROWD = 16") && source.contains("32, 64, 2 ^ 53"));
+            source.replace("CROWD = 16", "CROWD = 2").replace("32, 64, 2 ^ 53", "32, 4, 2 ^ 53")
+        };
+        let sources = [
+            script::LOCK.source,
+            include_str!("../../redis/released/b513435.lua"),
+            include_str!("../../redis/released/5b34e3f.lua"),
+        ];
+        let scripts = sources.map(|source| match source.contains("CROWD") {
+            true => [load(source), load(&small_crowds(source))],
+            false => [load(source), load(source)],
+        });
         let (rng, now) = (StdRng::seed_from_u64(seed), 1_700_000_000_000_000);
         Self { rng, server, notifications, scripts, now, ops: 0, histories: 0, seen: BTreeMap::new(), _redis: redis }
     }
@@ -182,8 +189,9 @@ impl Twins {
 
     fn ask(&mut self, lock: &str, clock: &str, op: &Op, inbox: &str) -> Reply {
         let mut command = redis::cmd("EVALSHA");
-        let is_old = self.histories.is_multiple_of(3) && self.rng.random_bool(0.15);
-        command.arg(&self.scripts[if is_old { 2 } else { self.histories as usize % 2 }]);
+        let release = self.histories as usize % 3;
+        let release = if self.rng.random_bool([0.0, 0.15, 0.4][release]) { release } else { 0 };
+        command.arg(&self.scripts[release][self.histories as usize % 2]);
         for arg in script::command(lock, Some(clock), op, inbox).args_iter().skip(2) {
             match arg {
                 redis::Arg::Simple(arg) => command.arg(arg),

@@ -21,6 +21,18 @@ if type(text) == 'string' then
     ms = math.max(call('PTTL', KEYS[1]), ms)
     call('PEXPIRE', KEYS[1], ms)
     return ms
+  elseif op == 'acquire' and ARGV[3] == '0-0' and ARGV[12] == '0' and string.find(text, id .. ' ', 1, true) == 1 then
+    -- The waiter confirms its grant.
+    local fence_ms, number = string.match(text, '^(%d+)%-(%d+) ', #id + 2)
+    if number then
+      local time, left = call('TIME'), call('PTTL', KEYS[1])
+      -- It always writes: a replica must refuse this, and WAIT only asks the replicas for the connection's last write.
+      call('PEXPIRE', KEYS[1], left > ms and left or ARGV[4])
+      local now = time[1] * 1000000 + time[2]
+      -- A key lives until the end of its last millisecond.
+      local ends = math.max(now + ms * 1000, now - now % 1000 + (left + 1) * 1000)
+      return { 'held', fence_ms * 1000 + number, ends, 0, now }
+    end
   end
 end
 

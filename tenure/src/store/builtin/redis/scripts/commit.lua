@@ -32,20 +32,23 @@ if now > limit then return 'T' end
 -- The fence under which a request holds a lock. `lock.lua` describes the values.
 local function fence_of(key, id)
   local text = may('GETRANGE', key, 0, 511) and redis.pcall('GETRANGE', key, 0, 511)
-  local r = type(text) == 'string' and is_crowd(text) and new_index(key, new_record()).open(text)
-  if not r then
+  local r = type(text) == 'string' and is_crowd(text) and new_record()
+  if r then
+    new_index(key, r).open(text)
+  else
     text = call('MGET', key)[1] or call('TYPE', key).ok == 'hash' and {} or ''
     r = read_legacy(key, text, now)
   end
   if not r and type(text) == 'string' then
-    if sub(text, 1, #id) == id then
+    if string.sub(text, 1, #id) == id then
       local ms, number = string.match(text, '^%S+ (%d+)%-(%d+) ')
       return ms and ms * 1000 + number or 0
     end
-    r = sub(text, 1, 3) == 't=\134' and from_fields(cmsgpack.unpack(sub(text, 3)), now)
+    r = string.sub(text, 1, 3) == 't=\134' and unpack_record(text, now)
   end
-  local e = r and find(r, id)
-  return e and e.list == HOLDERS and e.ends > now and e.fence
+  if not r then return end
+  local e, list = find(r, id)
+  return list == HOLDERS and e.ends > now and e.fence
 end
 
 local function lost_lock()

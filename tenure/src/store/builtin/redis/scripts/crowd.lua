@@ -19,250 +19,268 @@ local function is_crowd(value)
 end
 
 -- The index of the record `r` under a key. Begin with `open` or `pack`.
+--
+-- It gives each list an area: its bytes are from `start` to `stop`, and unused from `free` on. It has `size` rows after
+-- the row `base`, of which `used` were given out.
 local function new_index(key, r)
-  local pack, parse, index = struct.pack, struct.unpack, {}
-  local FIELDS, FIELDS_SIZE = '>c10I8c7I4c11I8', 48
-  local SUMS, LIST, HEAD_SIZE = '>ddI4', '>I4I4I4I4I4I4I4I4d', 20 + 3 * 40
+  local FIELDS, SUMS, LIST = '>c10I8c7I4c11I8', '>ddI4', '>I4I4I4I4I4I4I4I4d'
+  -- The head follows the fields, the name and length of the holders, and one filler. The pages follow the head.
+  local FIELDS_SIZE, FILLER_SIZE, HEAD_AT, PAGES_AT = 48, 93, 154, 294
   local ROW, ROW_SIZE, PAGE, NEVER = '>dI4I4I4I4I4I4', 32, 64, 2 ^ 53
-  local NEXT, BUCKET = { id = 'next_id', owner = 'next_owner' }, { id = 'first_id', owner = 'first_owner' }
-  local FILLER = '\136\164ends\0\162id\217\34t:00000000000000000000000000000000\165owner\160\167permits\0\165since\0'
-    .. '\165fence\0\165inbox\160\164meta\219'
-  -- The offset of the expiry in an entry.
-  local FILLER_SIZE, ENDS_AT = #FILLER + 4, 7
-  local HEAD_AT = FIELDS_SIZE + #'\167holders' + 5 + FILLER_SIZE
-  local PAGES_AT = HEAD_AT + HEAD_SIZE
-
-  -- Each list has an area: its bytes are from `start` to `stop`, and unused from `free` on. It has `slots` rows after the row
-  -- `base`, of which `used` were given out.
-  local areas, row_count, soonest = {}, 0, NEVER
-  local rows, changed_rows, pages, loaded = {}, {}, {}, { id = {}, owner = {} }
-  local whole, is_new
-
-  -- -- bytes ----------------------------------------------------------------------------------------------------------------
-  local function read(at, length)
-    if whole then return sub(whole, at + 1, at + length) end
-    return redis.call('GETRANGE', key, string.format('%d', at), string.format('%d', at + length - 1))
-  end
-
-  function index.read_whole() whole = redis.call('GET', key) end
-
-  local function page_count() return math.ceil(row_count / PAGE) end
-  local function row_at(n) return PAGES_AT + 8 * page_count() + ROW_SIZE * (n - 1) end
-
-  local function row(n)
-    if not rows[n] then
-      local w = { ends = 0, at = 0, length = 0, next_id = 0, next_owner = 0, first_id = 0, first_owner = 0 }
-      if not is_new then
-        w.ends, w.at, w.length, w.next_id, w.next_owner, w.first_id, w.first_owner = parse(ROW, read(row_at(n), ROW_SIZE))
-      end
-      rows[n] = w
-    end
-    return rows[n]
-  end
-
-  local function set(n, field, value) row(n)[field], changed_rows[n] = value, true end
-  local function row_bytes(w) return pack(ROW, w.ends, w.at, w.length, w.next_id, w.next_owner, w.first_id, w.first_owner) end
-  local function filler(size) return FILLER .. pack('>I4', size - FILLER_SIZE) end
-
-  local function entry_bytes(list, e)
-    if list == TOMBSTONES then return pack('>c0I8c0Bc0', '\130\164ends\207', e.ends, '\162id\217', #e.id, e.id) end
-    return pack('>c0I8c0I8c0', '\136\164ends\207', e.ends, '\165fence\207', e.fence,
-      cmsgpack.pack('id', e.id, 'owner', e.owner, 'permits', e.permits, 'since', e.since, 'inbox', e.inbox, 'meta', e.meta))
-  end
-
-  -- The name of a list, its length, and the filler that reaches to its first entry.
-  local function list_bytes(list)
-    local l, area, name = r[list], areas[list], LISTS[list]
-    local head = pack('>Bc0BI4', 160 + #name, name, 221, l.last - l.first + 3)
-    return head .. filler((l.first <= l.last and row(area.base + l.first).at or area.free) - area.start - #head)
-  end
-
-  local function fields_bytes()
-    return pack(FIELDS, 't=\134\165fence\207', r.fence, '\165limit\206', r.limit, '\169retention\207', r.retention)
-  end
-
-  local function head_bytes()
-    local bytes = pack(SUMS, r.taken, soonest, row_count)
-    for list, a in ipairs(areas) do
-      local l = r[list]
-      bytes = bytes .. pack(LIST, l.first, l.count, a.used, a.base, a.slots, a.start, a.free, a.stop, l.count > 0 and a.latest or 0)
-    end
-    return bytes
-  end
+  -- The fields are all named here, because a table that grows is dear.
+  -- `bytes` is the part of the value that was read, from its start. `rows` has the rows that were read, `changed` their numbers if
+  -- they have to be written, and `pages` the times that have to be written.
+  local index = { soonest = NEVER, row_count = 0, rows_at = 0, bytes = false, rows = {}, changed = {}, pages = {}, loaded = {},
+    open = false, load_slot = false, load_all = false, load_whole = false, remove_expired = false, save = false, pack = false }
 
   -- -- reading --------------------------------------------------------------------------------------------------------------
+  -- Returns a text that has those bytes, and their position in it.
+  local function read(at, length)
+    if at + length <= #index.bytes then return index.bytes, at + 1 end
+    return redis.call('GETRANGE', key, string.format('%d', at), string.format('%d', at + length - 1)), 1
+  end
+
+  local function row(n)
+    local w = index.rows[n]
+    if not w then
+      w = { ends = 0, at = 0, length = 0, next_id = 0, next_owner = 0, first_id = 0, first_owner = 0, entry = false }
+      if index.bytes then
+        w.ends, w.at, w.length, w.next_id, w.next_owner, w.first_id, w.first_owner =
+          struct.unpack(ROW, read(index.rows_at + ROW_SIZE * (n - 1), ROW_SIZE))
+      end
+      index.rows[n] = w
+    end
+    return w
+  end
+
+  local function bucket(name) return tonumber(string.sub(redis.sha1hex(name), 1, 7), 16) % index.row_count + 1 end
+
   function index.open(head)
     local at, _
-    _, r.fence, _, r.limit, _, r.retention = parse(FIELDS, head)
-    r.taken, soonest, row_count, at = parse(SUMS, head, HEAD_AT + 1)
-    for list, l in ipairs(r) do
-      local a = {}
-      l.first, l.count, a.used, a.base, a.slots, a.start, a.free, a.stop, a.latest, at = parse(LIST, head, at)
-      areas[list], l.last, l.changed, a.first = a, a.used, {}, l.first
+    _, r.fence, _, r.limit, _, r.retention = struct.unpack(FIELDS, head)
+    r.taken, index.soonest, index.row_count, at = struct.unpack(SUMS, head, HEAD_AT + 1)
+    for list = 1, 3 do
+      local first, count, used, base, size, start, free, stop, latest, after = struct.unpack(LIST, head, at)
+      r[list] = { first = first, last = used, count = count, slots = r[list].slots, changed = {}, stored_first = first,
+        used = used, base = base, size = size, start = start, free = free, stop = stop, latest = latest }
+      at = after
     end
+    index.bytes, index.rows_at = head, PAGES_AT + 8 * math.ceil(index.row_count / PAGE)
     r.index, r.was_in_use = index, r[HOLDERS].count + r[QUEUE].count > 0
-    return r
+    return index
   end
 
+  -- The entry in a slot, if there is one.
   function index.load_slot(list, slot)
-    local w = row(areas[list].base + slot)
+    local l = r[list]
+    if l.slots[slot] ~= nil then return l.slots[slot] end
+    local w = row(l.base + slot)
     if w.ends == 0 then return end
-    local e = cmsgpack.unpack(read(w.at, w.length))
-    w.entry = e
-    remember(r, list, slot, e)
+    local text, at = read(w.at, w.length)
+    local e = cmsgpack.unpack(at == 1 and text or string.sub(text, at, at + w.length - 1))
+    w.entry, l.slots[slot] = e, e
+    if e.owner and e.owner ~= '' then
+      r.by_owner[e.owner] = r.by_owner[e.owner] or {}
+      r.by_owner[e.owner][e] = list
+    end
+    return e
   end
 
-  local function entry_of(n)
-    local list = n > areas[TOMBSTONES].base and TOMBSTONES or n > areas[QUEUE].base and QUEUE or HOLDERS
-    return get(r, list, n - areas[list].base)
+  local function slot_of(n)
+    local list = n > r[TOMBSTONES].base and TOMBSTONES or n > r[QUEUE].base and QUEUE or HOLDERS
+    return list, n - r[list].base
   end
 
-  local function bucket(name) return tonumber(sub(redis.sha1hex(name), 1, 7), 16) % row_count + 1 end
-
-  -- Loads the entries with that id or owner. It takes removed entries out of their chain.
+  -- Loads the entries with that id or owner. It takes removed entries out of their chain. No owner is named like an id.
   function index.load_all(field, name)
-    if loaded[field][name] then return end
-    loaded[field][name] = true
-    local before, link = bucket(name), BUCKET[field]
+    if index.loaded[name] then return end
+    index.loaded[name] = bucket(name)
+    local before, link, next_link = index.loaded[name], 'first_' .. field, 'next_' .. field
     -- Bounded, so that a damaged chain cannot block the server.
-    for _ = 0, row_count do
+    for _ = 0, index.row_count do
       local n = row(before)[link]
       if n == 0 then return end
       if row(n).ends == 0 then
-        set(before, link, row(n)[NEXT[field]])
+        row(before)[link], index.changed[before] = row(n)[next_link], true
       else
-        entry_of(n)
-        before, link = n, NEXT[field]
+        index.load_slot(slot_of(n))
+        before, link = n, next_link
       end
     end
     error('Bad data format of the index')
   end
 
-  function index.expiries(list) return soonest, areas[list].latest end
+  -- From here on, the record is an ordinary one.
+  function index.load_whole()
+    index.bytes = redis.call('GET', key)
+    for list = 1, 3 do
+      for slot = r[list].first, r[list].used do index.load_slot(list, slot) end
+    end
+    r.index = false
+  end
 
   function index.remove_expired(now)
-    if now < soonest then return end
-    local times = read(PAGES_AT, 8 * page_count())
-    soonest, r.is_changed = NEVER, true
-    for page = 0, page_count() - 1 do
-      local time = parse('>d', times, 8 * page + 1)
+    if now < index.soonest then return end
+    local page_count = math.ceil(index.row_count / PAGE)
+    local times, times_at = read(PAGES_AT, 8 * page_count)
+    index.soonest, r.is_changed = NEVER, true
+    for page = 0, page_count - 1 do
+      local time = struct.unpack('>d', times, times_at + 8 * page)
       if time <= now then
-        local count = min(PAGE, row_count - page * PAGE)
-        local bytes = read(row_at(page * PAGE + 1), count * ROW_SIZE)
+        local count = math.min(PAGE, index.row_count - page * PAGE)
+        local bytes, at = read(index.rows_at + ROW_SIZE * page * PAGE, count * ROW_SIZE)
         time = NEVER
         for n = 1, count do
-          local ends = parse('>d', bytes, (n - 1) * ROW_SIZE + 1)
+          local ends = struct.unpack('>d', bytes, at + (n - 1) * ROW_SIZE)
           if ends > now then
-            time = min(time, ends)
+            time = math.min(time, ends)
           elseif ends > 0 then
-            remove(r, entry_of(page * PAGE + n))
+            local list, slot = slot_of(page * PAGE + n)
+            index.load_slot(list, slot)
+            put(r, list, slot, false)
             -- The page's time no longer covers this row, so the same request must not get it back.
-            row(page * PAGE + n).entry = nil
+            row(page * PAGE + n).entry = false
           end
         end
-        pages[page] = time
+        index.pages[page] = time
       end
-      soonest = min(soonest, time)
+      index.soonest = math.min(index.soonest, time)
     end
   end
 
   -- -- writing --------------------------------------------------------------------------------------------------------------
-  local function chain(n, field, name)
-    local head = bucket(name)
-    set(n, NEXT[field], row(head)[BUCKET[field]])
-    set(head, BUCKET[field], n)
+  local function filler(size)
+    return '\136\164ends\0\162id\217\34t:00000000000000000000000000000000\165owner\160\167permits\0\165since\0'
+      .. '\165fence\0\165inbox\160\164meta\219' .. struct.pack('>I4', size - FILLER_SIZE)
+  end
+
+  -- A tombstone has no permits.
+  local function entry_bytes(e)
+    if not e.permits then return struct.pack('>c0I8c0Bc0', '\130\164ends\207', e.ends, '\162id\217', #e.id, e.id) end
+    return struct.pack('>c0I8c0I8', '\136\164ends\207', e.ends, '\165fence\207', e.fence)
+      .. cmsgpack.pack('id', e.id, 'owner', e.owner, 'permits', e.permits, 'since', e.since, 'inbox', e.inbox, 'meta', e.meta)
+  end
+
+  -- The name of a list, its length, and the filler that reaches to its first entry.
+  local function list_bytes(list)
+    local l, name = r[list], list == HOLDERS and '\167holders' or list == QUEUE and '\165queue' or '\170tombstones'
+    local first_at = l.first <= l.last and row(l.base + l.first).at or l.free
+    return name .. struct.pack('>BI4', 221, l.last - l.first + 3) .. filler(first_at - l.start - #name - 5)
+  end
+
+  local function fields_bytes()
+    return struct.pack(FIELDS, 't=\134\165fence\207', r.fence, '\165limit\206', r.limit, '\169retention\207', r.retention)
+  end
+
+  local function head_bytes()
+    local bytes = struct.pack(SUMS, r.taken, index.soonest, index.row_count)
+    for list = 1, 3 do
+      local l = r[list]
+      local latest = l.count > 0 and l.latest or 0
+      bytes = bytes .. struct.pack(LIST, l.first, l.count, l.used, l.base, l.size, l.start, l.free, l.stop, latest)
+    end
+    return bytes
+  end
+
+  local function row_bytes(w)
+    return struct.pack(ROW, w.ends, w.at, w.length, w.next_id, w.next_owner, w.first_id, w.first_owner)
   end
 
   -- Gives the next row of a list to an entry, or to a gap.
-  local function append(list, e, length)
-    local area = areas[list]
-    local n = area.base + area.used + 1
-    local w, page = row(n), floor((n - 1) / PAGE)
-    w.ends, w.at, w.length, changed_rows[n] = e and e.ends or 0, area.free, length, true
-    area.used, area.free = area.used + 1, area.free + length
+  local function append(l, e, length)
+    local n = l.base + l.used + 1
+    local w, page = row(n), math.floor((n - 1) / PAGE)
+    w.ends, w.at, w.length, index.changed[n] = e and e.ends or 0, l.free, length, true
+    l.used, l.free = l.used + 1, l.free + length
     if not e then return end
-    chain(n, 'id', e.id)
-    if list ~= TOMBSTONES and e.owner ~= '' then chain(n, 'owner', e.owner) end
-    local time = pages[page] or is_new and NEVER or parse('>d', read(PAGES_AT + 8 * page, 8))
-    if e.ends < time then pages[page] = e.ends end
-    soonest, area.latest = min(soonest, e.ends), max(area.latest, e.ends)
-  end
-
-  -- Adds the changes of a list to `writes`, by their offset. False if they do not fit.
-  local function plan(list, writes)
-    local l, area = r[list], areas[list]
-    for slot in pairs(l.changed) do
-      if slot < 1 or slot > area.slots then return false end
-      if slot <= area.used then
-        local e, w = l.slots[slot], row(area.base + slot)
-        if e then
-          local bytes, old = entry_bytes(list, e), w.entry
-          if not old or old.id ~= e.id or old.owner ~= e.owner or #bytes ~= w.length then return false end
-          writes[w.at], area.latest = bytes, max(area.latest, e.ends)
-        elseif slot >= l.first then
-          writes[w.at + ENDS_AT] = pack('>I8', 0)
-        end
-        set(area.base + slot, 'ends', e and e.ends or 0)
-      end
+    local head = index.loaded[e.id] or bucket(e.id)
+    w.next_id = row(head).first_id
+    row(head).first_id, index.changed[head] = n, true
+    if e.owner and e.owner ~= '' then
+      head = index.loaded[e.owner] or bucket(e.owner)
+      w.next_owner = row(head).first_owner
+      row(head).first_owner, index.changed[head] = n, true
     end
-    local at, added = area.free, {}
-    for slot = area.used + 1, l.last do
-      local e = l.slots[slot]
-      added[#added + 1] = e and entry_bytes(list, e) or filler(FILLER_SIZE)
-      append(list, e, #added[#added])
-    end
-    if area.free + FILLER_SIZE > area.stop then return false end
-    if #added > 0 then writes[at] = table.concat(added) .. filler(area.stop - area.free) end
-    if #added > 0 or l.first ~= area.first then writes[area.start] = list_bytes(list) end
-    return true
+    local time = index.pages[page] or index.bytes and struct.unpack('>d', read(PAGES_AT + 8 * page, 8)) or NEVER
+    if e.ends < time then index.pages[page] = e.ends end
+    if e.ends < index.soonest then index.soonest = e.ends end
+    if e.ends > l.latest then l.latest = e.ends end
   end
 
   -- Writes what has changed. False if the record has to be packed anew: then nothing was written.
   function index.save()
     local count, writes = r[HOLDERS].count + r[QUEUE].count + r[TOMBSTONES].count, {}
-    if count <= CROWD / 2 or count < row_count / 32 then return false end
+    if count <= CROWD / 2 or count < index.row_count / 32 then return false end
     for list = 1, 3 do
-      if not plan(list, writes) then return false end
+      local l = r[list]
+      for slot in next, l.changed do
+        if slot < 1 or slot > l.size then return false end
+        if slot <= l.used then
+          local e, w = l.slots[slot], row(l.base + slot)
+          if e then
+            local bytes, old = entry_bytes(e), w.entry
+            if not old or old.id ~= e.id or old.owner ~= e.owner or #bytes ~= w.length then return false end
+            writes[w.at], l.latest = bytes, math.max(l.latest, e.ends)
+          elseif slot >= l.first then
+            writes[w.at + #'\136\164ends\207'] = '\0\0\0\0\0\0\0\0'
+          end
+          w.ends, index.changed[l.base + slot] = e and e.ends or 0, true
+        end
+      end
+      local is_longer = l.last > l.used
+      if is_longer then
+        local at, added = l.free, {}
+        for slot = l.used + 1, l.last do
+          added[#added + 1] = l.slots[slot] and entry_bytes(l.slots[slot]) or filler(FILLER_SIZE)
+          append(l, l.slots[slot], #added[#added])
+        end
+        if l.free + FILLER_SIZE > l.stop then return false end
+        writes[at] = table.concat(added) .. filler(l.stop - l.free)
+      end
+      if is_longer or l.first ~= l.stored_first then writes[l.start] = list_bytes(list) end
     end
-    for n in pairs(changed_rows) do writes[row_at(n)] = row_bytes(rows[n]) end
-    for page, time in pairs(pages) do writes[PAGES_AT + 8 * page] = pack('>d', time) end
-    writes[0], writes[HEAD_AT] = fields_bytes(), head_bytes()
-    for at, bytes in pairs(writes) do redis.call('SETRANGE', key, string.format('%d', at), bytes) end
+    for n in next, index.changed do writes[index.rows_at + ROW_SIZE * (n - 1)] = row_bytes(index.rows[n]) end
+    for page, time in next, index.pages do writes[PAGES_AT + 8 * page] = struct.pack('>d', time) end
+    -- The fields, the start of the holders and the head follow each other.
+    writes[0] = fields_bytes() .. (writes[FIELDS_SIZE] or string.sub(index.bytes, FIELDS_SIZE + 1, HEAD_AT)) .. head_bytes()
+    writes[FIELDS_SIZE] = nil
+    for at, bytes in next, writes do redis.call('SETRANGE', key, string.format('%d', at), bytes) end
     return true
   end
 
-  -- The value for the lists in `fields`. It numbers the slots of `r` anew.
-  function index.pack(fields)
-    local bytes, count, size = { {}, {}, {} }, 0, 0
-    for list, name in ipairs(LISTS) do
-      for slot, e in ipairs(fields[name]) do
-        bytes[list][slot] = entry_bytes(list, e)
-        count, size = count + 1, size + #bytes[list][slot]
+  -- The value for the whole record. It numbers the slots of `r` anew.
+  function index.pack()
+    local lists, bytes, count, size = { {}, {}, {} }, { {}, {}, {} }, 0, 0
+    for list = 1, 3 do
+      for slot = r[list].first, r[list].last do
+        local e, n = r[list].slots[slot], #lists[list] + 1
+        if e then
+          lists[list][n], bytes[list][n] = e, entry_bytes(e)
+          count, size = count + 1, size + #bytes[list][n]
+        end
       end
     end
-    local spare = floor(count / 2) + CROWD
-    local room = string.rep(string.rep('\0', max(200, math.ceil(size / count))), spare)
-    is_new, row_count = true, count + 3 * spare
+    local spare = math.floor(count / 2) + CROWD
+    local room = string.rep(string.rep('\0', math.max(200, math.ceil(size / count))), spare)
+    index.row_count = count + 3 * spare
+    local page_count = math.ceil(index.row_count / PAGE)
 
     local base, start = 0, FIELDS_SIZE
-    for list, name in ipairs(LISTS) do
-      local free = list == HOLDERS and row_at(row_count + 1) or start + 1 + #name + 5 + FILLER_SIZE
-      local area = { base = base, slots = #bytes[list] + spare, used = 0, start = start, free = free, latest = 0 }
-      areas[list], r[list].first, r[list].last = area, 1, #bytes[list]
-      for slot, e in ipairs(fields[name]) do append(list, e, #bytes[list][slot]) end
-      area.stop = area.free + FILLER_SIZE + #room
-      base, start = base + area.slots, area.stop
+    for list, name in ipairs({ 'holders', 'queue', 'tombstones' }) do
+      local free = list == HOLDERS and PAGES_AT + 8 * page_count + ROW_SIZE * index.row_count or start + 1 + #name + 5 + FILLER_SIZE
+      local l = { first = 1, last = #bytes[list], count = #bytes[list], used = 0, base = base, size = #bytes[list] + spare,
+        start = start, free = free, latest = 0 }
+      for slot, e in ipairs(lists[list]) do append(l, e, #bytes[list][slot]) end
+      l.stop = l.free + FILLER_SIZE + #room
+      r[list], base, start = l, base + l.size, l.stop
     end
 
     local parts, unused = { fields_bytes(), list_bytes(HOLDERS), head_bytes() }, string.rep('\0', ROW_SIZE)
-    local function add(part) parts[#parts + 1] = part end
-    for page = 0, page_count() - 1 do add(pack('>d', pages[page] or NEVER)) end
-    for n = 1, row_count do add(rows[n] and row_bytes(rows[n]) or unused) end
+    for page = 0, page_count - 1 do parts[#parts + 1] = struct.pack('>d', index.pages[page] or NEVER) end
+    for n = 1, index.row_count do parts[#parts + 1] = index.rows[n] and row_bytes(index.rows[n]) or unused end
     for list = 1, 3 do
-      if list ~= HOLDERS then add(list_bytes(list)) end
-      for _, entry in ipairs(bytes[list]) do add(entry) end
-      add(filler(FILLER_SIZE + #room))
-      add(room)
+      if list ~= HOLDERS then parts[#parts + 1] = list_bytes(list) end
+      parts[#parts + 1] = table.concat(bytes[list]) .. filler(FILLER_SIZE + #room) .. room
     end
     return table.concat(parts)
   end

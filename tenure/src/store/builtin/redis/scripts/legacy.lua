@@ -3,6 +3,7 @@
 
 -- The record under a key, if it is such a one. `value` is the key's string, or a table if it has another type.
 local function read_legacy(key, value, now)
+  local sub, max = string.sub, math.max
   local is_hash = type(value) == 'table'
   local head = is_hash and redis.pcall('HGET', key, 'h') or value
   if type(head) ~= 'string' or #head < 56 or sub(head, 1, 7) ~= 'tenure2' then return end
@@ -13,10 +14,10 @@ local function read_legacy(key, value, now)
     local ends, since, fence, _, request, permits, owner, _, after = struct.unpack('<ddddc16dI2c0I4c0', bytes, at)
     local e = { id = string.format('t:' .. string.rep('%02x', 16), string.byte(request, 1, 16)), ends = ends }
     if ends > now and permits == 0 then
-      insert(r, TOMBSTONES, e)
+      put(r, TOMBSTONES, nil, e)
     elseif ends > now then
       e.since, e.fence, e.permits, e.owner, e.bytes, e.at, e.after, e.field = since, fence, permits, owner, bytes, at, after, field
-      insert(r, fence > 0 and HOLDERS or QUEUE, e)
+      put(r, fence > 0 and HOLDERS or QUEUE, nil, e)
     end
     return after
   end
@@ -38,8 +39,8 @@ local function read_legacy(key, value, now)
       local more = redis.call('HGET', key, e.field) and 0 or 1
       head = patch(head, 57, struct.pack('<dddd', holders + more, waiters, tombstones, taken + more * e.permits))
     else
-      local others = patch(sub(head, 1, 56), 8, string.char(min(r[HOLDERS].count, 254)))
-      for _, other in ipairs(entries(r, HOLDERS)) do
+      local others = patch(sub(head, 1, 56), 8, string.char(math.min(r[HOLDERS].count, 254)))
+      for _, other in ipairs(r[HOLDERS].slots) do
         if other ~= e then others = others .. sub(head, other.at, other.after - 1) end
       end
       e.bytes, e.at = others .. bytes, #others + 1
@@ -47,7 +48,7 @@ local function read_legacy(key, value, now)
   end
 
   -- Stores the expiry and the fence of an entry. The next expiry becomes 0, so that the old script looks at all entries.
-  function r.save_legacy(e)
+  local function save(e)
     if not e.bytes then append(e) end
     expires = max(expires, max(e.ends, r.fence + 1) + r.retention)
     local bytes = patch(e.bytes, e.at, struct.pack('<ddd', e.ends, e.since, e.fence))
@@ -56,6 +57,27 @@ local function read_legacy(key, value, now)
     local left = string.format('%d', (expires + r.retention - now) / 1000 + 1001)
     redis.call('PEXPIRE', key, left)
     if is_hash then redis.call('HSET', key, 'h', head, e.field, bytes) else redis.call('SET', key, head, 'PX', left) end
+  end
+
+  -- Answers an operation. Nothing if the lock is free and the request is new: then today's record replaces this one.
+  function r.answer_legacy(op, id, answer_to)
+    local e, list = find(r, id)
+    local answer
+    if list == HOLDERS or list == QUEUE and op == 'release' then
+      answer = answer_to(op == 'release' and 'release' or 'renew')
+      if op == 'release' then e.ends = 0 end
+      save(e)
+    elseif op ~= 'acquire' then
+      answer = { 'none', now }
+    -- The members of a quorum are readers of a lock that is never free.
+    elseif r[HOLDERS].count > 0 and r[QUEUE].count == 0 and string.find(key, '{%01tenure/members}', 1, true) then
+      answer = answer_to(op)
+      if answer[1] == 'held' then save((find(r, id))) end
+    elseif r[HOLDERS].count + r[QUEUE].count > 0 then
+      -- Those clients send no notifications, so a waiter asks again soon.
+      answer = { 'busy', 0, 50000, now }
+    end
+    return answer
   end
   return r
 end
