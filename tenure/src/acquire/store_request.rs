@@ -24,6 +24,7 @@ use tracing::Span;
 
 use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
+use crate::acquire::request_limit::RequestLimit;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -32,7 +33,7 @@ use crate::hold::hold::{ClockReading, Granted, NEVER};
 use crate::hold::renewal_task::RenewalTask;
 use crate::hold::renewal_task::pending_release::PendingRelease;
 use crate::record::{Outcome, Reply, RequestId};
-use crate::store::{UnderWay, Watch};
+use crate::store::Watch;
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
 const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -64,7 +65,6 @@ enum State {
     Sent {
         reply: BoxFuture<'static, Result<Reply>>,
         queue_ttl: Duration,
-        under_way: Option<UnderWay>,
         /// The timers in `reply` work only while this runtime does.
         runtime: Option<runtime::Id>,
     },
@@ -120,24 +120,24 @@ impl StoreRequest {
     /// # Cancel safety
     ///
     /// An operation that was sent stays under way.
-    pub(crate) async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
+    pub(crate) async fn ask(&mut self, limit: &RequestLimit, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
         let store = self.renewals.store.clone();
         tokio::select! {
             biased;
-            answer = self.send_and_receive(if_busy) => return answer,
+            answer = self.send_and_receive(limit, if_busy) => return answer,
             () = store.env.sleep_until(give_up), if give_up < NEVER => {}
         }
         Ok(self.is_sent().then(|| store.overdue(self.sent)).flatten().map_or(Answer::TimedOut, Answer::Failed))
     }
 
-    async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
+    async fn send_and_receive(&mut self, limit: &RequestLimit, if_busy: IfBusy) -> Result<Answer> {
         loop {
             if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
                 let (queue_ttl, reply) = (*queue_ttl, reply.await);
                 return self.answer(queue_ttl, reply);
             }
             let (store, request) = (self.renewals.store.clone(), self.request.clone());
-            let under_way = store.request_limit.enter(&*store.inner, request.key(), &store.env).await;
+            let slot = limit.slot(store.inner.node_of(request.key()), &store.env).await;
             self.sent = store.env.now();
             let mut queue_ttl = Duration::ZERO;
             if if_busy == IfBusy::Queue {
@@ -146,16 +146,19 @@ impl StoreRequest {
                 queue_ttl = self.queue_ttl();
             }
             let op = request.op(self.id, queue_ttl);
-            // A request that is queued has its position, and later releases of this client cannot take it away.
+            // A new request must not overtake this client's releases of the lock. A queued one has its position already.
             let releases = if self.is_queued() { None } else { self.renewals.releasing.answered(request.key()) };
-            let reply: BoxFuture<'_, _> =
-                match releases {
-                    None => Box::pin(async move { store.apply(request.key(), &op, request.terms.op_timeout).await }),
-                    Some(releases) => Box::pin(async move {
-                        apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await
-                    }),
-                };
-            self.state = State::Sent { reply, queue_ttl, under_way, runtime: env::runtime_id() };
+            let reply: BoxFuture<'_, _> = match releases {
+                None => Box::pin(async move {
+                    let _slot = slot;
+                    store.apply(request.key(), &op, request.terms.op_timeout).await
+                }),
+                Some(releases) => Box::pin(async move {
+                    let _slot = slot;
+                    apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await
+                }),
+            };
+            self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
         }
     }
 
@@ -288,9 +291,7 @@ impl Drop for StoreRequest {
         if self.ahead.is_none() && !may_reach_store {
             return;
         }
-        // The store may still be working on a cancelled request, so it counts as under way until its release is answered.
-        let under_way = if let State::Sent { under_way, .. } = &mut self.state { under_way.take() } else { None };
-        // The store has to see the end of the operation before the release.
+        // Drop the pending operation before the release is sent, so that the store sees them in that order.
         self.state = State::Over;
         self.notifications = None;
         let Request { terms, queue_ttl, .. } = &*self.request;
@@ -306,7 +307,6 @@ impl Drop for StoreRequest {
             after: self.span.clone(),
             backoff: Backoff::default(),
             first_attempt: None,
-            under_way,
         });
     }
 }

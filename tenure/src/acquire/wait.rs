@@ -2,9 +2,10 @@
 //!
 //! A waiting task asks the store at these times:
 //!
-//! * once, as soon as it is at the front of its local queue;
+//! * once, as soon as it is at the front of its local queue (an owner also asks before that, see `ask_early`);
 //! * when the store notifies it of its grant;
-//! * before its entry in the store's queue expires, and when the holder's ttl ends (see `StoreRequest::pause`);
+//! * before its entry in the store's queue expires, and, if it is the first waiter, when the holder's ttl ends;
+//! * every 5 to 100 ms if the store has no notifications (`StoreRequest::pause` has all these times);
 //! * after a short backoff if the store has failed, and when the user's policy for retries says so.
 
 use std::sync::Arc;
@@ -53,7 +54,7 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
     held
 }
 
-/// When it is dropped, the next task of this process takes its position and its request.
+/// One task's attempt to get a lock. When it is dropped, the next task of this process takes its position and its request.
 struct Acquisition<'a> {
     client: &'a Arc<ClientCore>,
     request: &'a Arc<Request>,
@@ -227,7 +228,7 @@ impl<'a> Acquisition<'a> {
     /// Those after which asking again cannot help.
     async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
         let (client, give_up) = (self.client, give_up.max(self.now + Duration::from_millis(1)));
-        let answer = self.asking().ask(if_busy, give_up).await?;
+        let answer = self.asking().ask(&client.request_limit, if_busy, give_up).await?;
         self.now = client.store.env.now();
         self.was_busy |= matches!(answer, Answer::Busy { .. });
         self.track_outage(&answer);

@@ -82,7 +82,8 @@ pub(crate) struct SharedHold {
     pub(crate) id: RequestId,
     /// The fence that the store gave it. Those after it are from this process.
     pub(crate) granted: Fence,
-    /// A request for it may still reach the store. So its release has to leave a tombstone.
+    /// A request for it may still reach the store. So its release has to leave a *tombstone*: the store refuses its id
+    /// for a while.
     pub(crate) ambiguous: bool,
     /// Its number in the schedule; zero for a guard without a lock, which is not in the schedule.
     pub(crate) serial: u64,
@@ -354,7 +355,7 @@ impl State {
             Renewal::Every(interval) if ttl == terms.ttl => Some(interval),
             _ => Some(estimate.interval(ttl, terms.op_timeout)),
         };
-        // The hold is shorter than its ttl if the renewal was sent for a task before, whose `max_hold` was about to end.
+        // An earlier task's `max_hold` may have shortened the last renewal. Then the next one has to come sooner.
         let is_early = |interval: &Duration| sent + *interval < self.deadline;
         let interval = interval.map(|interval| Some(interval).filter(is_early).unwrap_or((self.deadline - sent) / 3));
         self.renew_at = interval.map_or(NEVER, |interval| sent + interval);
@@ -372,7 +373,7 @@ impl State {
 
     /// Passes the hold on to another task, under the next fence. False if the store has to decide who is next:
     ///
-    /// * the hold is not certain, nobody renews it, or a commit under it may still reach the store;
+    /// * the hold is suspect or over, nobody renews it, or a commit under it may still reach the store;
     /// * others want the lock;
     /// * it ends by `max_hold`, and less than half of its time is left to renew it for the next task;
     /// * the next fence would be far ahead of the store's clock. The store's later grants must have later fences, so the next task
@@ -380,14 +381,14 @@ impl State {
     ///
     /// It is not kept while a renewal is under way: the store would have it for a whole ttl if the process died.
     pub(crate) fn pass_on(&mut self, terms: &Terms, now: Moment, next: User) -> bool {
-        let is_certain = self.end.is_none() && self.backoff.failures == 0 && now < self.deadline;
+        let is_held = self.end.is_none() && self.backoff.failures == 0 && now < self.deadline;
         let is_free = terms.renewal != Renewal::Off && self.commits == 0 && !self.is_wanted;
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let is_short = ends_by_max_hold && self.deadline - now < now - self.since;
         let fence = Fence::new(self.fence.get() + 1);
         let is_passed = |clock: ClockReading| fence.get() < clock.earliest_at(now) + EARLY;
         let may_be_renewed = next.is_kept() && self.renewals > 0;
-        if !(is_certain && is_free && self.store_clock.is_some_and(is_passed)) || is_short || may_be_renewed {
+        if !(is_held && is_free && self.store_clock.is_some_and(is_passed)) || is_short || may_be_renewed {
             return false;
         }
         if ends_by_max_hold {

@@ -357,9 +357,8 @@ pub enum NotificationKind {
 }
 
 impl Notification {
-    /// A notification from its text.
-    #[cfg(any(feature = "etcd", feature = "postgres", feature = "redis", feature = "sqlite"))]
-    pub(crate) fn parse(text: &str, inbox: Inbox) -> Option<Self> {
+    /// The notification from the text that its `Display` gives; `None` for any other text. It has arrived at `inbox`.
+    pub fn parse(text: &str, inbox: Inbox) -> Option<Self> {
         let mut words = text.splitn(3, ' ');
         let (kind, id, rest) = (words.next()?, RequestId::parse(words.next()?)?, words.next().unwrap_or_default());
         let kind = match kind {

@@ -11,7 +11,7 @@
 //!
 //! 1. *Remove* holders, waiters and tombstones that have expired.
 //! 2. *Grant* the lock to waiters at the head of the queue for as long as the head fits.
-//! 3. *Answer* the operation itself.
+//! 3. *Answer* the operation itself, and repeat step 2, because the operation may have made room.
 //!
 //! After step 2 the head of the queue does not fit. So a new request can only be granted where the queue is empty. There is
 //! one exception: an owner that already holds the lock does not queue behind others, because they may be waiting for it.

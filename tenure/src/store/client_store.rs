@@ -14,7 +14,6 @@ use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::record::{Op, Reply};
 use crate::store::builtin::{Properties, properties_of};
-use crate::store::request_limit::RequestLimit;
 use crate::store::shared::{Snapshot, Store};
 use crate::telemetry::Telemetry;
 use crate::telemetry::event::EventKind;
@@ -26,7 +25,6 @@ pub(crate) struct ClientStore {
     /// The store's kind, which also names its node where it has only one.
     pub(crate) kind: &'static str,
     pub(crate) properties: &'static Properties,
-    pub(crate) request_limit: RequestLimit,
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Health,
@@ -40,7 +38,6 @@ impl ClientStore {
         Self {
             kind,
             properties: properties_of(kind),
-            request_limit: RequestLimit::new(properties_of(kind).requests_at_once),
             inner,
             env,
             telemetry,

@@ -24,8 +24,6 @@
 pub(crate) mod builtin;
 // A store as one client uses it: with time limits, and measured.
 mod client_store;
-// How many requests such a client has under way.
-mod request_limit;
 // The trait `Store`, and the parts from which stores are made.
 pub(crate) mod shared;
 // Stores around any other store.
@@ -46,7 +44,6 @@ pub use self::builtin::redis::{Redis, RedisBuilder, RedisConnection};
 pub use self::builtin::sqlite::Sqlite;
 pub(crate) use self::builtin::{WallClock, properties_of};
 pub(crate) use self::client_store::ClientStore;
-pub(crate) use self::request_limit::UnderWay;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub use self::shared::Password;
 pub(crate) use self::shared::commit::collection;

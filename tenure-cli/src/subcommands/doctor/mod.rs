@@ -122,11 +122,15 @@ impl<'a> Doctor<'a> {
                     let why = "etcd is a quorum itself.";
                     self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
                 }
-                _ => {
+                Layout::Memory => {
                     self.is_up = true;
                     let why = "Each process has a store of its own, so its locks exclude nobody.";
                     let found = "it is in the memory of one process";
                     self.findings.at("memory:").error("open", found, why, &["use sqlite:PATH or a Redis server"]);
+                }
+                _ => {
+                    let why = "This command has no checks for that kind of store.";
+                    self.findings.at("the store").error("open", "it was not checked", why, &["try `tenure ls`"]);
                 }
             }
         }

@@ -1,5 +1,8 @@
 //! One local queue as a state machine: an [`Event`] goes in, and [`Action`]s come out. It has no channels, and reads no clock.
 //!
+//! A *mutex* is an exclusive lock without an owner and without a policy for retries. Only its hold can be passed on, and each hold
+//! that is passed on goes through the state *kept*, if only for a moment.
+//!
 //! The *front* is the few tasks that deal with the store. All other tasks wait behind them, in the order in which they came.
 //!
 //! ```text

@@ -14,7 +14,6 @@ use crate::hold::hold::{Hold, Terms};
 use crate::hold::renewal_task::RenewalTask;
 use crate::hold::renewal_task::releasing::FirstAttempt;
 use crate::record::{Op, Outcome, Release, Reply, RequestId, Role};
-use crate::store::UnderWay;
 use crate::telemetry::event::EventKind;
 use tenure_fence::Fence;
 
@@ -38,8 +37,6 @@ pub(crate) struct PendingRelease {
     pub(crate) backoff: Backoff,
     /// While this is set, the client's requests for the same lock wait for the release.
     pub(crate) first_attempt: Option<FirstAttempt>,
-    /// A cancelled request counts for the client's limit until the first attempt has ended.
-    pub(crate) under_way: Option<UnderWay>,
 }
 
 impl Hold {
@@ -75,7 +72,6 @@ impl RenewalTask {
             after,
             backoff: Backoff::default(),
             first_attempt: None,
-            under_way: None,
         });
     }
 
@@ -92,7 +88,6 @@ impl RenewalTask {
     pub(crate) fn released(&self, mut release: PendingRelease, reply: Result<Reply>) {
         let now = self.store.env.now();
         release.first_attempt = None;
-        release.under_way = None;
         // A missing right may be given back.
         let may_succeed = |error: &Error| error.is_transient() || error.kind() == ErrorKind::Denied;
         if reply.as_ref().is_err_and(may_succeed) && now < release.give_up {

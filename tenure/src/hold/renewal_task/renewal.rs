@@ -4,6 +4,8 @@
 //!   time left ├─ attempt, a third ─┤ delay ├─ attempt ─┤ delay ├─ attempt ─┤ deadline
 //!               up to 100 together           up to 10             alone
 //! ```
+//!
+//! Three attempts fit in even if each one times out. Attempts that fail sooner are repeated until the deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +42,7 @@ impl Attempt {
     pub(crate) fn new(hold: &SharedHold, sent: Moment) -> Self {
         let mut state = hold.lock_state();
         state.renewals += 1;
-        // No more than `max_hold` leaves, with the margin and what clocks may drift apart.
+        // Ask only for the time until `max_hold`, plus the margin for clocks that drift apart.
         let left = hold.terms.end(state.since) - sent;
         let ttl = hold.terms.ttl.min(left.saturating_add(left / 50).saturating_add(Duration::from_millis(4)));
         Self { sent, fence: state.fence.get(), ttl, deadline: state.deadline }

@@ -44,22 +44,11 @@ pub(crate) struct Properties {
     /// How often a process may pass a hold from task to task before it asks the store again. Each time adds one to the
     /// fence. `None` if the store has a clock that overtakes those fences.
     pub(crate) max_passes: Option<u64>,
-    pub(crate) requests_at_once: RequestsAtOnce,
     /// A transaction in the store's database can verify a lock, and then keeps others out until it ends.
     #[cfg_attr(not(any(feature = "postgres", feature = "internals")), expect(dead_code, reason = "nobody asks"))]
     pub(crate) verifies_transactions: bool,
     /// The advice for a user who begins a transaction, if the store has no commits.
     pub(crate) instead_of_commits: &'static str,
-}
-
-/// How many requests for locks a client has under way. The others wait in the client, so that the renewals and releases of
-/// holders never queue behind a crowd.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum RequestsAtOnce {
-    /// For each [node](Store::node_of).
-    PerNode(usize),
-    /// For a store whose nodes all serve each lock. One crowded lock then leaves room for most others.
-    PerQuarterOfTheLocks(usize),
 }
 
 /// Whether the time in a store's replies is that of a wall clock. Jobs then use it instead of their machine's clock.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 
 use self::driver::{CHECK_THE_FENCE, Code, Driver};
-pub(crate) use self::driver::{Properties, RequestsAtOnce, WallClock};
+pub(crate) use self::driver::{Properties, WallClock};
 use super::shared::Store;
 use super::shared::scheme::Scheme;
 #[cfg(any(feature = "etcd", feature = "internals", feature = "postgres", feature = "redis", feature = "sqlite"))]
@@ -77,7 +77,6 @@ const OF_OTHER_STORES: Properties = Properties {
     has_queue: true,
     wall_clock: WallClock::Common,
     max_passes: None,
-    requests_at_once: RequestsAtOnce::PerNode(256),
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
 };

@@ -1,7 +1,7 @@
 //! Crowds: the work for each grant does not grow with them, and holders come first.
 
 use futures_util::future::join_all;
-use tenure::record::{Entry, Record, Refusal};
+use tenure::record::{Entry, Record, Refusal, Release};
 
 use crate::*;
 
@@ -114,9 +114,13 @@ async fn a_storm_of_cancelled_waits_makes_no_release_fail() {
     let held = join_all((0..20).map(async |i| try_lock(&client, &i.to_string()).await)).await;
     nodes.iter().for_each(|node| node.serve_in(Duration::from_micros(200)));
     asked(&nodes);
-    let wait = |n: u32| {
-        let lock = client.locks.lock((n % 20).to_string()).ttl(secs(5)).local_queue(false);
-        tokio::spawn(async move { assert!(lock.timeout(ms(50)).await.is_err()) })
+    let wait = |n: u128| {
+        let (quorum, name) = (client.quorum.clone(), key(&(n % 20).to_string()));
+        tokio::spawn(async move {
+            let op = Op::Acquire(Acquire { id: id(n), ttl: secs(5), queue_ttl: secs(5), ..request(n) });
+            let _ = tokio::time::timeout(ms(50), quorum.apply(&name, &op)).await;
+            quorum.apply(&name, &Op::Release(Release { id: id(n), tombstone: secs(5), fence: 0 })).await.unwrap();
+        })
     };
     let waits: Vec<_> = (1..=10_000).map(wait).collect();
     for guard in held {
@@ -178,5 +182,48 @@ async fn many_locks_are_read_with_one_request_to_each_node() {
             assert_eq!(read.ok().map(|snapshot| snapshot.record.holders[0].id), expected);
         }
         assert_eq!(asked(&nodes), 3);
+    }
+}
+
+/// A client with the default options, which holds twenty locks with a ttl of 3 s.
+async fn holder_of_twenty(nodes: &[Node], node_timeout: Duration) -> (Peer, Vec<Guard>) {
+    let options = |builder: QuorumBuilder| builder.node_timeout(node_timeout).members_ttl(secs(10));
+    let client = Peer::knowing(nodes, nodes, 1, options);
+    client.delay(ms(1));
+    let held = join_all((0..20).map(async |i| client.locks.lock(i.to_string()).ttl(secs(3)).await.unwrap())).await;
+    (client, held)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_releases_of_a_crowd_of_queued_waiters_make_no_renewal_fail() {
+    let nodes = nodes(3);
+    let (client, held) = holder_of_twenty(&nodes, LIMIT).await;
+    let wait = |n: u32| client.locks.lock((n % 20).to_string()).ttl(secs(5)).local_queue(false).into_future();
+    let waits: Vec<_> = (0..1_000).map(|n| tokio::spawn(wait(n))).collect();
+    sleep(ms(500)).await;
+    nodes.iter().for_each(|node| node.serve_in(ms(1)));
+    waits.iter().for_each(|wait| wait.abort());
+    sleep(ms(5)).await;
+    join_all(held.iter().map(Guard::refresh)).await.into_iter().for_each(|renewed| _ = renewed.unwrap());
+}
+
+/// Each node needs a millisecond for each request, so the flood is more than the nodes can answer within the shorter timeout.
+#[tokio::test(start_paused = true)]
+async fn holders_and_a_flood_of_requests_outlast_a_pause_of_all_nodes() {
+    for node_timeout in [secs(2), LIMIT] {
+        let nodes = nodes(3);
+        let (client, held) = holder_of_twenty(&nodes, node_timeout).await;
+        // One request takes each node a second.
+        sleep(ms(10)).await;
+        nodes.iter().for_each(|node| node.serve_in(secs(1)));
+        client.links.iter().cloned().for_each(|link| drop(tokio::spawn(async move { link.ping().await })));
+        sleep(ms(3)).await;
+        nodes.iter().for_each(|node| node.serve_in(ms(1)));
+        let take = |n: u32| {
+            let wait = client.locks.lock(format!("lock {n}")).ttl(LONGEST).timeout(secs(30));
+            tokio::spawn(async move { _ = wait.await.unwrap().release().await })
+        };
+        join_all((0..1_500).map(take)).await.into_iter().for_each(Result::unwrap);
+        assert!(held.iter().all(|guard| guard.state() != tenure::HoldState::Lost), "{node_timeout:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! The driver of etcd.
 
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, RequestsAtOnce, WallClock};
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
 #[cfg(all(feature = "etcd", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
@@ -29,7 +29,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         wall_clock: WallClock::None,
         // etcd only makes sure that the next grant is 1,000 above the last one.
         max_passes: Some(999),
-        requests_at_once: RequestsAtOnce::PerNode(256),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
     },

@@ -18,6 +18,7 @@ use etcd_client::{Client, Txn, TxnOp};
 use futures_util::FutureExt;
 use tokio::task::JoinHandle;
 
+pub use self::builder::EtcdBuilder;
 use self::connection::Connection;
 use self::locks::operation::Operation;
 use self::locks::stored::{Keys, Lock, found};
@@ -28,8 +29,9 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Inbox, Micros, Notification, Op, Reply, RequestId};
 use crate::store::shared::net::listener::keep_listening;
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Password, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
 
+mod builder;
 mod connection;
 pub(super) mod driver;
 mod errors;
@@ -130,31 +132,6 @@ impl Etcd {
             *delivery = connection.worker.spawn(keep_listening(Env::system(), hub.clone(), listen));
         }
         connection
-    }
-}
-
-/// The settings of an [`Etcd`] store that is not open yet.
-#[derive(Clone, Debug)]
-#[must_use]
-pub struct EtcdBuilder(Result<url::Config>);
-
-impl EtcdBuilder {
-    /// The password of the URL's user. It replaces one that the URL gives.
-    pub fn password(self, password: Password) -> Self {
-        Self(self.0.map(|config| url::Config { password: Some(password), ..config }))
-    }
-
-    /// Connects.
-    ///
-    /// # Errors
-    ///
-    /// As [`Etcd::connect`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Nothing is left behind.
-    pub async fn open(self) -> Result<Etcd> {
-        Connection::open(self.0?).boxed().await.map(Etcd::new)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The driver of `memory:`.
 
 use crate::base::error::{Result, invalid};
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, RequestsAtOnce, WallClock};
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
 #[cfg(feature = "internals")]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
@@ -28,7 +28,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         // The store ignores it when the wall clock is set.
         wall_clock: WallClock::None,
         max_passes: None,
-        requests_at_once: RequestsAtOnce::PerNode(256),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
     },

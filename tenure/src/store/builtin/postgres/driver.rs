@@ -1,6 +1,6 @@
 //! The driver of Postgres. Its URLs are read as libpq reads them.
 
-use crate::store::builtin::driver::{Code, Driver, Properties, RequestsAtOnce, WallClock};
+use crate::store::builtin::driver::{Code, Driver, Properties, WallClock};
 #[cfg(all(feature = "postgres", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
@@ -27,7 +27,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         has_queue: true,
         wall_clock: WallClock::Common,
         max_passes: None,
-        requests_at_once: RequestsAtOnce::PerNode(256),
         verifies_transactions: true,
         instead_of_commits: "Begin a transaction of the database, and call `guard.verify` in it",
     },

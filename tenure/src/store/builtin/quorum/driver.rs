@@ -1,6 +1,6 @@
 //! The drivers of a quorum and a ring. Their URLs list Redis servers, so they have the dialect and the feature of Redis.
 
-use crate::store::builtin::driver::{Code, Driver, Properties, RequestsAtOnce, WallClock};
+use crate::store::builtin::driver::{Code, Driver, Properties, WallClock};
 #[cfg(all(feature = "redis", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::builtin::redis::driver::DIALECT;
@@ -19,8 +19,6 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         has_queue: false,
         wall_clock: WallClock::Common,
         max_passes: None,
-        // A node has only `node_timeout` for its answer, so it gets fewer requests than a single server.
-        requests_at_once: RequestsAtOnce::PerQuarterOfTheLocks(64),
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
     },
@@ -40,7 +38,6 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         has_queue: false,
         wall_clock: WallClock::PerNode,
         max_passes: None,
-        requests_at_once: RequestsAtOnce::PerNode(64),
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
     },

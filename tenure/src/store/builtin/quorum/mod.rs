@@ -279,6 +279,12 @@ impl Inner {
         nodes
     }
 
+    /// The member that the key prefers.
+    fn preferred(&self, key: &Key) -> Arc<Node> {
+        let view = self.view();
+        self.node(self.by_preference(&view, key, view.groups[0].clone())[0])
+    }
+
     /// The stores of the nodes that decide about a key, as far as they were reached.
     fn stores_of(&self, key: &Key) -> Vec<Arc<dyn Store>> {
         self.opened(self.voters(&self.view(), key, Permits::ALL).nodes())

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::{OnceCell, Semaphore, oneshot};
 
 use super::voters::Voters;
 use crate::base::env::{Env, Moment, spawn};
@@ -27,6 +27,14 @@ const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_s
 /// For how long one request tries a node for the others.
 const TRIAL: Duration = Duration::from_millis(500);
 
+/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that the
+/// renewals and releases of holders never queue behind a crowd. A node has only `node_timeout` for its answer, so this is stricter
+/// than the limit that a client has for any store.
+const AT_ONCE: usize = 64;
+/// The same for a while after most nodes have failed together. They may be too slow for more, and then every request would time out.
+const AT_ONCE_IF_OVERLOADED: usize = 8;
+const OVERLOAD: Duration = Duration::from_secs(10);
+
 pub(super) struct Node {
     pub(super) name: Arc<str>,
     /// Empty until the node was reached for the first time.
@@ -39,6 +47,10 @@ pub(super) struct Node {
     /// When it failed last, and why.
     last_failure: Mutex<Option<(Moment, Error)>>,
     health: Health,
+    /// The gate for requests for locks.
+    pub(super) arriving: Arc<Semaphore>,
+    /// The gate for the releases of requests that hold nothing.
+    pub(super) leaving: Arc<Semaphore>,
 }
 
 /// How far an answer of a node is to be trusted, by how long the node has kept all its data.
@@ -64,6 +76,8 @@ impl Node {
             rests_until: AtomicU64::new(0),
             last_failure: Mutex::default(),
             health: Health::default(),
+            arriving: Arc::new(Semaphore::new(AT_ONCE)),
+            leaving: Arc::new(Semaphore::new(AT_ONCE)),
         }
     }
 
@@ -101,6 +115,11 @@ impl Node {
     /// Whether it has answered since it last failed.
     pub(super) fn is_well(&self) -> bool {
         self.failures.load(Relaxed) == 0
+    }
+
+    /// Whether it has left a request without an answer in the last seconds, as an overloaded node does.
+    pub(super) fn was_silent_lately(&self, now: Moment) -> bool {
+        self.last_failure().as_ref().is_some_and(|(at, error)| error.is_ambiguous() && now - *at < OVERLOAD)
     }
 
     /// Asks it, and waits for the answer no longer than `limit`.
@@ -195,6 +214,11 @@ impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node").field("name", &self.name).field("store", &self.store.get()).finish_non_exhaustive()
     }
+}
+
+/// How many permits of a gate one request takes.
+pub(super) fn weight(is_overloaded: bool) -> u32 {
+    if is_overloaded { (AT_ONCE / AT_ONCE_IF_OVERLOADED) as u32 } else { 1 }
 }
 
 /// Checks that a store notices when its server lost data. Otherwise it would never have a vote.

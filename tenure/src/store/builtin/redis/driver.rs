@@ -1,6 +1,6 @@
 //! The driver of Redis and Valkey: one server, a socket, Sentinels, or a cluster.
 
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, RequestsAtOnce, WallClock};
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
 #[cfg(all(feature = "redis", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
@@ -41,7 +41,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         has_queue: true,
         wall_clock: WallClock::Common,
         max_passes: None,
-        requests_at_once: RequestsAtOnce::PerNode(256),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
     },

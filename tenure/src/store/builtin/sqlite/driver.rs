@@ -1,6 +1,6 @@
 //! The driver of SQLite.
 
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, RequestsAtOnce, WallClock};
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
 #[cfg(all(feature = "sqlite", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
@@ -27,7 +27,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         // The file's clock ignores it when the wall clock is set.
         wall_clock: WallClock::None,
         max_passes: None,
-        requests_at_once: RequestsAtOnce::PerNode(256),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
     },

@@ -49,6 +49,7 @@ impl Inner {
         let op = &Acquire { retention: self.retention, ..op.clone() };
         let ttl = op.ttl.max(op.queue_ttl) + 2 * self.node_timeout;
         self.requests().entry(op.id, self.env.now(), ttl).begin(op);
+        let gate_pass = self.pass_gate(&self.preferred(key).arriving).await;
         let voters = self.voters_now(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
         let (notified, home, granted, has_deferred) = {
@@ -61,7 +62,7 @@ impl Inner {
             request.acquire.get_or_insert_with(|| op.clone());
             (request.take_notified(), request.home, request.fence, std::mem::take(&mut request.has_deferred))
         };
-        let mut ballot = Ballot { key, op, voters, nodes, home: None };
+        let mut ballot = Ballot { key, op, voters, nodes, home: None, gate_pass };
         let mut fence = match granted.max(op.fence) {
             // One node alone chooses the fence itself.
             0 if ballot.nodes.len() == 1 => 0,
@@ -176,6 +177,7 @@ impl Inner {
         let renews = bid == Bid::Drawn;
         let (first, mut others) = self.first_and_others(ballot);
         let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
+        pending.gate_pass = ballot.gate_pass.clone();
         let votes = vec![Vote::Pending; self.node_count()];
         let is_new = self.requests().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
         let may_defer = is_new && bid == Bid::First && !ballot.op.queue_ttl.is_zero();
@@ -216,6 +218,8 @@ impl Inner {
                 }
             }
         };
+        // A slow node must not hold up the next requests.
+        pending.gate_pass = None;
         if let Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) = &mut decision
             && round.defers()
         {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::requests::{State, longest};
@@ -16,6 +16,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Op, Outcome, Release, Reply, RequestId};
 use crate::store::builtin::quorum::Inner;
+use crate::store::builtin::quorum::node::weight;
 use crate::store::shared::{Snapshot, Store};
 
 /// The pauses before a node that failed is asked again to take a hold in: the first and the longest.
@@ -27,7 +28,12 @@ pub(super) type Answer = (usize, Result<Reply>);
 /// Operations under way, at one node each. Dropping it cancels none of them.
 pub(super) struct Pending {
     answers: FuturesUnordered<BoxFuture<'static, Answer>>,
+    /// A request that is cancelled keeps its pass until the nodes have answered.
+    pub(super) gate_pass: GatePass,
 }
+
+/// A request may be under way while it has this; see [`Node::arriving`](super::node::Node::arriving).
+pub(super) type GatePass = Option<Arc<OwnedSemaphorePermit>>;
 
 impl Pending {
     /// The next answer; `None` when all nodes have answered.
@@ -59,19 +65,30 @@ impl Drop for Pending {
     fn drop(&mut self) {
         let mut answers = std::mem::take(&mut self.answers);
         if !answers.is_empty() {
-            spawn(async move { while answers.next().await.is_some() {} });
+            let gate_pass = self.gate_pass.take();
+            spawn(async move {
+                while answers.next().await.is_some() {}
+                drop(gate_pass);
+            });
         }
     }
 }
 
 impl Inner {
+    /// Waits until a gate has room for one more request. The gate is narrower while most nodes seem to be overloaded.
+    pub(super) async fn pass_gate(&self, gate: &Arc<Semaphore>) -> GatePass {
+        let (nodes, now) = (self.view().nodes(), self.env.now());
+        let silent = nodes.iter().filter(|node| self.node(**node).was_silent_lately(now)).count();
+        gate.clone().acquire_many_owned(weight(2 * silent > nodes.len())).await.ok().map(Arc::new)
+    }
+
     /// Sends each node its operation.
     pub(super) fn send(self: &Arc<Self>, key: &Key, ops: impl IntoIterator<Item = (usize, Op)>) -> Pending {
         let ask = |(node, op): (usize, Op)| {
             let (inner, key) = (self.clone(), key.clone());
             async move { (node, inner.ask(node, &key, &op).await) }.boxed()
         };
-        Pending { answers: ops.into_iter().map(ask).collect() }
+        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None }
     }
 
     /// Carries out an operation at one node.

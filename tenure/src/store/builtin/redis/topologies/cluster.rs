@@ -312,8 +312,10 @@ fn redirect(error: &ServerError, asked: &str) -> Option<Address> {
 
 /// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
 fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
-    // A proxy may leave the ids out.
-    let mut maps = maps.iter().filter(|map| !map.ids.is_empty());
+    // While a cluster is being created, each node knows only itself and its own slots. A proxy may leave the ids out.
+    let slots =
+        |map: &NodeMap<'_>| -> usize { map.ranges.iter().map(|range| usize::from(range.last - range.first) + 1).sum() };
+    let mut maps = maps.iter().filter(|map| usize::from(SLOTS) == slots(map) && !map.ids.is_empty());
     let Some(first) = maps.next() else { return Ok(()) };
     let Some(other) = maps.find(|map| map.ids.is_disjoint(&first.ids)) else { return Ok(()) };
     let message = format!(
@@ -363,6 +365,21 @@ mod tests {
         assert_eq!(read("-MOVED 1 :7000\r\n"), Some(("here".into(), 7000)));
         assert_eq!(read("-MOVED 1\r\n"), None);
         assert_eq!(read("-TRYAGAIN later\r\n"), None);
+    }
+
+    #[test]
+    fn only_whole_maps_without_a_common_node_are_of_separate_clusters() {
+        let address = &Address { host: "here".into(), port: 7000 };
+        let map = |last, ids: &[&str]| NodeMap {
+            address,
+            epoch: 0,
+            ranges: vec![Range { first: 0, last, master: address.clone(), replicas: vec![] }],
+            ids: ids.iter().map(ToString::to_string).collect(),
+        };
+        assert!(check_one_cluster(&[map(SLOTS - 1, &["a"]), map(SLOTS - 1, &["b"])]).is_err());
+        assert!(check_one_cluster(&[map(SLOTS - 1, &["a", "b"]), map(SLOTS - 1, &["b", "c"])]).is_ok());
+        assert!(check_one_cluster(&[map(5_460, &["a"]), map(5_460, &["b"])]).is_ok());
+        assert!(check_one_cluster(&[map(SLOTS - 1, &[]), map(SLOTS - 1, &["b"])]).is_ok());
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! Limits the requests for locks that a client has under way. Renewals and releases have no such limit here, so a flood of new
 //! requests delays them only a little.
+//!
+//! A request waits here before its `op_timeout` and its ttl begin. A quorum has a narrower gate of its own, which this limit cannot
+//! replace: that gate also counts the requests that were cancelled and their releases, and it is never lifted.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -10,58 +12,41 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
-use super::builtin::RequestsAtOnce;
-use super::shared::Store;
 use crate::base::env::Env;
-use crate::base::key::Key;
 
+/// How many requests may be under way at one node.
+const UNDER_WAY: usize = 256;
 /// Nodes whose numbers differ by a multiple of this share their limit.
 const NODES: usize = 8;
 /// If no request ends for so long, the limit is lifted. The futures of those under way might never be polled again.
 const STALL: Duration = Duration::from_millis(250);
 
-#[derive(Debug)]
-pub(crate) struct RequestLimit {
-    at_once: RequestsAtOnce,
-    groups: [Arc<Group>; NODES],
-}
+#[derive(Debug, Default)]
+pub(crate) struct RequestLimit([Arc<Node>; NODES]);
 
-/// The requests that share one limit.
 #[derive(Debug)]
-struct Group {
+struct Node {
     room: Semaphore,
     ended: AtomicU64,
 }
 
 /// A request counts as under way until this is dropped.
-#[derive(Debug)]
-pub(crate) struct UnderWay(Arc<Group>);
+pub(crate) struct Slot(Arc<Node>);
 
 impl RequestLimit {
-    pub(super) fn new(at_once: RequestsAtOnce) -> Self {
-        let (RequestsAtOnce::PerNode(room) | RequestsAtOnce::PerQuarterOfTheLocks(room)) = at_once;
-        let group = |_| Arc::new(Group { room: Semaphore::new(room), ended: AtomicU64::new(0) });
-        Self { at_once, groups: std::array::from_fn(group) }
-    }
-
-    /// Waits until the store has room for a request for that lock. `None` if the limit was lifted.
-    pub(crate) async fn enter(&self, store: &dyn Store, key: &Key, env: &Env) -> Option<UnderWay> {
-        let group = &self.groups[match self.at_once {
-            RequestsAtOnce::PerNode(_) => store.node_of(key) % NODES,
-            RequestsAtOnce::PerQuarterOfTheLocks(_) => {
-                BuildHasherDefault::<DefaultHasher>::new().hash_one(key.as_str()) as usize % 4
-            }
-        }];
-        match group.room.try_acquire() {
+    /// Waits until the node has room for a request. `None` if the limit was lifted.
+    pub(crate) async fn slot(&self, node: usize, env: &Env) -> Option<Slot> {
+        let node = &self.0[node % NODES];
+        match node.room.try_acquire() {
             Ok(permit) => permit.forget(),
             // In a box, so that the future of a free lock stays small.
-            Err(_) => Box::pin(group.wait_for_room(env)).await?,
+            Err(_) => Box::pin(node.wait_for_room(env)).await?,
         }
-        Some(UnderWay(group.clone()))
+        Some(Slot(node.clone()))
     }
 }
 
-impl Group {
+impl Node {
     async fn wait_for_room(&self, env: &Env) -> Option<()> {
         let (mut room, mut patience) = (pin!(self.room.acquire()), STALL);
         loop {
@@ -75,7 +60,13 @@ impl Group {
     }
 }
 
-impl Drop for UnderWay {
+impl Default for Node {
+    fn default() -> Self {
+        Self { room: Semaphore::new(UNDER_WAY), ended: AtomicU64::new(0) }
+    }
+}
+
+impl Drop for Slot {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Relaxed);
         self.0.room.add_permits(1);
