@@ -22,7 +22,8 @@ pub(crate) struct Unfinished<'a> {
 }
 
 impl Closing {
-    /// Makes `close` wait for some work, but for no longer than `limit`: the work might never be polled again, or call `close` itself.
+    /// Makes `close` wait for some work, but for no longer than `limit`: the work might never be polled again, or call
+    /// `close` itself.
     pub(crate) fn wait_for(&self, limit: Duration) -> Unfinished<'_> {
         self.limits().push(limit);
         Unfinished { closing: self, limit }

@@ -75,7 +75,8 @@ impl HeldLock {
         self.end_release(reply)
     }
 
-    /// Ends the hold here. Returns the operation that releases it in the store, unless another guard or task has it now.
+    /// Ends the hold here. Returns the operation that releases it in the store, unless another guard or task has it
+    /// now.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
         let client = &self.client;
         self.stage = Stage::Released;

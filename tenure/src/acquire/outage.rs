@@ -34,7 +34,8 @@ impl Outage {
         self.0 = self.0.take().or(of_others.0);
     }
 
-    /// Adds the failure of a request that was sent at `sent`. Returns an event if the outage has just become a long one.
+    /// Adds the failure of a request that was sent at `sent`. Returns an event if the outage has just become a long
+    /// one.
     pub(crate) fn add(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
         let (since, last) = self.0.as_ref().map_or((sent, sent), |failures| (failures.since, failures.last));
         self.0 = Some(Arc::new(Failures { since, last: now, error: error.clone() }));

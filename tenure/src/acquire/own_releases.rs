@@ -7,9 +7,10 @@ use crate::store::ClientStore;
 
 /// Asks for a lock while `releases` of this client are on their way to it, which the request may overtake.
 ///
-/// Usually it does not, or it is queued and granted a moment later. So it is sent at once, and sent again behind the releases only
-/// if the answer would end the acquisition. But an owner that may enter the lock again waits first: it would get the fence of its
-/// old hold. Releases get a third of the `op_timeout`, so that all of this fits into that time.
+/// Usually it does not, or it is queued and granted a moment later. So it is sent at once, and sent again behind the
+/// releases only if the answer would end the acquisition. But an owner that may enter the lock again waits first: it
+/// would get the fence of its old hold. Releases get a third of the `op_timeout`, so that all of this fits into that
+/// time.
 pub(super) async fn apply_behind(
     releases: impl Future<Output = ()>,
     store: &ClientStore,

@@ -40,7 +40,8 @@ impl Patience {
     }
 }
 
-/// The error of a task that gives up: the store failed in the end, the lock was busy, or the time was too short for an answer.
+/// The error of a task that gives up: the store failed in the end, the lock was busy, or the time was too short for an
+/// answer.
 pub(crate) fn gave_up(key: &Key, waited: Duration, outage: Option<(Duration, &Error)>, was_busy: bool) -> Error {
     let whole_ms = |time: Duration| Duration::from_millis(time.as_millis() as u64);
     if let Some((lasted, error)) = outage {

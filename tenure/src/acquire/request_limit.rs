@@ -1,8 +1,9 @@
-//! Limits the requests for locks that a client has under way. Renewals and releases have no such limit here, so a flood of new
-//! requests delays them only a little.
+//! Limits the requests for locks that a client has under way. Renewals and releases have no such limit here, so a flood
+//! of new requests delays them only a little.
 //!
-//! A request waits here before its `op_timeout` and its ttl begin. A quorum has a narrower gate of its own, which this limit cannot
-//! replace: that gate also counts the requests that were cancelled and their releases, and it is never lifted.
+//! A request waits here before its `op_timeout` and its ttl begin. A quorum has a narrower gate of its own, which this
+//! limit cannot replace: that gate also counts the requests that were cancelled and their releases, and it is never
+//! lifted.
 
 use std::pin::pin;
 use std::sync::Arc;

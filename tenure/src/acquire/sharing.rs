@@ -1,7 +1,7 @@
 //! Guards that share one hold, without the store: an owner that enters again, and a crowd of readers.
 //!
-//! The last guard releases the hold. A request for other permits than the hold has, or with other options, asks the store. So an owner
-//! that writes and reads has two holds, and keeps only the smaller one when it ends its writing.
+//! The last guard releases the hold. A request for other permits than the hold has, or with other options, asks the
+//! store. So an owner that writes and reads has two holds, and keeps only the smaller one when it ends its writing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -17,8 +17,8 @@ use crate::record::{Owner, Permits, Refusal};
 
 /// So many readers of a process get a hold and a fence of their own.
 pub(super) const FEW_READERS: usize = 8;
-/// For how long after its grant further readers may share a hold, if that is a small part of its ttl. Then the next reader asks
-/// the store, because a writer may be waiting.
+/// For how long after its grant further readers may share a hold, if that is a small part of its ttl. Then the next
+/// reader asks the store, because a writer may be waiting.
 const OPEN_TO_READERS: Duration = Duration::from_millis(100);
 
 /// The holds that guards may share.

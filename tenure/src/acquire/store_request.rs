@@ -10,8 +10,9 @@
 //!
 //! Only a reply of the store makes a hold. A notification may be late or false, so it only ends the rest.
 //!
-//! All operations have the same id. So when a reply is lost, the next one finds out what happened. If a task gives up, the next
-//! one of its process inherits the request, in any state. A request that is dropped is released in the background.
+//! All operations have the same id. So when a reply is lost, the next one finds out what happened. If a task gives up,
+//! the next one of its process inherits the request, in any state. A request that is dropped is released in the
+//! background.
 
 use std::fmt;
 use std::sync::Arc;
@@ -146,7 +147,8 @@ impl StoreRequest {
                 queue_ttl = self.queue_ttl();
             }
             let op = request.op(self.id, queue_ttl);
-            // A new request must not overtake this client's releases of the lock. A queued one has its position already.
+            // A new request must not overtake this client's releases of the lock. A queued one has its position
+            // already.
             let releases = if self.is_queued() { None } else { self.renewals.releasing.answered(request.key()) };
             let reply: BoxFuture<'_, _> = match releases {
                 None => Box::pin(async move {
@@ -253,10 +255,11 @@ impl StoreRequest {
         Answer::Failed(error)
     }
 
-    /// How long its entry in the store's queue is to last. Far back in a slow queue it lasts longer, so that the waiter can ask
-    /// rarely. But if the waiter dies, others may have to wait for that time.
+    /// How long its entry in the store's queue is to last. Far back in a slow queue it lasts longer, so that the waiter
+    /// can ask rarely. But if the waiter dies, others may have to wait for that time.
     ///
-    /// It never lasts longer than the ttl, because a grant lasts as long as the entry would have, and nothing shortens a hold.
+    /// It never lasts longer than the ttl, because a grant lasts as long as the entry would have, and nothing shortens
+    /// a hold.
     fn queue_ttl(&self) -> Duration {
         let Request { queue_ttl, terms, .. } = &*self.request;
         let wanted = match self.ahead {
@@ -266,8 +269,8 @@ impl StoreRequest {
         wanted.min(terms.ttl)
     }
 
-    /// The pause before a queued request is sent again. The first waiter also asks when the holder's ttl ends, because a
-    /// holder that has died causes no notification.
+    /// The pause before a queued request is sent again. The first waiter also asks when the holder's ttl ends, because
+    /// a holder that has died causes no notification.
     fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
         let poll = ((self.sent - self.begun) / 8).clamp(POLL.0, POLL.1);

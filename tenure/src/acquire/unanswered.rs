@@ -1,4 +1,5 @@
-//! The leases whose release got no reply. It may still reach the store, so the client must not trust such a lease again.
+//! The leases whose release got no reply. It may still reach the store, so the client must not trust such a lease
+//! again.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -54,7 +54,8 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
     held
 }
 
-/// One task's attempt to get a lock. When it is dropped, the next task of this process takes its position and its request.
+/// One task's attempt to get a lock. When it is dropped, the next task of this process takes its position and its
+/// request.
 struct Acquisition<'a> {
     client: &'a Arc<ClientCore>,
     request: &'a Arc<Request>,
@@ -76,7 +77,8 @@ impl<'a> Acquisition<'a> {
         Self { client, request, now: report.begun, position: None, asking: None, was_busy: false, outage, report }
     }
 
-    /// The steps that a free lock does not need are in boxes, because `malloc` is slower for futures of more than a kilobyte.
+    /// The steps that a free lock does not need are in boxes, because `malloc` is slower for futures of more than a
+    /// kilobyte.
     async fn wait(&mut self, give_up: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
         // 1. An owner that holds the lock already shares its hold, and so does a crowd of readers.
         if let Some(held) = self.share()? {
@@ -163,7 +165,8 @@ impl<'a> Acquisition<'a> {
             self.outage = self.outage_of_the_front();
             self.check(patience)?;
         }
-        // The process may be leaving the lock free for other libraries. A task that cannot wait for so long asks at once.
+        // The process may be leaving the lock free for other libraries. A task that cannot wait for so long asks at
+        // once.
         if let Some(from) = self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < patience.give_up)
         {
             self.client.store.env.sleep_until(from).await;
@@ -292,13 +295,13 @@ impl<'a> Acquisition<'a> {
 
     /// Owners and last retries: asks the store although the task is not at the front.
     ///
-    /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it. A task whose
-    /// retries are used up asks once before it gives up.
+    /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it. A
+    /// task whose retries are used up asks once before it gives up.
     async fn ask_early(&mut self, give_up: Moment, goes_on: bool) -> Result<Option<HeldLock>> {
         match self.ask(IfBusy::Leave, give_up).await? {
             Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
-            // The store would queue this request ahead of all others, as it does if the owner reads and now wants to write. So the
-            // task does not wait in the local queue either.
+            // The store would queue this request ahead of all others, as it does if the owner reads and now wants to
+            // write. So the task does not wait in the local queue either.
             Answer::Busy { ahead: 0 } if goes_on => self.leave_local_queue(),
             _ => {}
         }
@@ -335,7 +338,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Outages: a task that does not ask the store fails if the tasks at the front have failed for longer than one request may take.
+    /// Outages: a task that does not ask the store fails if the tasks at the front have failed for longer than one
+    /// request may take.
     fn check_store_works(&self) -> Result<()> {
         match self.outage_of_the_front().lasted(self.now) {
             Some((lasted, error)) if lasted >= self.request.terms.op_timeout => Err(error.clone()),

@@ -8,14 +8,16 @@
 //!             the next one succeeded
 //! ```
 //!
-//! A hold is *certain* until its deadline, which is a little earlier than its expiry in the store. A hold that is not certain is lost.
+//! A hold is *certain* until its deadline, which is a little earlier than its expiry in the store. A hold that is not
+//! certain is lost.
 //!
 //! Three more words describe what happens to the hold of a mutex when its task has finished:
 //!
-//! * It is *passed on* if the next task of this process gets it without the store. Its fence rises, and each [`Hold`] with an earlier
-//!   fence is over.
+//! * It is *passed on* if the next task of this process gets it without the store. Its fence rises, and each [`Hold`]
+//!   with an earlier fence is over.
 //! * It is *kept* if no task waits, and the option `keep_for` lets the process have it ready for a later task.
-//! * It is *wanted* once another process has asked for the lock. A wanted hold is neither passed on nor kept, but released.
+//! * It is *wanted* once another process has asked for the lock. A wanted hold is neither passed on nor kept, but
+//!   released.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -186,14 +188,14 @@ pub(crate) const NEVER: Moment = Moment(u64::MAX);
 /// The shortest and the longest ttl.
 pub(crate) const TTL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(7 * 24 * 3600));
 
-/// How long the tasks of a process may pass a lock on, if the store notifies the holder that others want it. Programs without
-/// tenure take the same locks by polling, and nobody notifies of them.
+/// How long the tasks of a process may pass a lock on, if the store notifies the holder that others want it. Programs
+/// without tenure take the same locks by polling, and nobody notifies of them.
 pub(crate) const LONGEST_PASSING: Duration = Duration::from_secs(5);
 /// The same if the store has no such notifications.
 pub(crate) const LONGEST_UNNOTIFIED_PASSING: Duration = Duration::from_millis(100);
 
-/// How far the fence may be ahead of the store's clock when a hold is passed on, in microseconds: the next task waits until the
-/// clock has passed it. It is further ahead if that clock was set back.
+/// How far the fence may be ahead of the store's clock when a hold is passed on, in microseconds: the next task waits
+/// until the clock has passed it. It is further ahead if that clock was set back.
 const EARLY: Micros = 3_000;
 
 impl Hold {
@@ -276,8 +278,8 @@ impl Hold {
         }
     }
 
-    /// Call it before a commit under the hold is sent: the hold is not passed on before [`end_commit`](Self::end_commit). False
-    /// if the hold is over.
+    /// Call it before a commit under the hold is sent: the hold is not passed on before
+    /// [`end_commit`](Self::end_commit). False if the hold is over.
     pub(crate) fn begin_commit(&self) -> bool {
         let mut state = self.shared.lock_state();
         let is_held = self.end_in(&state).is_none();
@@ -376,8 +378,8 @@ impl State {
     /// * the hold is suspect or over, nobody renews it, or a commit under it may still reach the store;
     /// * others want the lock;
     /// * it ends by `max_hold`, and less than half of its time is left to renew it for the next task;
-    /// * the next fence would be far ahead of the store's clock. The store's later grants must have later fences, so the next task
-    ///   gets the hold at [`fence_is_passed_at`](Self::fence_is_passed_at).
+    /// * the next fence would be far ahead of the store's clock. The store's later grants must have later fences, so
+    ///   the next task gets the hold at [`fence_is_passed_at`](Self::fence_is_passed_at).
     ///
     /// It is not kept while a renewal is under way: the store would have it for a whole ttl if the process died.
     pub(crate) fn pass_on(&mut self, terms: &Terms, now: Moment, next: User) -> bool {
@@ -427,8 +429,8 @@ impl State {
 impl Terms {
     /// The ttl that the store is asked for when the lock has been held for so long.
     ///
-    /// A process that only keeps the lock may die. Then others must not wait for longer than `keep_for`. So a hold gets its whole
-    /// ttl when it is renewed for the first time.
+    /// A process that only keeps the lock may die. Then others must not wait for longer than `keep_for`. So a hold gets
+    /// its whole ttl when it is renewed for the first time.
     pub(crate) fn ttl_after(&self, held: Duration) -> Duration {
         if held < self.keep_for / 4 { self.keep_for } else { self.ttl }
     }

@@ -7,8 +7,8 @@
 //!   12.3 s  c has expired        └─ report losses                                 ┘
 //! ```
 //!
-//! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards are gone and
-//! everything is released. If its runtime ends before, the next hold starts it again in another runtime.
+//! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards
+//! are gone and everything is released. If its runtime ends before, the next hold starts it again in another runtime.
 
 mod keeping;
 mod passing;
@@ -49,8 +49,9 @@ use crate::telemetry::span;
 
 /// How many operations are sent together. Their replies come together, too, so that more would delay each other.
 pub(crate) const BATCH: usize = 100;
-/// How many operations are under way at each node at the same time. More would wait there, where nothing can overtake them, and
-/// their waiting would look like slowness of the node: a hundred thousand renewals at once would time each other out.
+/// How many operations are under way at each node at the same time. More would wait there, where nothing can overtake
+/// them, and their waiting would look like slowness of the node: a hundred thousand renewals at once would time each
+/// other out.
 const WINDOW: usize = 1_000;
 /// The longest text that is kept about who broke a lock, in characters.
 const BROKEN_BY_MAX: usize = 256;
@@ -132,8 +133,8 @@ impl RenewalTask {
         result
     }
 
-    /// Ends a hold for its user: from now on it is neither renewed nor reported as lost. Returns its span, which is open for as long
-    /// as that value lives.
+    /// Ends a hold for its user: from now on it is neither renewed nor reported as lost. Returns its span, which is
+    /// open for as long as that value lives.
     ///
     /// # Errors
     ///
@@ -209,8 +210,8 @@ impl RenewalTask {
         self.on_end.ended(hold, now);
     }
 
-    /// Completes when the hold is lost, and never if it was released or passed on. It watches the time itself, because the
-    /// runtime of the task may have ended.
+    /// Completes when the hold is lost, and never if it was released or passed on. It watches the time itself, because
+    /// the runtime of the task may have ended.
     pub(crate) fn lost(self: &Arc<Self>, hold: &Hold) -> impl Future<Output = Loss> + Send + use<> {
         let (task, hold) = (self.clone(), hold.clone());
         async move {
@@ -233,7 +234,8 @@ impl RenewalTask {
 
     /// Releases in the background, until the store has answered or the hold has expired.
     ///
-    /// It is sent before this returns, unless many are under way. So the lock is free also if the caller then blocks its thread.
+    /// It is sent before this returns, unless many are under way. So the lock is free also if the caller then blocks
+    /// its thread.
     pub(crate) fn release(self: &Arc<Self>, mut release: PendingRelease) {
         release.first_attempt = Some(self.releasing.begin(&release.terms.key));
         let mut schedule = self.schedule();
@@ -249,7 +251,8 @@ impl RenewalTask {
         if schedule.pending_releases <= WINDOW && is_running {
             let runtime = schedule.runtime.clone();
             drop(schedule);
-            // The reply comes in the task's runtime: the present one may end before, or stand still outside of `block_on`.
+            // The reply comes in the task's runtime: the present one may end before, or stand still outside of
+            // `block_on`.
             let _entered = runtime.as_ref().map(Handle::enter);
             let (task, span) = (self.clone(), span::releases([release.after.clone()].into_iter()));
             let sending = async move {
@@ -365,8 +368,8 @@ impl RenewalTask {
             return None;
         }
         let due = schedule.next_due();
-        // If a hold ended before its renewal, the time planned for that stays. Then the next hold, which is renewed later, does not have
-        // to wake this task.
+        // If a hold ended before its renewal, the time planned for that stays. Then the next hold, which is renewed
+        // later, does not have to wake this task.
         let is_planned = schedule.wakes_at > self.store.env.now();
         schedule.wakes_at = if is_planned { due.min(schedule.wakes_at) } else { due };
         Some(schedule.wakes_at)
@@ -411,8 +414,8 @@ impl HoldListener for RenewalTask {
     }
 }
 
-/// Limits the operations that are under way at one node. A batch no longer counts when it ends, or when the node has sent no
-/// reply for some time: operations that hang must not keep others from being sent.
+/// Limits the operations that are under way at one node. A batch no longer counts when it ends, or when the node has
+/// sent no reply for some time: operations that hang must not keep others from being sent.
 struct Slot<'a> {
     task: &'a RenewalTask,
     node: usize,

@@ -1,13 +1,14 @@
 //! The local queue: the tasks of one process that want the same lock.
 //!
-//! Only a few tasks ask the store, so a thousand tasks are a few entries in the store's queue. If one of them gives up, the next
-//! task *inherits* its request, and with it the position in the store's queue. The holder of a mutex may *pass on* its hold: the next
-//! task gets it with a later fence, and the store is not asked.
+//! Only a few tasks ask the store, so a thousand tasks are a few entries in the store's queue. If one of them gives up,
+//! the next task *inherits* its request, and with it the position in the store's queue. The holder of a mutex may *pass
+//! on* its hold: the next task gets it with a later fence, and the store is not asked.
 //!
-//! [`queue`] decides who is next, and has the diagram of all states. This file carries those decisions out: it wakes the tasks.
+//! [`queue`] decides who is next, and has the diagram of all states. This file carries those decisions out: it wakes
+//! the tasks.
 //!
-//! A lock has up to two local queues. The exclusive requests that may pass a hold to each other are in the *mutex* queue. All other
-//! requests are in the second one.
+//! A lock has up to two local queues. The exclusive requests that may pass a hold to each other are in the *mutex*
+//! queue. All other requests are in the second one.
 
 mod pause;
 mod queue;
@@ -126,8 +127,8 @@ impl LocalQueue {
 
     /// Waits until the task reaches the front, and accepts what it is to do there.
     ///
-    /// A task has to accept within its `queue_ttl`, because its future might never be polled again. If it is too late, this returns
-    /// `None`, and the task is queued again, ahead of all tasks that came later.
+    /// A task has to accept within its `queue_ttl`, because its future might never be polled again. If it is too late,
+    /// this returns `None`, and the task is queued again, ahead of all tasks that came later.
     ///
     /// # Cancel safety
     ///
@@ -173,7 +174,8 @@ impl LocalQueue {
         }
     }
 
-    /// A task got the lock. For a mutex, this returns the number with which the task has to call [`release`](Self::release).
+    /// A task got the lock. For a mutex, this returns the number with which the task has to call
+    /// [`release`](Self::release).
     ///
     /// If the task has shared a hold, it may have an `unused` request for the next task.
     pub(crate) fn granted(
@@ -199,8 +201,8 @@ impl LocalQueue {
         is_mutex.then_some(task)
     }
 
-    /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or the process
-    /// keeps it. Otherwise the next task asks the store, and the caller has to release the hold there.
+    /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
+    /// the process keeps it. Otherwise the next task asks the store, and the caller has to release the hold there.
     pub(crate) fn release(&self, renewals: &Arc<RenewalTask>, task: u64, hold: &Hold) -> bool {
         let (mut queues, key) = (self.lock(), hold.key());
         let Some(lock) = queues.mutexes.get(key).filter(|lock| lock.queue.is_at_front(task)) else { return false };
@@ -249,7 +251,8 @@ impl LocalQueue {
         self.lock().expire(key, now);
     }
 
-    /// Whether a task of this process holds the mutex, or `false` if the process only keeps it. `None` if the store has to tell.
+    /// Whether a task of this process holds the mutex, or `false` if the process only keeps it. `None` if the store has
+    /// to tell.
     pub(crate) fn is_held(&self, key: &Key, now: Moment) -> Option<bool> {
         let queues = self.lock();
         let queue = &queues.mutexes.get(key)?.queue;
@@ -312,8 +315,8 @@ impl Queues {
         Position { task, is_mutex, stage }
     }
 
-    /// Has a queue handle an event, and wakes the tasks that reach its front. The first one that asks for the same inherits the
-    /// `unused` request.
+    /// Has a queue handle an event, and wakes the tasks that reach its front. The first one that asks for the same
+    /// inherits the `unused` request.
     fn handle(&mut self, key: &Key, is_mutex: bool, event: Event, now: Moment, unused: &mut Option<Box<StoreRequest>>) {
         let Some(lock) = self.of(is_mutex).get_mut(key) else { return };
         let actions = lock.queue.handle(event, now);

@@ -1,7 +1,7 @@
 //! A special case: the pause for other libraries.
 //!
-//! On Redis, programs without tenure can take the same locks. They are in no queue, and only ask from time to time. So when the tasks
-//! of this process have had a mutex for long, the next one waits a moment before it asks the store.
+//! On Redis, programs without tenure can take the same locks. They are in no queue, and only ask from time to time. So
+//! when the tasks of this process have had a mutex for long, the next one waits a moment before it asks the store.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,7 +18,8 @@ const PAUSE: Duration = Duration::from_millis(350);
 pub(super) struct Pauses(HashMap<Key, Moment>);
 
 impl Pauses {
-    /// Begins a pause if it is due. Several tasks have had the lock one after the other since `held_since`, and now release it.
+    /// Begins a pause if it is due. Several tasks have had the lock one after the other since `held_since`, and now
+    /// release it.
     pub(super) fn begin_if_due(&mut self, key: &Key, held_since: Moment, now: Moment) {
         if now - held_since < LONGEST_PASSING {
             return;

@@ -1,9 +1,11 @@
-//! One local queue as a state machine: an [`Event`] goes in, and [`Action`]s come out. It has no channels, and reads no clock.
+//! One local queue as a state machine: an [`Event`] goes in, and [`Action`]s come out. It has no channels, and reads no
+//! clock.
 //!
-//! A *mutex* is an exclusive lock without an owner and without a policy for retries. Only its hold can be passed on, and each hold
-//! that is passed on goes through the state *kept*, if only for a moment.
+//! A *mutex* is an exclusive lock without an owner and without a policy for retries. Only its hold can be passed on,
+//! and each hold that is passed on goes through the state *kept*, if only for a moment.
 //!
-//! The *front* is the few tasks that deal with the store. All other tasks wait behind them, in the order in which they came.
+//! The *front* is the few tasks that deal with the store. All other tasks wait behind them, in the order in which they
+//! came.
 //!
 //! ```text
 //!               Joined, and the front has room
@@ -36,10 +38,12 @@ const WIDEST: u32 = 256;
 /// The number of a task. A task that came later has a higher one.
 pub(super) type Task = u64;
 
-/// The tasks of one process that want the same lock. `H` stands for a hold, which the queue only hands from task to task.
+/// The tasks of one process that want the same lock. `H` stands for a hold, which the queue only hands from task to
+/// task.
 #[derive(Debug)]
 pub(super) struct Queue<H> {
-    /// A mutex has one task at the front, which stays there while it holds the lock. Any other task leaves with its grant.
+    /// A mutex has one task at the front, which stays there while it holds the lock. Any other task leaves with its
+    /// grant.
     is_mutex: bool,
     width: Width,
     front: SmallVec<[Front<H>; 1]>,
@@ -50,8 +54,8 @@ pub(super) struct Queue<H> {
 #[derive(Clone, Copy, Debug)]
 enum Width {
     Narrow,
-    /// The store's queue was empty at the last grant. So as many tasks ask as the lock has room for, and a crowd gets a free lock in
-    /// a few round trips.
+    /// The store's queue was empty at the last grant. So as many tasks ask as the lock has room for, and a crowd gets a
+    /// free lock in a few round trips.
     Open(u32),
 }
 
@@ -81,7 +85,8 @@ pub(super) enum Event<H> {
         task: Task,
         until: Moment,
     },
-    /// A task got the lock. If nobody is queued in the store, `room` says how many such tasks can hold the lock together.
+    /// A task got the lock. If nobody is queued in the store, `room` says how many such tasks can hold the lock
+    /// together.
     Granted {
         task: Task,
         hold: H,

@@ -11,8 +11,8 @@ use crate::hold::renewal_task::RenewalTask;
 use crate::telemetry::event::EventKind;
 
 impl RenewalTask {
-    /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time. False if the
-    /// store has to decide who is next.
+    /// Passes a hold on to the next task of this process, which has to [accept](Self::accept) it within that time.
+    /// False if the store has to decide who is next.
     pub(crate) fn pass_on(self: &Arc<Self>, hold: &Hold, accept_within: Duration) -> bool {
         self.pass(hold, |now| User::Offered { until: now + accept_within })
     }
@@ -32,8 +32,8 @@ impl RenewalTask {
         true
     }
 
-    /// Renews a hold that was passed on, if more than a twentieth of its ttl is used up: a guard starts with its whole ttl. If that
-    /// fails, the hold is declined. With `keep_for`, the user has chosen a shorter start.
+    /// Renews a hold that was passed on, if more than a twentieth of its ttl is used up: a guard starts with its whole
+    /// ttl. If that fails, the hold is declined. With `keep_for`, the user has chosen a shorter start.
     pub(crate) async fn restore_ttl(self: &Arc<Self>, hold: &Hold) {
         let Terms { ttl, max_hold, keep_for, .. } = *hold.shared.terms;
         let whole = certain_for(ttl).min(max_hold.unwrap_or(ttl));

@@ -1,7 +1,8 @@
 //! The releases in the background that have had no answer yet, by lock.
 //!
-//! Most stores may carry out two requests of one client in any order. So a task that drops its guard and asks for the lock again
-//! has to wait for its own release. Otherwise it would find the lock busy, or enter the old hold again as its owner.
+//! Most stores may carry out two requests of one client in any order. So a task that drops its guard and asks for the
+//! lock again has to wait for its own release. Otherwise it would find the lock busy, or enter the old hold again as
+//! its owner.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +36,8 @@ impl Releasing {
         FirstAttempt(self.clone(), release)
     }
 
-    /// Completes when the releases of this lock that are unanswered now have succeeded or failed. `None` if there are none.
+    /// Completes when the releases of this lock that are unanswered now have succeeded or failed. `None` if there are
+    /// none.
     pub(crate) fn answered(self: &Arc<Self>, key: &Key) -> Option<impl Future<Output = ()> + Send + use<>> {
         let releases = self.lock();
         if releases.by_lock.is_empty() {

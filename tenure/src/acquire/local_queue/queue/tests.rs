@@ -1,6 +1,7 @@
 //! Each row is an event, the actions that it causes, and the queue afterwards.
 //!
-//! The picture of a queue has the front before the bar. `1?` is task 1 asking, `1h` is task 1 with the hold `h`, and `h` is a kept hold.
+//! The picture of a queue has the front before the bar. `1?` is task 1 asking, `1h` is task 1 with the hold `h`, and
+//! `h` is a kept hold.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! One node of a quorum: its store, and whether it is worth asking.
 //!
-//! A node that failed is left alone for a while, which doubles with each further failure. Then one request tries it again. So
-//! a dead node costs its time limit once, and then nothing.
+//! A node that failed is left alone for a while, which doubles with each further failure. Then one request tries it
+//! again. So a dead node costs its time limit once, and then nothing.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -27,11 +27,12 @@ const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_s
 /// For how long one request tries a node for the others.
 const TRIAL: Duration = Duration::from_millis(500);
 
-/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that the
-/// renewals and releases of holders never queue behind a crowd. A node has only `node_timeout` for its answer, so this is stricter
-/// than the limit that a client has for any store.
+/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that
+/// the renewals and releases of holders never queue behind a crowd. A node has only `node_timeout` for its answer, so
+/// this is stricter than the limit that a client has for any store.
 const AT_ONCE: usize = 64;
-/// The same for a while after most nodes have failed together. They may be too slow for more, and then every request would time out.
+/// The same for a while after most nodes have failed together. They may be too slow for more, and then every request
+/// would time out.
 const AT_ONCE_IF_OVERLOADED: usize = 8;
 const OVERLOAD: Duration = Duration::from_secs(10);
 
@@ -86,8 +87,8 @@ impl Node {
         self.store.get()
     }
 
-    /// Its store, which is opened if it was never reached. That goes on if the caller gives up: a distant node takes longer to open
-    /// than to answer.
+    /// Its store, which is opened if it was never reached. That goes on if the caller gives up: a distant node takes
+    /// longer to open than to answer.
     pub(super) async fn open(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store() {
             return Ok(store.clone());
@@ -248,7 +249,8 @@ pub(super) fn named(name: &str, error: &Error) -> String {
     format!("{name}: {}", why.unwrap_or_else(|| text.replace(&address, "it")))
 }
 
-/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind of their errors.
+/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind of
+/// their errors.
 pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
     let lasting = || errors.iter().filter(|(_, error)| !error.is_transient());
     let may_pass = voters.agree(|node| lasting().all(|(other, _)| *other != node));

@@ -1,5 +1,5 @@
-//! Asking nodes. Answers that come after the decision count as well: the background releases what nobody wants any more, and
-//! has the nodes take in a hold that they lack.
+//! Asking nodes. Answers that come after the decision count as well: the background releases what nobody wants any
+//! more, and has the nodes take in a hold that they lack.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -130,14 +130,15 @@ impl Inner {
         reply
     }
 
-    /// Has those who watch a request watch it at that node too. The node may have been reached, or become a member, since they began.
+    /// Has those who watch a request watch it at that node too. The node may have been reached, or become a member,
+    /// since they began.
     fn watch_at(&self, node: usize, store: &dyn Store, key: &Key, id: RequestId) {
         let watchers = self.requests().get(id).map(|request| request.watchers.clone()).unwrap_or_default();
         watchers.iter().filter_map(Weak::upgrade).for_each(|watches| watches.add(node, || store.watch(key, id)));
     }
 
-    /// Notes that a majority holds the lock. The other nodes take it in in the background: under its fence, and for as long. Those
-    /// that fail are asked again until the lock is renewed, released or lost.
+    /// Notes that a majority holds the lock. The other nodes take it in in the background: under its fence, and for as
+    /// long. Those that fail are asked again until the lock is renewed, released or lost.
     pub(super) fn held(
         self: &Arc<Self>,
         key: &Key,

@@ -137,21 +137,23 @@ impl Round<'_> {
             Vote::Yes { fence, trust, .. } => trust > Trust::None && under.is_none_or(|under| under == fence),
             Vote::No(_) | Vote::Failed => false,
         };
-        // A later fence costs less than waiting for a slow node to agree. Not so for an owner that may hold the lock already:
-        // it keeps its fence.
+        // A later fence costs less than waiting for a slow node to agree. Not so for an owner that may hold the lock
+        // already: it keeps its fence.
         let is_awaited = |node: usize| self.has_owner() || !(self.is_slow && matches!(self.votes[node], Vote::Pending));
         let may_agree = |fence: u64| self.ballot.voters.agree(|node| is_awaited(node) && may_hold(node, Some(fence)));
         let is_outbid = self.is_held_under_any_fence()
             && !may_agree(self.fence)
             && !self.votes.iter().any(|vote| vote.fence().is_some_and(may_agree));
         let is_refused = others_wait || !self.ballot.voters.agree(|node| may_hold(node, None));
-        // The home has the queue, and so is the slowest node in a crowd. A waiter that left without its answer would poll.
+        // The home has the queue, and so is the slowest node in a crowd. A waiter that left without its answer would
+        // poll.
         let may_queue = matches!(home, Some(Vote::Pending)) && self.votes.iter().any(Vote::is_busy);
         let awaits_home = may_queue && (!self.ballot.op.queue_ttl.is_zero() || self.has_owner());
         (is_outbid || (is_refused && !awaits_home)).then(|| self.without_agreement())
     }
 
-    /// Whether the request lets a holder go first whom only the home knows. That is usually the last waiter, who is about to vote.
+    /// Whether the request lets a holder go first whom only the home knows. That is usually the last waiter, who is
+    /// about to vote.
     pub(super) fn defers(&self) -> bool {
         let home = self.ballot.home.map(|home| self.votes[home]);
         let is_held_at_home = home.is_some_and(|vote| vote.is_busy() && !vote.has_waiters());
@@ -169,7 +171,8 @@ impl Round<'_> {
 
     /// The decision where the nodes do not agree on a fence.
     pub(super) fn without_agreement(&self) -> Decision {
-        // Waiters at the home go first. Readers outbid each other, and a holder that only a minority has must not stop them.
+        // Waiters at the home go first. Readers outbid each other, and a holder that only a minority has must not stop
+        // them.
         let goes_first = |vote: &Vote| vote.has_waiters() || (vote.is_busy() && self.ballot.op.permits.is_exclusive());
         if self.is_held_under_any_fence() && !self.votes.iter().any(goes_first) {
             return Decision::Outbid(self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default());
@@ -202,11 +205,12 @@ impl Round<'_> {
         })
     }
 
-    /// The fence under which the request's owner holds the lock already, if a node told one: the one that most nodes told, and
-    /// none that is too old to be safe. A node grants an earlier fence than the proposed one for no other reason.
+    /// The fence under which the request's owner holds the lock already, if a node told one: the one that most nodes
+    /// told, and none that is too old to be safe. A node grants an earlier fence than the proposed one for no other
+    /// reason.
     ///
-    /// This fence can be proposed to the other nodes. As long as a node has held the lock for the owner, it has granted it to
-    /// nobody whom the owner excludes. And a node takes the fence only if it is later than its last one.
+    /// This fence can be proposed to the other nodes. As long as a node has held the lock for the owner, it has granted
+    /// it to nobody whom the owner excludes. And a node takes the fence only if it is later than its last one.
     pub(super) fn owner_fence(&self) -> Option<u64> {
         let is_owners = |fence: &u64| {
             self.has_owner() && *fence < self.fence && is_remembered(*fence, self.ballot.op.retention, self.fence)
@@ -215,10 +219,11 @@ impl Round<'_> {
         fences().max_by_key(|fence| (fences().filter(|other| other == fence).count(), *fence))
     }
 
-    /// Whether the nodes that were asked first leave a doubt that the others have to settle: one does not agree, or is slow.
+    /// Whether the nodes that were asked first leave a doubt that the others have to settle: one does not agree, or is
+    /// slow.
     ///
-    /// If the owner may hold the lock already, a slow node that knows its fence is worth waiting for. The others are asked once
-    /// the fence is known, or once so few are left that may know it that they decide nothing.
+    /// If the owner may hold the lock already, a slow node that knows its fence is worth waiting for. The others are
+    /// asked once the fence is known, or once so few are left that may know it that they decide nothing.
     pub(super) fn needs_others(&self) -> bool {
         if self.has_owner() {
             let is_new = |group: &Group| {
@@ -252,8 +257,8 @@ pub(super) fn is_remembered(fence: u64, retention: Duration, now: u64) -> bool {
     fence.saturating_add(micros(retention)) >= now
 }
 
-/// The common answer of the nodes whose votes count, if they are enough. The lock is held for as long as enough of them hold
-/// it; a node that took it in later holds it for longer.
+/// The common answer of the nodes whose votes count, if they are enough. The lock is held for as long as enough of them
+/// hold it; a node that took it in later holds it for longer.
 pub(super) fn common_reply(
     voters: &Voters,
     votes: &[Vote],
