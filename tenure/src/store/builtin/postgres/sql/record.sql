@@ -108,18 +108,21 @@ END $$;
 -- earlier version wrote it, only the counts of the holders are NULL.
 CREATE OR REPLACE FUNCTION tenure_state_of(entry tenure_lock, clock bigint, OUT state tenure_lock_state) LANGUAGE plpgsql STABLE AS $$
 DECLARE
-    tail bytea;
+    bits varbit;
 BEGIN
     IF entry.holder IS NULL AND substr(entry.data, 1, 2) = E'\\x02dc' AND substr(entry.data, 33, 8) = int8send(entry.until) THEN
-        tail := substr(entry.data, length(entry.data) - 66);
-        state := ROW(entry.name, clock, entry.fence, tenure_number(substr(entry.data, 15, 8)),
-                     CASE WHEN entry.until > clock THEN tenure_number(substr(entry.data, 24, 8)) ELSE 0 END, entry.until,
-                     CASE substr(tail, 60) WHEN int8send(1) THEN tenure_number(substr(tail, 1, 8)) END,
-                     CASE substr(tail, 60) WHEN int8send(1) THEN tenure_number(substr(tail, 9, 8)) END,
-                     CASE substr(tail, 60) WHEN int8send(1) THEN tenure_number(substr(tail, 17, 8)) END,
-                     tenure_number(substr(tail, 25, 8)), tenure_number(substr(tail, 33, 8)), tenure_number(substr(tail, 41, 8)),
-                     tenure_number(substr(tail, 49, 8)), get_byte(tail, 57) = 1, get_byte(tail, 58) = 1,
+        -- The capacity and the retention with a tag between them, then seven numbers, three booleans and the last number.
+        bits := ('x' || encode(substr(entry.data, 15, 17) || substr(entry.data, length(entry.data) - 66), 'hex'))::varbit;
+        state := ROW(entry.name, clock, entry.fence, substring(bits, 1, 64),
+                     CASE WHEN entry.until > clock THEN substring(bits, 73, 64)::bigint ELSE 0 END, entry.until,
+                     substring(bits, 137, 64), substring(bits, 201, 64), substring(bits, 265, 64), substring(bits, 329, 64),
+                     substring(bits, 393, 64), substring(bits, 457, 64), substring(bits, 521, 64), get_bit(bits, 599), get_bit(bits, 607),
                      false, NULL, NULL)::tenure_lock_state;
+        IF substring(bits, 609, 64)::bigint <> 1 THEN
+            state.holders := NULL;
+            state.taken := NULL;
+            state.last_grant := NULL;
+        END IF;
     ELSE
         state := ROW(entry.name, clock, entry.fence, 0, 0, entry.until, NULL, NULL, NULL, NULL, 0, 0, 0, true, false,
                      false, NULL, NULL)::tenure_lock_state;
@@ -197,7 +200,6 @@ DECLARE
     head tenure_request;
     one tenure_request;
     last_use bigint;
-    beginning bytea;
 BEGIN
     IF state.holders = 1 THEN
         SELECT * INTO one FROM tenure_request WHERE name = state.name AND role = 'holder' AND until <> 0 LIMIT 1;
@@ -205,15 +207,14 @@ BEGIN
     SELECT until INTO last_use FROM tenure_request WHERE name = state.name AND until > 0 AND until >= state.clock
     ORDER BY until DESC LIMIT 1;
 
-    IF state.waiters > 0 THEN
+    IF state.is_stalled THEN
         SELECT * INTO head FROM tenure_request WHERE name = state.name AND role = 'waiter' AND place >= state.first_place
         ORDER BY place LIMIT 1;
-        state.first_place := coalesce(head.place, state.first_place);
         -- Nobody notifies of the end of a transaction. The waiter's next reply tells it to ask often.
-        IF state.is_stalled AND head.id <> caller AND head.inbox <> '' THEN
+        IF head.id <> caller AND head.inbox <> '' THEN
             PERFORM pg_notify(head.inbox, 'wake ' || head.id);
         END IF;
-    ELSIF state.retention = 0 AND NOT state.is_stalled THEN
+    ELSIF state.waiters = 0 AND state.retention = 0 THEN
         IF last_use IS NULL THEN
             UPDATE tenure_lock SET version = version + 1, fence = state.fence, until = 0, holder = NULL, data = NULL
             WHERE name = state.name;
@@ -232,10 +233,13 @@ BEGIN
 
     -- The row remembers the fence in any case. The retention only says for how long readers see it.
     state.expires := coalesce(last_use + state.retention, least(state.expires, state.clock + state.retention));
-    beginning := tenure_pack_record(state, CASE WHEN one.key IS NOT NULL THEN ARRAY[one] END, NULL, NULL);
-    -- The last number says that the counts of the holders are there.
+    -- The record has the layout of `tenure_pack_record`, which is too slow for each operation. The last number says that
+    -- the counts of the holders are there.
     UPDATE tenure_lock SET version = version + 1, fence = state.fence, until = state.expires, holder = NULL,
-        data = CASE WHEN state.holders > 1 THEN substr(beginning, 1, 40) || E'\\xc1' ELSE beginning END
+        data = E'\\x02dc0007cf' || int8send(state.fence) || E'\\xcf' || int8send(state.capacity)
+            || E'\\xcf' || int8send(state.retention) || E'\\xcf' || int8send(state.expires)
+            || CASE WHEN state.holders > 1 THEN E'\\xc1' WHEN one.key IS NULL THEN E'\\xdd00000000dd00000000dd00000000'
+                    ELSE E'\\xdd00000001' || tenure_pack(one) || E'\\xdd00000000dd00000000' END
             || int8send(state.holders) || int8send(state.taken) || int8send(state.last_grant)
             || int8send(state.waiters) || int8send(state.first_place) || int8send(state.last_place) || int8send(state.clock)
             || boolsend(false) || boolsend(state.is_whole) || boolsend(state.is_stalled) || int8send(1)

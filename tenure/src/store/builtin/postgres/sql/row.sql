@@ -1,9 +1,9 @@
 -- Functions on a lock's row alone. Clients of earlier versions call them too, so their parameters and replies stay as they are.
 -- The reply `later` sends a client to `tenure_apply`.
 
--- Functions in `plpgsql` are several times as fast as those in `sql`, because the server keeps their plans.
-CREATE OR REPLACE FUNCTION tenure_now() RETURNS bigint LANGUAGE plpgsql VOLATILE AS
-$$ BEGIN RETURN (extract(epoch FROM clock_timestamp()) * 1000000)::bigint; END $$;
+-- The server inlines a function in `sql` that is one expression. Other functions are faster in `plpgsql`, which keeps their plans.
+CREATE OR REPLACE FUNCTION tenure_now() RETURNS bigint LANGUAGE sql VOLATILE AS
+$$ SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint $$;
 
 -- The last fence of all deleted locks is in the row with the empty name, so that fences also rise after the clock was set back.
 CREATE OR REPLACE FUNCTION tenure_deleted_fence() RETURNS bigint LANGUAGE sql VOLATILE AS
@@ -42,31 +42,29 @@ $$ BEGIN RETURN CASE WHEN new > last AND new <= greatest(clock, last + 1000000) 
 CREATE OR REPLACE FUNCTION tenure_acquire(lock_name text, id text, ttl bigint, new_data bytea) RETURNS text
 LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '3s' AS $$
 DECLARE
+    expires bigint;
     entry tenure_lock;
     clock bigint := tenure_now();
 BEGIN
     IF starts_with(current_query(), 'SELECT tenure_') THEN
         RETURN tenure_refuse('TN002');
     END IF;
-    PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') IN ('off', 'local');
-    PERFORM FROM tenure_lock WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED;
-    IF FOUND THEN
+    SELECT until INTO expires FROM tenure_lock WHERE name = lock_name;
+    IF expires > clock THEN
+        RETURN 'later';
+    ELSIF FOUND THEN
         UPDATE tenure_lock
-        SET version = version + 1, fence = greatest(fence + 1, clock), until = clock + ttl, holder = id,
-            data = new_data
-        WHERE name = lock_name RETURNING * INTO entry;
-        RETURN tenure_reply(true, clock, entry);
-    END IF;
-    PERFORM FROM tenure_lock WHERE name = lock_name;
-    IF NOT FOUND THEN
-        INSERT INTO tenure_lock VALUES (lock_name, clock, greatest(clock, tenure_deleted_fence() + 1),
-                                        clock + ttl, id, new_data)
+        SET version = version + 1, fence = greatest(fence + 1, clock), until = clock + ttl, holder = id, data = new_data
+        WHERE name = (SELECT name FROM tenure_lock WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED)
+        RETURNING * INTO entry;
+    ELSE
+        INSERT INTO tenure_lock VALUES (lock_name, clock, greatest(clock, tenure_deleted_fence() + 1), clock + ttl, id, new_data)
         ON CONFLICT DO NOTHING RETURNING * INTO entry;
-        IF FOUND THEN
-            RETURN tenure_reply(true, clock, entry);
-        END IF;
     END IF;
-    RETURN 'later';
+    IF current_setting('synchronous_commit') IN ('off', 'local') THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    RETURN CASE WHEN entry.name IS NULL THEN 'later' ELSE tenure_reply(true, clock, entry) END;
 END $$;
 
 -- Renews the hold of the only holder, or releases it if `ttl` is -1.
@@ -84,7 +82,9 @@ BEGIN
         SET version = version + 1, fence = tenure_fence(fence, new_fence, clock), until = 0, holder = NULL, data = NULL
         WHERE name = lock_name AND holder = id AND until > clock RETURNING * INTO entry;
     ELSE
-        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') IN ('off', 'local');
+        IF current_setting('synchronous_commit') IN ('off', 'local') THEN
+            PERFORM set_config('synchronous_commit', 'on', true);
+        END IF;
         UPDATE tenure_lock
         SET version = version + 1, fence = tenure_fence(fence, new_fence, clock), until = greatest(until, clock + ttl)
         WHERE name = lock_name AND holder = id AND until > clock RETURNING * INTO entry;

@@ -1,15 +1,13 @@
 
 -- The rule, with the steps of record/rule.rs. `tenure_apply` locks the lock's row first, so the server orders all operations.
+-- Each statement starts the server's executor, also a `PERFORM` without a table. An `IF` or an assignment costs much less.
 
--- How many permits an owner holds, and its latest fence. Zero if it holds nothing.
+-- How many permits an owner holds, and its latest fence. Without an owner, the server skips the call, and both are NULL.
 CREATE OR REPLACE FUNCTION tenure_held_by(lock_name text, wanted_owner bytea, OUT own_permits bigint, OUT own_fence bigint)
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql STRICT AS $$
 BEGIN
-    own_permits := 0;
-    IF wanted_owner IS NOT NULL THEN
-        SELECT coalesce(max(permits) FILTER (WHERE role = 'holder'), 0), max(fence) INTO own_permits, own_fence
-        FROM tenure_request WHERE name = lock_name AND owner = wanted_owner;
-    END IF;
+    SELECT coalesce(max(permits) FILTER (WHERE role = 'holder'), 0), max(fence) INTO own_permits, own_fence
+    FROM tenure_request WHERE name = lock_name AND owner = wanted_owner;
 END $$;
 
 -- Ends a hold. Its row stays, and keeps its permits, for as long as a verified transaction has locked it.
@@ -22,7 +20,7 @@ BEGIN
         state.taken := state.taken + CASE WHEN FOUND THEN hold.permits ELSE 0 END;
     END IF;
     state.holders := state.holders - (hold.until <> 0)::int;
-    state.taken := state.taken - greatest(hold.permits - (tenure_held_by(state.name, hold.owner)).own_permits, 0);
+    state.taken := state.taken - greatest(hold.permits - coalesce((tenure_held_by(state.name, hold.owner)).own_permits, 0), 0);
 END $$;
 
 -- Step 1: removes what has expired.
@@ -46,13 +44,13 @@ END $$;
 CREATE OR REPLACE FUNCTION tenure_admit(INOUT state tenure_lock_state, new_owner bytea, wanted bigint, least_fence bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
-    held record := tenure_held_by(state.name, new_owner);
+    own_permits bigint := coalesce((tenure_held_by(state.name, new_owner)).own_permits, 0);
 BEGIN
     state.granted_fence := NULL;
-    IF state.taken - held.own_permits + wanted > state.capacity THEN
+    IF state.taken - own_permits + wanted > state.capacity THEN
         RETURN;
-    ELSIF held.own_permits >= wanted THEN
-        state.granted_fence := held.own_fence;
+    ELSIF own_permits >= wanted THEN
+        state.granted_fence := (tenure_held_by(state.name, new_owner)).own_fence;
     ELSIF NOT tenure_is_verified(state.name) THEN
         state.is_whole := false;
     -- The migration of an earlier version brings back a `tenure_verify` that does not lock its request.
@@ -66,7 +64,7 @@ BEGIN
         state.granted_fence := state.fence;
     END IF;
     state.holders := state.holders + 1;
-    state.taken := state.taken + greatest(wanted - held.own_permits, 0);
+    state.taken := state.taken + greatest(wanted - own_permits, 0);
     state.last_grant := state.last_grant + 1;
     state.is_whole := state.is_whole OR wanted = state.capacity;
 END $$;
@@ -84,12 +82,13 @@ BEGIN
             state.waiters := 0;
             RETURN;
         END IF;
+        state.first_place := head.place;
         state := tenure_admit(state, head.owner, head.permits, state.clock);
         EXIT WHEN state.granted_fence IS NULL;
         UPDATE tenure_request SET role = 'holder', since = state.clock, fence = state.granted_fence, place = state.last_grant
         WHERE key = head.key;
         state.waiters := state.waiters - 1;
-        state.first_place := head.place;
+        state.first_place := head.place + 1;
         -- The waiter confirms the grant, and waits for the disk then.
         IF head.id <> caller AND head.inbox <> '' THEN
             PERFORM pg_notify(head.inbox, concat_ws(' ', 'granted', head.id, state.granted_fence));
@@ -250,6 +249,7 @@ CREATE OR REPLACE FUNCTION tenure_apply(request json) RETURNS text LANGUAGE plpg
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = '3s' AS $$
 DECLARE
     op tenure_operation := json_populate_record(NULL::tenure_operation, request);
+    own_key text := op.id || op.name;
     entry tenure_lock;
     state tenure_lock_state;
     own tenure_request;
@@ -286,13 +286,15 @@ BEGIN
         state := tenure_grant(tenure_sweep(state), op.id);
     END IF;
 
-    SELECT * INTO own FROM tenure_request WHERE key = op.id || op.name;
+    -- Only an acquisition looks for its tombstone, which sorts first.
+    SELECT * INTO own FROM tenure_request WHERE key = ANY (ARRAY[CASE op.verb WHEN 'acquire' THEN '-' END || own_key, own_key])
+    ORDER BY key;
     IF own.until = 0 THEN
         own.role := NULL;
     END IF;
     IF op.verb = 'release' THEN
         state := tenure_on_release(state, op, own);
-    ELSIF op.verb = 'acquire' AND (own.until = 0 OR EXISTS (SELECT FROM tenure_request WHERE key = '-' || op.id || op.name)) THEN
+    ELSIF op.verb = 'acquire' AND (own.until = 0 OR own.role = 'tombstone') THEN
         state.outcome := 'released';
     ELSIF own.role = 'holder' THEN
         state := tenure_on_extend(state, op, own);
@@ -309,8 +311,10 @@ BEGIN
 
     -- The row stays locked while the commit waits for the disk and the standby. Only a hold needs that.
     IF state.needs_disk OR state.outcome LIKE 'held %' THEN
-        PERFORM set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') IN ('off', 'local');
-    ELSIF op.is_alone THEN
+        IF current_setting('synchronous_commit') IN ('off', 'local') THEN
+            PERFORM set_config('synchronous_commit', 'on', true);
+        END IF;
+    ELSIF op.is_alone AND current_setting('synchronous_commit') <> 'off' THEN
         PERFORM set_config('synchronous_commit', 'off', true);
     END IF;
     RETURN state.clock || ' ' || state.outcome;
