@@ -29,7 +29,6 @@ mod redis_connections;
 
 #[cfg(all(feature = "redis", feature = "sqlx"))]
 mod exclusion;
-mod public_names;
 
 /// A way to get at a store: made once in a run, and asked for a subject for each trial.
 type Setting = Arc<dyn Fn() -> Subject + Send + Sync>;
