@@ -128,6 +128,11 @@ impl Keys {
         }
     }
 
+    /// A number that is the same for locks which may share a command.
+    pub(super) fn slot(&self, lock: &str) -> u16 {
+        if self.is_sharded { slot_of(lock.as_bytes()) } else { 0 }
+    }
+
     pub(super) fn clock_of_slot(&self, slot: u16) -> String {
         /// For each slot, the smallest number that is in it.
         static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {

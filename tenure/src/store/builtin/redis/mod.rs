@@ -1,4 +1,5 @@
-//! Redis and Valkey. `SET NX` takes a free lock. A Lua script in the server carries out all other operations.
+//! Redis and Valkey. `SET NX` takes a free lock, and on newer servers a conditional delete releases it. A Lua script in the server
+//! carries out all other operations.
 //!
 //! ```text
 //!   apply ──▶ locks/ ───────────▶ topologies/ ─────▶ connection/ ──▶ the server, which runs scripts/
@@ -42,16 +43,17 @@ mod url;
 
 pub use self::builder::RedisBuilder;
 use self::builder::Source;
+use self::connection::join::{self, Part};
 use self::connection::transport::Transport;
 pub use self::connection::user_connection::RedisConnection;
 use self::keys::Keys;
 use self::locks::read::Search;
-use self::locks::take_free::Contended;
+use self::locks::take_free::{Contended, TakeOutcome};
 use self::probe::{Probed, probe};
 use self::scripts::{COMMIT, LOCK, RESOLVE, Script};
 use self::topologies::Servers;
 pub(super) use self::topologies::replica::find_replica;
-use self::topologies::server::ServerConnection;
+use self::topologies::server::{Ready, ServerConnection};
 use self::url::{Config, Place};
 
 /// A store on one Redis or Valkey server, 6.0 or newer, on the master behind Sentinels, or on a cluster.
@@ -140,6 +142,7 @@ use self::url::{Config, Place};
 /// ```
 ///
 /// Add `+getrange +setrange`: without them, each operation costs the server more the longer the lock's queue is.
+/// With `+delex` on Redis 8.4 or `+delifeq` on Valkey 9, a release costs the server less.
 /// `replicas=k` also needs `+wait`. A cluster also needs `+asking +cluster|slots +cluster|info`, and `+readonly` for `read=replica`.
 /// Redis 6.0 also needs `+hello`, and has no permissions for channels: leave out `resetchannels` and `&tenure:inbox:*`.
 /// At the Sentinels these are sufficient:
@@ -284,6 +287,132 @@ impl Redis {
         })))
     }
 
+    /// Carries out an operation by the shortest way. `may_delete` allows a conditional delete, which the script may have to follow.
+    async fn apply_one(&self, key: &Key, op: &Op, may_delete: bool) -> Result<Reply> {
+        let Inner { servers, keys, inbox, replicas, common, contended, .. } = &*self.0;
+        let lock = keys.encode(key);
+        let clock = keys.clock(&lock);
+        // With `replicas=k`, `WAIT` has to follow each write.
+        let master = replicas.is_none().then(|| servers.master_of(&lock)).flatten();
+        let mut free = TakeOutcome::No;
+        if let Some(session) = master.as_ref().and_then(ServerConnection::ready) {
+            if self.is_joinable(op) {
+                let answer = self.renew_or_release(&session, &lock, &clock, op, may_delete).await;
+                if let Some(answer) = answer.inspect_err(|_| servers.refresh())? {
+                    return self.reply(key, op, answer, &Ok(()));
+                }
+            } else if matches!(op, Op::Acquire(_)) && common.is_none() && !contended.of(key).load(Relaxed) {
+                let taken = locks::take_free::take(&session, keys.slot(&lock), &lock, &clock, op, inbox).await;
+                free = taken.inspect_err(|_| servers.refresh())?;
+            }
+        }
+        if let TakeOutcome::Granted(reply) = free {
+            self.subscribe_after(key, op, reply);
+            return Ok(reply);
+        }
+        let mut answers = self.run(&lock, &LOCK, &[self.command(&lock, Some(&clock), op)]).await;
+        // While a cluster moves the slot, it may refuse commands with two keys.
+        if answers.as_ref().is_ok_and(|(values, _)| errors::has_code(&values[0], "TRYAGAIN")) {
+            answers = self.run(&lock, &LOCK, &[self.command(&lock, None, op)]).await;
+        }
+        free.and_then(answers.and_then(|(mut values, acknowledged)| {
+            self.reply(key, op, values.pop().unwrap_or_default(), &acknowledged)
+        }))
+    }
+
+    /// Whether `joined.lua` can carry out the operation.
+    fn is_joinable(&self, op: &Op) -> bool {
+        self.0.probed.has_ranges
+            && match op {
+                Op::Acquire(_) => false,
+                Op::Renew(_) => true,
+                Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
+            }
+    }
+
+    /// The script's answer to a joinable operation. `None` if the server has not run it: then the caller loads the script, or asks
+    /// another node.
+    async fn renew_or_release(
+        &self,
+        session: &Ready<'_>,
+        lock: &str,
+        clock: &str,
+        op: &Op,
+        may_delete: bool,
+    ) -> Result<Option<Value>> {
+        // A delete between the commands of other tasks would keep them from being joined. With shards they seldom are.
+        let deletes = may_delete
+            && matches!(op, Op::Release(_))
+            && session.delete().is_usable()
+            && (self.0.keys.is_sharded || session.is_quiet());
+        let answer = async {
+            if deletes && session.release(lock, op.id()).await? {
+                return Ok(Value::Int(1));
+            }
+            session.delete().forget(op.id());
+            let call = Part::Call([self.command(lock, Some(clock), op)]);
+            Ok::<_, Error>(session.write(Some(self.0.keys.slot(lock)), call).await?.pop().unwrap_or_default())
+        };
+        match answer.await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => Ok(None),
+            Ok(Value::Nil) => Ok(None),
+            Ok(Value::ServerError(error)) if matches!(error.code(), "NOSCRIPT" | "MOVED" | "ASK" | "TRYAGAIN") => {
+                Ok(None)
+            }
+            Ok(error @ Value::ServerError(_)) => {
+                if ["CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN"]
+                    .iter()
+                    .any(|code| errors::has_code(&error, code))
+                {
+                    self.0.servers.refresh();
+                }
+                Ok(Some(error))
+            }
+            answer => answer.map(Some),
+        }
+    }
+
+    /// Carries out operations on a single server, in their order. Renewals and releases that follow each other share calls.
+    async fn apply_in_one_write(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
+        let keys = &self.0.keys;
+        let call = |(key, op): &(Key, Op)| {
+            let lock = keys.encode(key);
+            (self.is_joinable(op).then(|| keys.slot(&lock)), self.command(&lock, Some(&keys.clock(&lock)), op))
+        };
+        let calls: Vec<_> = ops.iter().map(call).collect();
+        let runs = calls.chunk_by(|(one, _), (next, _)| one.is_some() && one == next);
+        let groups: Vec<Vec<&Cmd>> = runs
+            .flat_map(|run| run.chunks(join::CALL))
+            .map(|group| group.iter().map(|(_, call)| call).collect())
+            .collect();
+        let command = |group: &Vec<&Cmd>| if let [call] = group[..] { call.clone() } else { join::call(group) };
+        let (values, acknowledged) = match self.run("", &LOCK, &groups.iter().map(command).collect::<Vec<_>>()).await {
+            Ok(answers) => answers,
+            Err(error) => return vec![Err(error); ops.len()],
+        };
+        let answers = groups.iter().zip(values).flat_map(|(group, value)| match group.len() {
+            1 => vec![value],
+            count if errors::has_code(&value, "TRYAGAIN") => vec![Value::Nil; count],
+            count => join::answers(value, count),
+        });
+        let answers: Vec<Value> = answers.collect();
+        let refused = calls.iter().zip(&answers).filter(|(_, answer)| **answer == Value::Nil);
+        let refused: Vec<Cmd> = refused.map(|((_, call), _)| call.clone()).collect();
+        let mut again = match refused.is_empty() {
+            true => Ok((Vec::new(), Ok(()))),
+            false => self.run("", &LOCK, &refused).await,
+        }
+        .map(|(values, acknowledged)| (values.into_iter(), acknowledged));
+        let reply = |((key, op), answer): (&(Key, Op), Value)| match (answer, &mut again) {
+            (Value::Nil, Ok((values, acknowledged))) => {
+                self.reply(key, op, values.next().unwrap_or_default(), acknowledged)
+            }
+            (Value::Nil, Err(error)) => Err(error.clone()),
+            (answer, _) => self.reply(key, op, answer, &acknowledged),
+        };
+        ops.iter().zip(answers).map(reply).collect()
+    }
+
     /// The call of the script for an operation.
     fn command(&self, lock: &str, clock: Option<&str>, op: &Op) -> Cmd {
         let mut command = match (clock, &self.0.common) {
@@ -380,43 +509,15 @@ impl fmt::Debug for Redis {
 #[async_trait]
 impl Store for Redis {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        let Inner { servers, keys, inbox, replicas, common, contended, .. } = &*self.0;
-        let lock = keys.encode(key);
-        let clock = keys.clock(&lock);
-        let may_be_free = matches!(op, Op::Acquire(_)) && !contended.of(key).load(Relaxed);
-        let free = match (may_be_free.then(|| servers.master_of(&lock)).flatten(), replicas, common) {
-            (Some(master), None, None) => locks::take_free::take(&master, &lock, &clock, op, inbox).await,
-            _ => Ok(locks::take_free::TakeOutcome::No),
-        };
-        let free = free.inspect_err(|_| servers.refresh())?;
-        if let locks::take_free::TakeOutcome::Granted(reply) = free {
-            self.subscribe_after(key, op, reply);
-            return Ok(reply);
-        }
-        let mut answers = self.run(&lock, &LOCK, &[self.command(&lock, Some(&clock), op)]).await;
-        // While a cluster moves the slot, it may refuse commands with two keys.
-        if answers.as_ref().is_ok_and(|(values, _)| errors::has_code(&values[0], "TRYAGAIN")) {
-            answers = self.run(&lock, &LOCK, &[self.command(&lock, None, op)]).await;
-        }
-        free.and_then(answers.and_then(|(mut values, acknowledged)| {
-            self.reply(key, op, values.pop().unwrap_or_default(), &acknowledged)
-        }))
+        self.apply_one(key, op, true).await
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        if let Servers::Cluster(_) = self.0.servers {
-            return join_all(ops.iter().map(|(key, op)| self.apply(key, op))).await;
-        }
-        let keys = &self.0.keys;
-        let command = |(key, op): &(Key, Op)| {
-            let lock = keys.encode(key);
-            self.command(&lock, Some(&keys.clock(&lock)), op)
-        };
-        match self.run("", &LOCK, &ops.iter().map(command).collect::<Vec<_>>()).await {
-            Ok((values, acknowledged)) => {
-                ops.iter().zip(values).map(|((key, op), value)| self.reply(key, op, value, &acknowledged)).collect()
-            }
-            Err(error) => ops.iter().map(|_| Err(error.clone())).collect(),
+        // The release of a dropped guard comes this way. Its program may end or block before it could send a second command.
+        match (ops, &self.0.servers) {
+            ([(key, op)], _) => vec![self.apply_one(key, op, false).await],
+            (_, Servers::Cluster(_)) => join_all(ops.iter().map(|(key, op)| self.apply_one(key, op, false))).await,
+            _ => self.apply_in_one_write(ops).await,
         }
     }
 

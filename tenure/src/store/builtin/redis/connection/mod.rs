@@ -1,10 +1,13 @@
 //! One connection to one Redis server. `topologies/` decides where to connect, and when to connect again.
 //!
 //! `dial.rs` opens a `socket.rs`, and `user_connection.rs` uses a connection of the program instead. `transport.rs` is
-//! the trait for sending commands. `role.rs` and `data_loss.rs` find out whether the server may grant locks.
+//! the trait for sending commands. `role.rs` and `data_loss.rs` find out whether the server may grant locks. `join.rs`
+//! joins the commands of several operations, and `delete.rs` releases a lock without the script.
 
 pub(super) mod data_loss;
+pub(super) mod delete;
 pub(super) mod dial;
+pub(super) mod join;
 pub(super) mod role;
 pub(super) mod socket;
 pub(super) mod transport;

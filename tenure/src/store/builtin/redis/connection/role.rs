@@ -17,6 +17,8 @@ const IF_UNKNOWN: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Identity {
     pub(crate) version: String,
+    /// The version is one of Valkey. Only `HELLO` says so: in `INFO`, Valkey gives a version of Redis.
+    pub(crate) is_valkey: bool,
     /// `standalone`, `cluster` or `sentinel`.
     pub(crate) mode: String,
     pub(crate) is_replica: bool,
@@ -35,6 +37,7 @@ impl Identity {
         };
         Self {
             version: field("version", &["redis_version"]),
+            is_valkey: field("server", &[]) == "valkey",
             // Valkey 8 and later use the second name.
             mode: field("mode", &["redis_mode", "server_mode"]),
             is_replica: matches!(&*field("role", &["role"]), "replica" | "slave"),

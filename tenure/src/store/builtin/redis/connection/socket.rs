@@ -21,6 +21,7 @@ use redis::{Cmd, PushKind, Value};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot};
 
+use super::join::{Batch, Part, Tasks};
 use crate::base::env;
 use crate::base::env::{Env, Moment};
 
@@ -41,11 +42,15 @@ struct Shared {
 #[derive(Default)]
 struct State {
     unsent: Vec<u8>,
+    /// Operations that come after `unsent`, and that are joined when they are written.
+    batch: Batch<Replies>,
     /// `None` while the socket's task writes.
     writer: Option<WriteHalf<Box<dyn Stream>>>,
     /// The socket's task has a timer for a silent server.
     is_watched: bool,
     waiting: VecDeque<Waiting>,
+    /// The number of tasks in `waiting` and `batch`.
+    under_way: usize,
     /// Since when the server is silent although a reply is due.
     silent_since: Moment,
     /// Why the connection has ended.
@@ -57,11 +62,14 @@ struct State {
 /// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
 const FEW: usize = 2;
 
-/// A task that waits for its replies.
+/// Where a task gets its replies.
+type Replies = oneshot::Sender<Vec<Value>>;
+
+/// Tasks that wait for their replies.
 struct Waiting {
     replies: Vec<Value>,
     until: Until,
-    task: oneshot::Sender<Vec<Value>>,
+    tasks: Tasks<Replies>,
 }
 
 /// When the replies of a task are complete.
@@ -121,18 +129,45 @@ impl Socket {
         Ok(replies.into_iter().find(|reply| matches!(reply, Value::ServerError(_))))
     }
 
+    /// Sends the commands of an operation. If others of the same `slot` are waiting for the same write, it joins them.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send).
+    pub(crate) async fn join(&self, slot: u16, part: Part) -> io::Result<Vec<Value>> {
+        self.request(|state, task| {
+            if state.may_write_now() {
+                return state.push(part.commands(), Until::Count(part.commands().len()), task);
+            }
+            if !state.batch.has_room_for(&part) {
+                state.close_batch();
+            }
+            state.batch.add(slot, part, task);
+        })
+        .await
+    }
+
+    /// Whether so little is under way that a further operation would be written alone.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.shared.state().under_way < FEW
+    }
+
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
+        self.request(|state, task| state.push(commands, until, task)).await
+    }
+
+    async fn request(&self, add: impl FnOnce(&mut State, Replies)) -> io::Result<Vec<Value>> {
         let (task, replies) = oneshot::channel();
         {
             let mut state = self.shared.state();
             if state.ended.is_some() {
                 return Err(io::ErrorKind::NotConnected.into());
             }
-            if state.waiting.is_empty() {
+            if state.under_way == 0 {
                 state.silent_since = self.shared.env.now();
             }
-            commands.iter().for_each(|command| command.write_packed_command(&mut state.unsent));
-            state.waiting.push_back(Waiting { replies: Vec::with_capacity(commands.len()), until, task });
+            state.under_way += 1;
+            add(&mut state, task);
             if !state.write_now() {
                 self.shared.wake.notify_one();
             }
@@ -174,12 +209,34 @@ impl Drop for Task {
 }
 
 impl State {
+    /// Adds commands after all that came before.
+    fn push(&mut self, commands: &[Cmd], until: Until, task: Replies) {
+        self.close_batch();
+        commands.iter().for_each(|command| command.write_packed_command(&mut self.unsent));
+        self.waiting.push_back(Waiting { replies: Vec::with_capacity(commands.len()), until, tasks: Tasks::One(task) });
+    }
+
+    fn close_batch(&mut self) {
+        if !self.batch.is_empty() {
+            self.batch.write(&mut self.unsent, |count, tasks| {
+                self.waiting.push_back(Waiting {
+                    replies: Vec::with_capacity(count),
+                    until: Until::Count(count),
+                    tasks,
+                });
+            });
+        }
+    }
+
+    fn may_write_now(&self) -> bool {
+        self.writer.is_some() && self.is_watched && self.under_way <= FEW
+    }
+
     /// Writes from the calling task if little else is under way: waking the socket's task takes longer. False if that task has
     /// to write the rest.
     fn write_now(&mut self) -> bool {
-        let Some(writer) = self.writer.as_mut().filter(|_| self.is_watched && self.waiting.len() <= FEW) else {
-            return false;
-        };
+        let may_write = self.may_write_now();
+        let Some(writer) = self.writer.as_mut().filter(|_| may_write) else { return false };
         let (mut writer, mut context) = (Pin::new(writer), Context::from_waker(Waker::noop()));
         let Poll::Ready(Ok(written)) = writer.as_mut().poll_write(&mut context, &self.unsent) else { return false };
         self.unsent.drain(..written);
@@ -196,6 +253,7 @@ impl Shared {
         let mut state = self.state();
         state.ended.get_or_insert(why);
         state.waiting.clear();
+        state.batch = Batch::default();
         state.writer = None;
         drop(state);
         self.wake.notify_one();
@@ -220,11 +278,12 @@ impl Shared {
                 }
                 () = self.wake.notified() => {
                     // While replies are due, other tasks may soon have commands for the same write.
-                    if self.state().waiting.len() > 1 {
+                    if self.state().under_way > 1 {
                         tokio::task::yield_now().await;
                     }
                     let mut writer = {
                         let mut state = self.state();
+                        state.close_batch();
                         std::mem::swap(&mut state.unsent, &mut unsent);
                         // It is gone when the connection was closed.
                         let Some(writer) = state.writer.take() else { return Ok(()) };
@@ -254,7 +313,7 @@ impl Shared {
                 () = &mut silence, if is_watching => {
                     let mut state = self.state();
                     let left = limit.saturating_sub(self.env.now() - state.silent_since);
-                    is_watching = !state.waiting.is_empty();
+                    is_watching = state.under_way > 0;
                     state.is_watched = is_watching;
                     if is_watching && left.is_zero() {
                         return Err(io::ErrorKind::TimedOut.into());
@@ -285,9 +344,12 @@ impl Shared {
                 Until::Map => matches!(&value, Value::Map(_)),
             };
             waiting.replies.push(value);
-            if is_last && let Some(Waiting { replies, task, .. }) = state.waiting.pop_front() {
-                // It fails if the task has given up.
-                let _ = task.send(replies);
+            if is_last && let Some(Waiting { replies, tasks, .. }) = state.waiting.pop_front() {
+                tasks.answer(replies, |task, replies| {
+                    state.under_way -= 1;
+                    // It fails if the task has given up.
+                    let _ = task.send(replies);
+                });
             }
         }
         drop(state);

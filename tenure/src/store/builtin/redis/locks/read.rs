@@ -85,10 +85,15 @@ fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -
 fn add_fences(snapshots: &mut [Result<Snapshot>], answer: Value) {
     let grants: Vec<(String, [String; 2])> = redis::from_redis_value(answer).unwrap_or_default();
     // The last entry of a request counts. Earlier ones are of attempts that failed.
-    let grants: HashMap<String, String> = grants.into_iter().map(|(time, [_, id])| (id, time)).collect();
+    let grants: HashMap<&[u8], &String> = grants
+        .iter()
+        // Requests that shared a tick follow each other in its value.
+        .flat_map(|(time, [_, ids])| ids.as_bytes().chunks(HEAD - 1).map(move |id| (id, time)))
+        .collect();
     for Snapshot { record: Record { fence, holders, .. }, .. } in snapshots.iter_mut().flatten() {
         for holder in holders.iter_mut().filter(|holder| holder.fence == 0) {
-            holder.fence = grants.get(&request_text(holder.id)).and_then(|time| fence_of(time.as_bytes())).unwrap_or(0);
+            holder.fence =
+                grants.get(request_text(holder.id).as_bytes()).and_then(|time| fence_of(time.as_bytes())).unwrap_or(0);
             *fence = holder.fence.max(*fence);
         }
     }

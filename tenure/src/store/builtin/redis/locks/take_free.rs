@@ -9,20 +9,21 @@
 //! requests for that lock go to the script at once, until one is granted with nobody waiting.
 //!
 //! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the `SET`.
+//! Different locks of one write share the `XADD`; see `connection/join.rs`.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::AtomicBool;
 
-use redis::{Cmd, Value};
+use redis::{Arg, Cmd, Value};
 
 use super::lock_script::{fence_of, millis, request_text};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Op, Outcome, Permits, Reply, micros};
-use crate::store::builtin::redis::connection::transport::Transport;
-use crate::store::builtin::redis::topologies::server::ServerConnection;
+use crate::store::builtin::redis::connection::join::Part;
+use crate::store::builtin::redis::topologies::server::Ready;
 
-/// How many of the latest grants the clock remembers, by their ids.
+/// How many of its latest ticks the clock remembers, with the ids of their requests.
 pub(super) const REMEMBERED: usize = 100;
 
 /// Whether a lock was free.
@@ -38,9 +39,10 @@ pub(crate) enum TakeOutcome {
 ///
 /// # Errors
 ///
-/// As [`Transport::send`].
+/// As [`Ready::write`].
 pub(crate) async fn take(
-    connection: &ServerConnection,
+    session: &Ready<'_>,
+    slot: u16,
     lock: &str,
     clock: &str,
     op: &Op,
@@ -51,10 +53,15 @@ pub(crate) async fn take(
         && acquire.owner.is_none()
         && acquire.retention.is_zero()
         && acquire.fence == 0;
-    if !is_plain || !connection.is_ready() {
+    if !is_plain || session.has_refused() {
         return Ok(TakeOutcome::No);
     }
-    let answers = match connection.write(&commands(lock, clock, inbox, acquire)).await {
+    let commands = commands(lock, clock, inbox, acquire);
+    if let Some(Arg::Simple(value)) = commands[0].args_iter().nth(2) {
+        session.delete().remember(acquire.id, value);
+    }
+    let slot = (!is_candidate(&acquire.meta)).then_some(slot);
+    let answers = match session.write(slot, Part::Take(commands)).await {
         // Nothing was sent. The script waits for the next connection.
         Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::No),
         answers => answers?,
@@ -62,7 +69,10 @@ pub(crate) async fn take(
     let fence = match &answers[..] {
         [Value::Okay, Value::BulkString(time)] => fence_of(time),
         [Value::Okay, _] => None,
-        _ => return Ok(TakeOutcome::No),
+        _ => {
+            session.delete().forget(acquire.id);
+            return Ok(TakeOutcome::No);
+        }
     };
     let Some(fence) = fence else { return Ok(TakeOutcome::WithoutFence) };
     // The stream's id is `milliseconds-number`. Number 0: these are the server's milliseconds. Otherwise its time may have been set
@@ -70,6 +80,12 @@ pub(crate) async fn take(
     let now = if fence % 1_000 == 0 { fence } else { 0 };
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
+}
+
+/// Whether this is the metadata of a candidate in an election. It shares no tick, because clients of earlier releases find no fence
+/// in a shared one, and their observers see no leader without its fence.
+fn is_candidate(meta: &[u8]) -> bool {
+    std::str::from_utf8(meta).is_ok_and(|meta| meta.contains(r#""leader":true"#))
 }
 
 impl TakeOutcome {

@@ -1,7 +1,8 @@
 //! The sources of the Lua scripts, and their SHA-1 hashes for `EVALSHA`. `locks/` has the arguments and answers.
 //!
 //! The script for locks is `alone.lua`, then `record.lua`, `crowd.lua` and `legacy.lua`, which read and write records,
-//! and then the rule in `lock.lua`. The other scripts are named after their job.
+//! and then the rule in `lock.lua`. Together they are one function, which `joined.lua` calls for one operation or for several.
+//! The other scripts are named after their job.
 
 #![allow(unreachable_pub, reason = "tests and benchmarks reach the scripts through the `internals` feature")]
 
@@ -52,9 +53,17 @@ macro_rules! records {
     };
 }
 
-/// Carries out an operation on a lock.
-pub static LOCK: LazyLock<Script> =
-    LazyLock::new(|| Script::new(concat!(include_str!("alone.lua"), records!(), include_str!("lock.lua"))));
+/// Carries out an operation on a lock, or several renewals and releases.
+pub static LOCK: LazyLock<Script> = LazyLock::new(|| {
+    Script::new(concat!(
+        "local function apply(KEYS, ARGV) ",
+        include_str!("alone.lua"),
+        records!(),
+        include_str!("lock.lua"),
+        "end\n",
+        include_str!("joined.lua")
+    ))
+});
 
 /// Commits a transaction under held locks.
 pub static COMMIT: LazyLock<Script> =

@@ -23,8 +23,10 @@ use super::sentinel::Sentinels;
 use crate::base::env;
 use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::record::{Inbox, Micros, Notification, NotificationKind};
+use crate::record::{Inbox, Micros, Notification, NotificationKind, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::delete::Delete;
+use crate::store::builtin::redis::connection::join::Part;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::socket::{Push, Socket};
 use crate::store::builtin::redis::connection::transport::Transport;
@@ -95,6 +97,7 @@ struct Session {
     role: Mutex<Role>,
     opened: Moment,
     run: Run,
+    delete: Delete,
     /// The user lacked a right.
     has_refused: AtomicBool,
     ended: Arc<watch::Sender<bool>>,
@@ -182,8 +185,11 @@ impl ServerConnection {
             let user = self.0.user.as_deref().expect("commands without a session are for the program's connection");
             return Box::pin(user_connection::send(user, self.server(), commands)).await;
         };
-        let mut replies =
-            session.socket.send(commands).await.map_err(|error| errors::no_reply(self.server(), &error))?;
+        self.received(session, session.socket.send(commands).await)
+    }
+
+    fn received(&self, session: &Session, replies: std::io::Result<Vec<Value>>) -> Result<Vec<Value>> {
+        let mut replies = replies.map_err(|error| errors::no_reply(self.server(), &error))?;
         for reply in &mut replies {
             errors::reveal(reply);
             // The next attempt to connect finds the new master, or logs in with the new password.
@@ -261,16 +267,27 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Whether commands would be sent at once and in their order, and the server has refused the user none in this session.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.0.user.is_none()
-            && self
-                .0
-                .state
-                .borrow()
-                .session
-                .as_ref()
-                .is_some_and(|session| !session.has_refused.load(Ordering::Relaxed))
+    /// The present session, if commands would be sent on it at once and in their order.
+    pub(crate) fn ready(&self) -> Option<Ready<'_>> {
+        let session = self.0.user.is_none().then(|| self.0.state.borrow().session.clone())??;
+        Some(Ready { connection: self, session })
+    }
+
+    /// Whether the question for the server's role has to follow the next write.
+    fn is_role_due(&self, session: Option<&Session>) -> bool {
+        let role = *self.role(session);
+        match role {
+            Role::Master { since, period } => self.0.env.now() - since >= period,
+            Role::Replica => true,
+            Role::Unchecked => false,
+        }
+    }
+
+    async fn write_on(&self, session: Option<&Session>, commands: &[Cmd]) -> Result<Vec<Value>> {
+        match self.is_role_due(session) {
+            true => Box::pin(self.write_checked(session, commands)).await,
+            false => self.send_on(session, commands).await,
+        }
     }
 
     /// The present session, or the next one if it comes soon.
@@ -308,21 +325,67 @@ impl Transport for ServerConnection {
 
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         let session = self.own_session().await?;
-        let session = session.as_deref();
-        let role = *self.role(session);
-        let is_due = match role {
-            Role::Master { since, period } => self.0.env.now() - since >= period,
-            Role::Replica => true,
-            Role::Unchecked => false,
-        };
-        let replies = match is_due {
-            true => Box::pin(self.write_checked(session, commands)).await?,
-            false => self.send_on(session, commands).await?,
-        };
-        if let Some(session) = session.filter(|_| replies.iter().any(|reply| errors::has_code(reply, "NOPERM"))) {
-            session.has_refused.store(true, Ordering::Relaxed);
-        }
+        let replies = self.write_on(session.as_deref(), commands).await?;
+        session.iter().for_each(|session| session.notice_refusal(&replies));
         Ok(replies)
+    }
+}
+
+impl Session {
+    fn notice_refusal(&self, replies: &[Value]) {
+        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
+            self.has_refused.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A session that is open now, for the short ways of operations.
+pub(crate) struct Ready<'a> {
+    connection: &'a ServerConnection,
+    session: Arc<Session>,
+}
+
+impl Ready<'_> {
+    /// Whether the server has refused the user a command in this session.
+    pub(crate) fn has_refused(&self) -> bool {
+        self.session.has_refused.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn delete(&self) -> &Delete {
+        &self.session.delete
+    }
+
+    /// Whether an operation would be written alone now.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.session.socket.is_quiet()
+    }
+
+    /// Writes an operation. With a `slot`, it may be joined with others of that slot.
+    ///
+    /// # Errors
+    ///
+    /// As [`Transport::send`].
+    pub(crate) async fn write(&self, slot: Option<u16>, part: Part) -> Result<Vec<Value>> {
+        let (connection, session) = (self.connection, &*self.session);
+        let replies = match slot {
+            Some(slot) if !connection.is_role_due(Some(session)) => {
+                connection.received(session, session.socket.join(slot, part).await)?
+            }
+            _ => Box::pin(connection.write_on(Some(session), part.commands())).await?,
+        };
+        session.notice_refusal(&replies);
+        Ok(replies)
+    }
+
+    /// Releases a lock without the script. False if that is not possible: then nothing has changed.
+    ///
+    /// # Errors
+    ///
+    /// As [`Transport::send`].
+    pub(crate) async fn release(&self, lock: &str, id: RequestId) -> Result<bool> {
+        let Some(command) = self.delete().command(lock, id) else { return Ok(false) };
+        let replies = self.connection.write_on(Some(&self.session), &[command]).await?;
+        Ok(self.delete().has_deleted(&replies[0]))
     }
 }
 
@@ -380,7 +443,8 @@ impl Inner {
             self.target.check_role(&self.config, &address, &identity)?;
             self.watch_for_failover(address, &ended);
         }
-        Ok(Session { socket, identity, role, opened: self.env.now(), run, has_refused: false.into(), ended })
+        let delete = Delete::of(&identity);
+        Ok(Session { socket, identity, role, opened: self.env.now(), run, delete, has_refused: false.into(), ended })
     }
 
     /// Ends the session when the Sentinels name another server.
@@ -403,6 +467,9 @@ impl Inner {
         if let (PushKind::Message, [_channel, Value::BulkString(text)]) = (&push.0, &push.1[..])
             && let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from(""))
         {
+            if let Some(session) = &self.state.borrow().session {
+                session.delete.forget(notification.id);
+            }
             match notification.kind {
                 // The replicas may not have the grant yet. The waiter asks again, and that reply waits for them.
                 NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
