@@ -4,6 +4,7 @@
 //! * `promises.rs` has what must be true after each operation, whatever happened before.
 //! * `history.rs` draws random histories, `turn.rs` is one operation in them.
 //! * `twins/` runs random operations on the Rust rule and on the Lua script, and compares.
+//! * `joined.rs` does the same for operations that the Redis store joins.
 //!
 //! `TENURE_CASES=20000` tries 20,000 histories instead of 200. A failure shrinks to the shortest history that shows it,
 //! and prints its seed for `TENURE_SEED`.
@@ -19,6 +20,8 @@ use proptest::test_runner::{Config, RngSeed, TestCaseError, TestRunner};
 use tenure::record::Record;
 
 mod history;
+#[cfg(feature = "redis")]
+mod joined;
 mod lock;
 mod promises;
 mod stories;

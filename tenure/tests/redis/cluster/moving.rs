@@ -41,6 +41,31 @@ async fn holders_and_waiters_survive_a_move_of_their_slot() {
     assert_eq!(done(&holder, other, release(3)).await, Outcome::NotHeld { was: Role::Holder });
 }
 
+#[tokio::test]
+async fn locks_of_one_slot_share_calls_and_are_sent_alone_while_it_moves() {
+    let (cluster, _turn) = cluster().await;
+    let store = connect(&cluster.url()).await;
+    let names = [neighbours("a", 12), vec!["b".to_owned(), "c".to_owned()]].concat();
+    let all = async |op: fn(u128) -> tenure::record::Op| {
+        let ops: Vec<_> = names.iter().zip(1..).map(|(name, id)| (key(name), op(id))).collect();
+        within(store.apply_many(&ops)).await.into_iter().map(|reply| reply.unwrap().outcome).collect::<Vec<_>>()
+    };
+    let slot = slot("a");
+    let (from, to) = (cluster.master_of(slot), (cluster.master_of(slot) + 1) % 3);
+    assert!(all(acquire).await.into_iter().all(is_held));
+    let before = calls(&cluster.nodes[from], "evalsha");
+    assert!(all(renew).await.into_iter().all(is_held));
+    assert!(calls(&cluster.nodes[from], "evalsha") - before <= 5);
+
+    cluster.begin_move(slot, from, to);
+    let (port, moved) = (cluster.nodes[to].port().to_string(), format!("tenure:{{{}}}", names[5]));
+    assert_eq!(cluster.nodes[from].command(&["MIGRATE", "127.0.0.1", &port, &moved, "0", "60000"]), "");
+    assert!(all(renew).await.into_iter().all(is_held));
+    cluster.move_keys(slot, from, to);
+    cluster.end_move(slot, from, to);
+    assert_eq!(all(release).await, [Outcome::NotHeld { was: Role::Holder }; 14]);
+}
+
 /// Half of the slot's keys are at the target: the lock or the clock, one without the other.
 #[tokio::test]
 async fn a_lock_is_renewed_and_released_while_half_of_its_slot_has_moved() {

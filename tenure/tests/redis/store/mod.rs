@@ -5,6 +5,7 @@ mod crowds;
 mod faults;
 pub(crate) mod holder;
 mod hosted;
+mod joined;
 mod listing;
 mod masters;
 mod notes;
