@@ -21,6 +21,9 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
         return Err(format!("there is no benchmark {other}; there are: {}", all.join(", ")));
     }
     servers::ensure(true)?;
+    if names.is_empty() || names.contains(&"instructions") {
+        servers::ensure_valgrind()?;
+    }
     let chosen = all.iter().filter(|name| names.is_empty() || names.contains(&name.as_str()));
     // With both packages each time, their dependencies have the same features, and are built once.
     let each: Vec<String> = chosen

@@ -108,6 +108,16 @@ const MUSL: Server = Server {
     service: "",
 };
 
+/// Counts the instructions of a server.
+const VALGRIND: Server = Server {
+    program: "valgrind",
+    version: &["--version"],
+    variable: "",
+    oldest: (3, 15),
+    package: "valgrind",
+    service: "",
+};
+
 /// Checks and tests the page of `tenure ui`.
 const BROWSER: &[Server] = &[
     Server {
@@ -135,6 +145,11 @@ pub(crate) fn ensure_protoc() -> Result<(), String> {
 /// The same for the C compiler for a static binary.
 pub(crate) fn ensure_musl() -> Result<(), String> {
     ensure_all(&[MUSL], true)
+}
+
+/// The same for valgrind.
+pub(crate) fn ensure_valgrind() -> Result<(), String> {
+    ensure_all(&[VALGRIND], true)
 }
 
 /// The same for Chromium and Node.

@@ -1,0 +1,217 @@
+//! Counts the instructions that Redis runs for tenure, with valgrind. Other programs on the machine do not disturb that count.
+//!
+//! Each figure is a ratio against *bare* in the same run: `SET NX PX` and a script that compares and deletes, or one that compares
+//! and extends. `REDIS_SERVER` selects another server.
+
+#![allow(clippy::disallowed_methods, reason = "benchmarks live in real time")]
+
+use std::collections::VecDeque;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redis::aio::MultiplexedConnection;
+use tenure::record::{Acquire, Op, Outcome, Permits, Renew, RequestId};
+use tenure::{Client, Guard, Key};
+use testkit::bench::{Limit, figure};
+use tokio::task::JoinHandle;
+
+const RELEASE: &str = "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) end return 0";
+const RENEW: &str =
+    "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('PEXPIRE',KEYS[1],ARGV[2]) end return 0";
+/// So long that nothing is renewed, and that no waiter asks again, by itself.
+const LONG: Duration = Duration::from_secs(3_600);
+const HOLDS: usize = 1_000;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    let mut server = Server::start().await;
+    let (client, bare) = (server.client().await, Bare::new(&server).await);
+    let mut pair = 0.0;
+    for (tasks, rounds, limit) in [(128, 10, 1.0), (1, 400, 1.9)] {
+        let theirs = async |task| {
+            for _ in 0..rounds {
+                bare.lock(task).await;
+                bare.call(&bare.release, task, None).await;
+            }
+        };
+        let ours = async |task| {
+            for _ in 0..rounds {
+                client.lock(format!("k{task}")).await.expect("it is free").release().await.expect("it is held");
+            }
+        };
+        pair = server.count(tasks * rounds, async || _ = join_all((0..tasks).map(&theirs)).await).await;
+        let ours = server.count(tasks * rounds, async || _ = join_all((0..tasks).map(&ours)).await).await;
+        report(&format!("a lock and its release, {tasks} at once"), ours, pair, limit);
+    }
+    renew(&mut server, &client, &bare).await;
+    for (waiters, limit) in [(1, 14.0), (8, 27.0), (100, 35.0)] {
+        let ours = hand_over(&mut server, waiters).await;
+        report(&format!("a hand-over with {waiters} waiting"), ours, pair, limit);
+    }
+}
+
+fn report(what: &str, ours: f64, bare: f64, limit: f64) {
+    let absolutes = format!("{:.1} thousand against {:.1} thousand", ours / 1e3, bare / 1e3);
+    figure(&format!("instructions of Redis, {what}"), ours / bare, Limit::AtMost(limit), &absolutes);
+}
+
+/// Renews holds in batches, as the renewal task does. Their first renewal is not counted: it also stores the fence, and costs more.
+async fn renew(server: &mut Server, client: &Client, bare: &Bare) {
+    let (store, mut renewals) = (client.store(), Vec::new());
+    for n in 0..HOLDS {
+        let (key, id) = (Key::new(format!("held{n}")).expect("it is a name"), RequestId::new(n as u128));
+        let mut acquire = Acquire::new(id, Permits::EXCLUSIVE, LONG);
+        acquire.meta = r#"{"host":"web1","pid":4711}"#.into();
+        let outcome = store.apply(&key, &Op::Acquire(acquire)).await.expect("the server answers").outcome;
+        let Outcome::Held { fence, .. } = outcome else { panic!("it is not free: {outcome:?}") };
+        renewals.push((key, Op::Renew(Renew { id, ttl: LONG, fence })));
+    }
+    let ours = server.count(HOLDS, async || {
+        for batch in renewals.chunks(100) {
+            for reply in store.apply_many(batch).await {
+                assert!(matches!(reply.expect("the server answers").outcome, Outcome::Held { .. }));
+            }
+        }
+    });
+    let ours = ours.await;
+    join_all((0..HOLDS).map(|n| bare.lock(n))).await;
+    let theirs = server.count(HOLDS, async || {
+        for first in (0..HOLDS).step_by(100) {
+            join_all((first..first + 100).map(|n| bare.call(&bare.renew, n, Some(LONG)))).await;
+        }
+    });
+    report("a renewal, 100 at once", ours, theirs.await, 0.8);
+}
+
+/// The holder releases, the first waiter confirms its grant, and a new waiter queues.
+async fn hand_over(server: &mut Server, waiters: usize) -> f64 {
+    const ROUNDS: usize = 40;
+    let client = server.client().await;
+    let lock = client.lock(format!("wanted{waiters}")).ttl(LONG).queue_ttl(LONG).local_queue(false).build();
+    let lock = lock.expect("the options are valid");
+    let mut holder = Some(lock.lock().await.expect("it is free"));
+    let mut events = client.events();
+    let mut wait = async || {
+        let lock = lock.clone();
+        let waiter = tokio::spawn(async move { lock.lock().await.expect("the server answers") });
+        while !matches!(events.recv().await.expect("the client lives").kind, tenure::EventKind::Waiting { .. }) {}
+        waiter
+    };
+    let mut queue: VecDeque<JoinHandle<Guard>> = VecDeque::new();
+    while queue.len() < waiters {
+        queue.push_back(wait().await);
+    }
+    let count = server.count(ROUNDS, async || {
+        for _ in 0..ROUNDS {
+            holder.take().expect("there is a holder").release().await.expect("it is held");
+            holder = Some(queue.pop_front().expect("somebody waits").await.expect("no task panics"));
+            queue.push_back(wait().await);
+        }
+    });
+    let count = count.await;
+    drop(holder);
+    for waiter in queue {
+        waiter.await.expect("no task panics").release().await.expect("it is held");
+    }
+    count
+}
+
+/// A lock without a library.
+struct Bare {
+    connection: MultiplexedConnection,
+    release: String,
+    renew: String,
+}
+
+impl Bare {
+    async fn new(server: &Server) -> Self {
+        let config = redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+        let client = redis::Client::open(server.url()).expect("it is a URL");
+        let mut connection = client.get_multiplexed_async_connection_with_config(&config).await.expect("it is up");
+        let mut load = async |script| {
+            redis::cmd("SCRIPT").arg("LOAD").arg(script).query_async(&mut connection).await.expect("it is Lua")
+        };
+        Self { release: load(RELEASE).await, renew: load(RENEW).await, connection }
+    }
+
+    async fn lock(&self, n: usize) {
+        let set =
+            redis::cmd("SET").arg(format!("bare:{n}")).arg(format!("{n:034}")).arg(&["NX", "PX", "600000"]).take();
+        assert!(set.query_async::<bool>(&mut self.connection.clone()).await.expect("it is up"), "it is free");
+    }
+
+    async fn call(&self, script: &str, n: usize, ttl: Option<Duration>) {
+        let mut call = redis::cmd("EVALSHA");
+        call.arg(script)
+            .arg(1)
+            .arg(format!("bare:{n}"))
+            .arg(format!("{n:034}"))
+            .arg(ttl.map(|ttl| ttl.as_secs() * 1_000));
+        assert!(call.query_async::<bool>(&mut self.connection.clone()).await.expect("it is up"), "it is held");
+    }
+}
+
+/// Redis under valgrind's callgrind.
+struct Server {
+    process: Child,
+    folder: tempfile::TempDir,
+    dumps: usize,
+}
+
+impl Server {
+    async fn start() -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder can be made");
+        let process = Command::new("valgrind")
+            .args(["-q", "--tool=callgrind", "--callgrind-out-file=counts"])
+            .arg(testkit::redis_server())
+            .args(["--port", "0", "--unixsocket", "socket", "--save", "", "--hz", "1"])
+            .current_dir(&folder)
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap_or_else(|error| panic!("valgrind cannot be started: {error}; `cargo xtask bench` installs it"));
+        let mut server = Self { process, folder, dumps: 0 };
+        while !server.folder.path().join("socket").exists() {
+            assert!(
+                matches!(server.process.try_wait(), Ok(None)),
+                "Redis has ended under valgrind; see its output above"
+            );
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        server
+    }
+
+    fn url(&self) -> String {
+        format!("unix://{}/socket", self.folder.path().display())
+    }
+
+    async fn client(&self) -> Client {
+        let url = format!("{}?connect_timeout=60s&response_timeout=60s", self.url());
+        tenure::open(&url).await.expect("the server can be connected to")
+    }
+
+    /// The instructions for each of the `operations` of `work`, when it runs for the second time.
+    async fn count(&mut self, operations: usize, mut work: impl AsyncFnMut()) -> f64 {
+        work().await;
+        self.control("--zero");
+        work().await;
+        self.control("--dump");
+        self.dumps += 1;
+        let dump = std::fs::read_to_string(self.folder.path().join(format!("counts.{}", self.dumps)));
+        let dump = dump.expect("valgrind has written its counts");
+        let total = dump.lines().find_map(|line| line.strip_prefix("summary: ")?.parse::<f64>().ok());
+        total.expect("the counts have a sum") / operations as f64
+    }
+
+    fn control(&self, order: &str) {
+        let output = Command::new("callgrind_control").arg(order).arg(self.process.id().to_string()).output();
+        assert!(output.is_ok_and(|output| output.status.success()), "callgrind_control of valgrind has failed");
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
