@@ -26,7 +26,7 @@ const SERVERS: [(Origin, &str, &[&str], &[&str]); 8] = [
     (Origin::Conda("postgresql"), "", &["postgres::"], &[]),
 ];
 const REDIS: &[&str] = &["redis::", "redis_manager::", "sentinel::", "cluster::"];
-const FAULTS: &[&str] = &["store::faults::", "store::refusals::"];
+const FAULTS: &[&str] = &["store::faults::", "store::joined::", "store::refusals::"];
 
 pub(crate) fn main() -> Outcome {
     if output(command("micromamba").arg("--version")).is_none() {
