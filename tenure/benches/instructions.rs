@@ -92,21 +92,20 @@ async fn hand_over(server: &mut Server, waiters: usize) -> f64 {
     let lock = lock.expect("the options are valid");
     let mut holder = Some(lock.lock().await.expect("it is free"));
     let mut events = client.events();
-    let mut wait = async || {
+    let mut wait = async |queue: &mut VecDeque<JoinHandle<Guard>>| {
         let lock = lock.clone();
-        let waiter = tokio::spawn(async move { lock.lock().await.expect("the server answers") });
+        queue.push_back(tokio::spawn(async move { lock.lock().await.expect("the server answers") }));
         while !matches!(events.recv().await.expect("the client lives").kind, tenure::EventKind::Waiting { .. }) {}
-        waiter
     };
-    let mut queue: VecDeque<JoinHandle<Guard>> = VecDeque::new();
+    let mut queue = VecDeque::new();
     while queue.len() < waiters {
-        queue.push_back(wait().await);
+        wait(&mut queue).await;
     }
     let count = server.count(ROUNDS, async || {
         for _ in 0..ROUNDS {
             holder.take().expect("there is a holder").release().await.expect("it is held");
             holder = Some(queue.pop_front().expect("somebody waits").await.expect("no task panics"));
-            queue.push_back(wait().await);
+            wait(&mut queue).await;
         }
     });
     let count = count.await;

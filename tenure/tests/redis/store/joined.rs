@@ -1,7 +1,7 @@
 //! Operations that are ready together share commands, and a release that is alone needs no script on newer servers.
 
 use futures_util::future::join_all;
-use tenure::record::{Acquire, Op, Outcome, Reply, RequestId, Role};
+use tenure::record::{Acquire, Op, Outcome, Renew, Reply, RequestId, Role};
 use tenure::store::Store;
 use tenure::{ErrorKind, Key};
 
@@ -114,10 +114,14 @@ async fn a_bad_key_fails_only_its_own_lock() {
 async fn a_replica_renews_none_of_a_joined_call() {
     let server = testkit::Redis::start();
     let store = connect(&server.url()).await;
-    outcomes(at_once(&store, &each(try_acquire)).await);
+    let grants = outcomes(at_once(&store, &each(try_acquire)).await);
+    let renewals =
+        each(|n| Op::Renew(Renew { id: RequestId::new(n), ttl: secs(600), fence: fence_of(grants[n as usize]) }));
+    // From the second renewal on, the script answers without the rule.
+    assert!(outcomes(store.apply_many(&renewals).await).into_iter().all(is_held));
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     server.command(&["REPLICAOF", "127.0.0.1", &nobody.local_addr().unwrap().port().to_string()]);
-    for reply in store.apply_many(&each(renew)).await {
+    for reply in store.apply_many(&renewals).await {
         assert_eq!(reply.unwrap_err().kind(), ErrorKind::Unavailable);
     }
 }
