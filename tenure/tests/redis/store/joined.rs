@@ -75,10 +75,23 @@ async fn candidates_of_elections_share_no_tick() {
 
 #[tokio::test]
 async fn a_bad_key_fails_only_its_own_lock() {
-    for (is_many, is_denied) in [(false, false), (false, true), (true, false), (true, true)] {
+    for (way, is_denied) in
+        ["tasks", "apply_many", "a connection of the program"].into_iter().flat_map(|way| [(way, false), (way, true)])
+    {
         let server = testkit::Redis::start();
         server.command(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all"]);
-        let store = connect(&server.url().replace("//", "//app:pw@")).await;
+        let url = server.url().replace("//", "//app:pw@");
+        let store = match way {
+            "tasks" | "apply_many" => connect(&url).await,
+            _ => {
+                let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
+                let client = redis::Client::open(url).unwrap();
+                Redis::over(client.get_multiplexed_async_connection_with_config(&config).await.unwrap())
+                    .open()
+                    .await
+                    .unwrap()
+            }
+        };
         outcomes(at_once(&store, &each(try_acquire)).await);
         server.command(&["DEL", "tenure:{10}"]);
         server.command(&["RPUSH", "tenure:{10}", "a list"]);
@@ -92,7 +105,7 @@ async fn a_bad_key_fails_only_its_own_lock() {
         // The first round has to load the script again.
         server.command(&["SCRIPT", "FLUSH"]);
         for ops in [each(renew), each(renew), each(release)] {
-            let replies = if is_many { store.apply_many(&ops).await } else { at_once(&store, &ops).await };
+            let replies = if way == "tasks" { at_once(&store, &ops).await } else { store.apply_many(&ops).await };
             for (n, reply) in replies.into_iter().enumerate() {
                 let (reply, op) = (reply.map(|reply| reply.outcome).map_err(|error| error.kind()), &ops[n].1);
                 let is_right = match n {
@@ -103,7 +116,7 @@ async fn a_bad_key_fails_only_its_own_lock() {
                     _ if matches!(op, Op::Renew(_)) => reply.is_ok_and(is_held),
                     _ => reply == Ok(RELEASED),
                 };
-                assert!(is_right, "lock {n}, apply_many: {is_many}, denied: {is_denied}: {reply:?} for {op:?}");
+                assert!(is_right, "lock {n}, {way}, denied: {is_denied}: {reply:?} for {op:?}");
             }
         }
         assert_eq!(holders(&store, "13").await, [RequestId::new(99)]);
