@@ -24,6 +24,7 @@ mod history;
 mod joined;
 mod lock;
 mod promises;
+mod public_names;
 mod stories;
 mod turn;
 #[cfg(feature = "redis")]
