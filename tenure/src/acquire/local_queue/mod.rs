@@ -193,31 +193,34 @@ impl LocalQueue {
             _dropped_after_unlocking = unused.replace(inherited);
         }
         let room = (!is_mutex && !hold.shared.lock_state().is_wanted).then(|| room_for(request));
-        if let Some(lock) = queues.of(is_mutex).get_mut(hold.key()) {
+        queues.change(hold.key(), is_mutex, now, unused, |lock| {
             lock.outage = Outage::default();
             lock.was_busy &= room.is_none() || !lock.queue.is_at_front(task);
-        }
-        queues.handle(hold.key(), is_mutex, Event::Granted { task, hold: hold.shared.clone(), room }, now, unused);
+            Some(Event::Granted { task, hold: hold.shared.clone(), room })
+        });
         is_mutex.then_some(task)
     }
 
     /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
     /// the process keeps it. Otherwise the next task asks the store, and the caller has to release the hold there.
     pub(crate) fn release(&self, renewals: &Arc<RenewalTask>, task: u64, hold: &Hold) -> bool {
-        let (mut queues, key) = (self.lock(), hold.key());
-        let Some(lock) = queues.mutexes.get(key).filter(|lock| lock.queue.is_at_front(task)) else { return false };
-        let stays = match lock.queue.next_accepts_within() {
-            Some(time) => renewals.pass_on(hold, time),
-            None => renewals.keep(hold),
-        };
-        // A single task leaves the lock free between two holds anyway.
-        let has_several_tasks = lock.queue.waiting() > 0 || hold.local_fence() != Fence::NONE;
-        let (held_since, now) = (lock.held_since, renewals.store.env.now());
-        if !stays && has_several_tasks && renewals.store.inner.capabilities().polled {
-            queues.pauses.begin_if_due(key, held_since, now);
+        let (mut queues, now) = (self.lock(), renewals.store.env.now());
+        let (mut stays, mut shared_since) = (false, None);
+        queues.change(hold.key(), true, now, &mut None, |lock| {
+            if !lock.queue.is_at_front(task) {
+                return None;
+            }
+            stays = match lock.queue.next_accepts_within() {
+                Some(time) => renewals.pass_on(hold, time),
+                None => renewals.keep(hold),
+            };
+            // A single task leaves the lock free between two holds anyway.
+            shared_since = (lock.queue.waiting() > 0 || hold.local_fence() != Fence::NONE).then_some(lock.held_since);
+            Some(if stays { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) })
+        });
+        if let Some(since) = shared_since.filter(|_| !stays && renewals.store.inner.capabilities().polled) {
+            queues.pauses.begin_if_due(hold.key(), since, now);
         }
-        let event = if stays { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) };
-        queues.handle(key, true, event, now, &mut None);
         stays
     }
 
@@ -243,7 +246,7 @@ impl LocalQueue {
             Some(Next::Ask(Some(inherited))) => _dropped_after_unlocking = unused.replace(inherited),
             Some(Next::Ask(None)) | None => {}
         }
-        queues.handle(key, is_mutex, Event::Left(task), renewals.store.env.now(), unused);
+        queues.change(key, is_mutex, renewals.store.env.now(), unused, |_| Some(Event::Left(task)));
     }
 
     /// Removes the tasks from the front that nobody seems to poll, or whose hold has expired.
@@ -276,10 +279,9 @@ impl LocalQueue {
 
 impl OnEnd for LocalQueue {
     fn ended(&self, hold: &SharedHold, now: Moment) {
-        let (mut queues, key) = (self.lock(), &hold.terms.key);
-        if queues.mutexes.get(key).and_then(|lock| lock.queue.hold()).is_some_and(|held| std::ptr::eq(&**held, hold)) {
-            queues.handle(key, true, Event::HoldEnded, now, &mut None);
-        }
+        self.lock().change(&hold.terms.key, true, now, &mut None, |lock| {
+            lock.queue.hold().is_some_and(|held| std::ptr::eq(&**held, hold)).then_some(Event::HoldEnded)
+        });
     }
 }
 
@@ -291,7 +293,8 @@ impl Queues {
     fn join(&mut self, request: &Arc<Request>, task: Task, now: Moment) -> Position {
         let key = request.key();
         self.expire(key, now);
-        let is_mutex = request.may_pass_on && self.mutexes.get(key).is_none_or(|lock| lock.request.is_like(request));
+        let is_like = |lock: &LockQueue| lock.request.is_like(request);
+        let is_mutex = request.may_pass_on && self.mutexes.get(key).is_none_or(is_like);
         let pause_end = self.pause_end(key, is_mutex);
         let start = now.max(pause_end);
         let lock = self.of(is_mutex).entry(key.clone()).or_insert_with(|| LockQueue {
@@ -315,10 +318,18 @@ impl Queues {
         Position { task, is_mutex, stage }
     }
 
-    /// Has a queue handle an event, and wakes the tasks that reach its front. The first one that asks for the same
-    /// inherits the `unused` request.
-    fn handle(&mut self, key: &Key, is_mutex: bool, event: Event, now: Moment, unused: &mut Option<Box<StoreRequest>>) {
+    /// Has a queue handle the event that `decide` gives, and wakes the tasks that reach its front. The first one that
+    /// asks for the same inherits the `unused` request.
+    fn change(
+        &mut self,
+        key: &Key,
+        is_mutex: bool,
+        now: Moment,
+        unused: &mut Option<Box<StoreRequest>>,
+        decide: impl FnOnce(&mut LockQueue) -> Option<Event>,
+    ) {
         let Some(lock) = self.of(is_mutex).get_mut(key) else { return };
+        let Some(event) = decide(lock) else { return };
         let actions = lock.queue.handle(event, now);
         if lock.queue.is_empty() {
             self.of(is_mutex).remove(key);
@@ -358,11 +369,11 @@ impl Queues {
 
     fn expire(&mut self, key: &Key, now: Moment) {
         // The renewal task reports the end of a hold, but its runtime may have ended.
-        if let Some(lock) = self.mutexes.get(key) {
-            let has_expired = lock.queue.hold().is_some_and(|hold| hold.lock_state().deadline <= now);
-            self.handle(key, true, if has_expired { Event::HoldEnded } else { Event::TimePassed }, now, &mut None);
-        }
-        self.handle(key, false, Event::TimePassed, now, &mut None);
+        self.change(key, true, now, &mut None, |lock| match lock.queue.hold() {
+            Some(hold) => (hold.lock_state().deadline <= now).then_some(Event::HoldEnded),
+            None => Some(Event::TimePassed),
+        });
+        self.change(key, false, now, &mut None, |_| Some(Event::TimePassed));
     }
 
     fn pause_end(&self, key: &Key, is_mutex: bool) -> Moment {
