@@ -204,7 +204,7 @@ async fn the_releases_of_a_crowd_of_queued_waiters_make_no_renewal_fail() {
     nodes.iter().for_each(|node| node.serve_in(ms(1)));
     waits.iter().for_each(|wait| wait.abort());
     sleep(ms(5)).await;
-    join_all(held.iter().map(Guard::refresh)).await.into_iter().for_each(|renewed| _ = renewed.unwrap());
+    join_all(held.iter().map(Guard::refresh)).await.into_iter().for_each(Result::unwrap);
 }
 
 /// Each node needs a millisecond for each request, so the flood is more than the nodes can answer within the shorter timeout.
