@@ -175,3 +175,36 @@ async fn a_release_uses_the_conditional_delete_where_it_may_and_the_script_elsew
     assert_eq!(calls(&server, "evalsha") - scripts, 3, "free locks are still taken without the script");
     assert!(server.command(&["INFO", "errorstats"]).contains("NOPERM:count=1\r"), "it is tried once");
 }
+
+/// A proxy before two separate servers. It sends each script to the server of its first key, and refuses no call.
+struct ByFirstKey([redis::aio::MultiplexedConnection; 2]);
+
+#[async_trait::async_trait]
+impl tenure::store::RedisConnection for ByFirstKey {
+    async fn send(&self, command: &redis::Cmd) -> redis::RedisResult<redis::Value> {
+        let word = |n| match command.args_iter().nth(n) {
+            Some(redis::Arg::Simple(word)) => word,
+            _ => &[],
+        };
+        if word(0) == b"SCRIPT" {
+            self.0[1].send(command).await?;
+        }
+        let first_key = if word(0).starts_with(b"EVAL") { word(3) } else { &[] };
+        self.0[first_key.iter().map(|byte| usize::from(*byte)).sum::<usize>() % 2].send(command).await
+    }
+}
+
+#[tokio::test]
+async fn locks_behind_a_proxy_that_routes_by_the_first_key_are_renewed_and_released() {
+    let servers = [testkit::Redis::start(), testkit::Redis::start()];
+    let connections = join_all(servers.iter().map(async |server| {
+        let config = redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+        let client = redis::Client::open(server.url()).unwrap();
+        client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    }));
+    let store = Redis::over(ByFirstKey(connections.await.try_into().unwrap())).open().await.unwrap();
+    assert!(outcomes(at_once(&store, &each(try_acquire)).await).into_iter().all(is_held));
+    assert!(servers.iter().all(|server| server.command(&["EXISTS", "tenure:{0}", "tenure:{1}"]) == ":1\r\n"));
+    assert!(outcomes(store.apply_many(&each(renew)).await).into_iter().all(is_held));
+    assert_eq!(outcomes(store.apply_many(&each(release)).await), [RELEASED; 24]);
+}

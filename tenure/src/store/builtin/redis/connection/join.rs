@@ -161,7 +161,8 @@ pub(crate) fn call(calls: &[&Cmd]) -> Cmd {
 }
 
 /// The answer for each of the `count` operations of a joined call. It is `Nil` if the server has refused the call because of one
-/// of its keys, or of their combination. Then it has run nothing, and each operation has to be sent alone.
+/// of its keys, or of their combination. Then it has run nothing, and each operation has to be sent alone. It is also
+/// `Nil` for a lock whose key the server lacks, because another shard may have it.
 pub(crate) fn answers(reply: Value, count: usize) -> Vec<Value> {
     let own = |answer| match answer {
         Value::BulkString(error) => {

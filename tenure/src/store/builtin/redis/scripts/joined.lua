@@ -25,7 +25,10 @@ for n = 1, count do
     local text = has_gt and try('GETRANGE', lock, '0', '52')
     if type(text) == 'string' and find(text, head, 1, true) == 1 and try('PEXPIRE', lock, ttl, 'GT') == 1 then answers[n] = ttl + 0 end
   end
-  if not answers[n] then
+  if not answers[n] and n > 1 and try('PTTL', lock) == -2 then
+    -- A proxy may have sent the call to the shard of its first key. The client sends this operation again, alone.
+    answers[n] = false
+  elseif not answers[n] then
     local op = { ttl and 'renew' or 'release', string.sub(head, 1, 34), ttl and string.sub(head, 36, -2) or '0-0', ttl or '0' }
     local is_done, answer = pcall(apply, { lock, keys[count + 1], keys[count + 2] }, op)
     local failure = type(answer) == 'table' and answer.err or not is_done and tostring(answer)
