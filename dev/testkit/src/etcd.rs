@@ -85,8 +85,6 @@ impl Etcd {
 
     /// Turns logins on. The users `app` and `reader` have their names as passwords, and the documented rights for `tenure/`.
     pub fn add_users(&self) {
-        // A write that is sent to a leader that has just died only times out.
-        self.wait();
         for (user, right) in [("app", "readwrite"), ("reader", "read")] {
             self.etcdctl(&["user", "add", &format!("{user}:{user}")]);
             self.etcdctl(&["role", "add", user]);
@@ -190,7 +188,8 @@ impl Etcd {
         command.output().expect("etcdctl can be started")
     }
 
-    fn wait(&self) {
+    /// Waits until the member has a leader and no alarm.
+    pub fn wait(&self) {
         eventually("etcd answers", || self.get("/health").is_ok_and(|reply| reply.contains("\"health\":\"true\"")));
     }
 

@@ -41,7 +41,12 @@ impl User {
             Servers::Redis(nodes) => add_to_redis(nodes),
             Servers::Sentinel(group) => add_to_redis(&group.nodes),
             Servers::Cluster(cluster) => add_to_redis(&cluster.nodes),
-            Servers::Etcd(members) => members.last().unwrap().add_users(),
+            Servers::Etcd(members) => {
+                let member = members.last().unwrap();
+                // A write that is sent to a leader that has just died only times out.
+                member.wait();
+                member.add_users();
+            }
             Servers::Memory(_) | Servers::Sqlite(_) => unreachable!("the catalog has an exception for {kind:?}"),
         }
         let url = deployment.url();
