@@ -20,13 +20,15 @@ pub(super) async fn apply_behind(
 ) -> Result<Reply> {
     let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
     let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
-    if request.may_reenter {
+    let ends_if_busy = !waits || request.retries.is_some();
+    // A quorum has no queue of its own. There, what a refused attempt leaves at a slow node could refuse the next one.
+    if request.may_reenter || (ends_if_busy && !store.properties.has_queue) {
         env.timeout(limit / 3, releases).await;
         return store.apply(key, op, end - env.now()).await;
     }
     let first = store.apply(key, op, limit).await?;
     let is_final = match first.outcome {
-        Outcome::Busy { .. } => !waits || request.retries.is_some(),
+        Outcome::Busy { .. } => ends_if_busy,
         outcome => matches!(outcome, Outcome::Refused(_)),
     };
     if !is_final || env.now() >= wait_until || env.timeout(wait_until - env.now(), releases).await.is_none() {

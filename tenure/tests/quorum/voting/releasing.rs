@@ -194,3 +194,17 @@ async fn a_release_does_not_count_a_node_at_which_it_overtook_the_request() {
     sleep(ms(40)).await;
     assert!(Peer::of(&nodes, 2).lock("a").try_lock().await.unwrap().is_some());
 }
+
+#[test]
+fn with_a_node_down_a_task_that_drops_its_guard_finds_the_lock_free() {
+    seeds(12, |seed| async move {
+        let nodes = nodes(3);
+        let client = Peer::of(&nodes, seed);
+        warm_up(&client).await;
+        nodes[seed as usize % 3].fault(Fault::Refuse);
+        client.links.iter().zip(seed / 3..).for_each(|(link, n)| link.delay(ms(2 + 20 * (n % 2))));
+        for _ in 0..20 {
+            drop(client.lock("a").try_lock().await.unwrap().expect("nobody else wants it"));
+        }
+    });
+}
