@@ -12,7 +12,7 @@ use crate::base::key::Key;
 use crate::hold::hold::{Renewal, Terms};
 use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 
-/// What one lock asks the store for. It is built once. Each acquisition sends it with an id, which no other acquisition
+/// The request of one lock. It is built once. Each acquisition sends it with an id, which no other acquisition
 /// uses at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {

@@ -43,7 +43,7 @@ pub(crate) async fn break_lock(store: &Choice, Break { name, yes }: &Break, out:
             return Ok(DECLINED);
         }
     }
-    // The holder is told the purpose of the client that breaks its lock.
+    // The notification to the holder names the purpose of the client that breaks its lock.
     let client = Client::builder(client.store().clone()).purpose(identity::user()).build()?;
     let broken = client.break_lock(name).await?;
     if broken.is_empty() && !held_by.is_empty() && holders(&client, name).await? == held_by {

@@ -67,7 +67,7 @@ struct Waiter {
     next: oneshot::Sender<Next>,
 }
 
-/// What a task does when it reaches the front.
+/// The next step of a task that has reached the front.
 #[derive(Debug)]
 pub(crate) enum Next {
     /// It asks the store, with the inherited request if there is one.

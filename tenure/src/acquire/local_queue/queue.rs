@@ -101,7 +101,7 @@ pub(super) enum Event<H> {
     TimePassed,
 }
 
-/// What a task does when it reaches the front.
+/// The next step of a task that has reached the front.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action<H> {
     /// It asks the store.

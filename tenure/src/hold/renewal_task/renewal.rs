@@ -130,7 +130,7 @@ fn limit(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
     estimate.limit(state.deadline - now, state.backoff.failures, hold.terms.op_timeout)
 }
 
-/// What is sent together, and has one time limit: up to a hundred, none of which would be waited for twice as long as
+/// Groups renewals into batches with one time limit: up to a hundred, none of which has twice the limit of
 /// another. A renewal that failed is tried again with up to ten, and then alone, because another one of the batch may
 /// be the reason.
 pub(crate) fn batches(holds: Vec<Arc<SharedHold>>, estimate: Estimate, now: Moment) -> Vec<Vec<Arc<SharedHold>>> {

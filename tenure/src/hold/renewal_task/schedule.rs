@@ -89,8 +89,8 @@ impl Schedule {
 
     /// Moves what is due to its node. Returns the holds whose time has passed.
     ///
-    /// What is due soon waits until something is due. Otherwise renewals would be sent in ones and twos, whenever the
-    /// task wakes.
+    /// A renewal that is due soon waits until another one is due. Otherwise renewals would be sent in ones and twos,
+    /// whenever the task wakes.
     pub(crate) fn take_due(&mut self, now: Moment, node_of: impl Fn(&Key) -> usize) -> Vec<Arc<SharedHold>> {
         while let Some(entry) = self.releases.first_entry().filter(|entry| entry.key().0 <= now) {
             let release = entry.remove();
@@ -120,7 +120,7 @@ impl Schedule {
         over
     }
 
-    /// What to send now: the most urgent of what is due at each node, until `window` operations are under way there.
+    /// Takes the most urgent operations that are due at each node, until `window` operations are under way there.
     /// They count as under way from here on.
     pub(crate) fn next_work(&mut self, window: usize) -> Vec<Work> {
         self.nodes.retain(|_, node| node.under_way > 0 || !node.is_idle());

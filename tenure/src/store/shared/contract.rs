@@ -48,7 +48,7 @@ pub trait Store: Debug + Send + Sync + 'static {
     /// Watches for notifications to a request. It sends nothing and is cheap. A store delivers them through a [`Hub`].
     fn watch(&self, key: &Key, id: RequestId) -> Watch;
 
-    /// What the store can do.
+    /// The store's capabilities.
     fn capabilities(&self) -> Capabilities;
 
     /// Carries out several operations, in one round trip for each node if the store can. They are not atomic together. The
@@ -123,7 +123,7 @@ pub struct Snapshot {
     pub now: Micros,
 }
 
-/// What a store can do.
+/// The features and guarantees that a store has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
     /// The store's kind, as in the scheme of its URL.
@@ -138,7 +138,7 @@ pub struct Capabilities {
     pub polled: bool,
     /// How much later than asked for something may expire, in microseconds. etcd counts whole seconds.
     pub expiry_delay: Micros,
-    /// What the store has acknowledged survives its crash.
+    /// An operation that the store has acknowledged survives a crash of the store.
     pub durable: bool,
     /// `read` and `scan` may ask a replica that lags behind.
     pub stale_reads: bool,

@@ -1,4 +1,4 @@
-//! What the errors of SQLite mean, and what to do about each.
+//! Explains each error of SQLite, with advice for the user.
 
 use std::path::Path;
 
