@@ -8,8 +8,9 @@ use crate::run::{cargo, command, output, read, run};
 use crate::simulate::copy_tree;
 use crate::{Outcome, servers};
 
-const LATEST: &str = "5b34e3f";
-const RELEASES: [&str; 3] = ["2261b23", "b513435", LATEST];
+const THIRD: &str = "5b34e3f";
+const LATEST: &str = "982d7cc";
+const RELEASES: [&str; 4] = ["2261b23", "b513435", THIRD, LATEST];
 const FOLDER: &str = "target/compat";
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
@@ -99,19 +100,20 @@ fn api() -> Outcome {
         }
     }
     let remark = if has_semver_checks { "agrees" } else { "is not installed" };
-    Ok(format!("{} examples and test programs of {LATEST} compile; cargo-semver-checks {remark}", old_programs()?))
+    let count = old_programs(THIRD)? + old_programs(LATEST)?;
+    Ok(format!("{count} examples and test programs of {THIRD} and {LATEST} compile; cargo-semver-checks {remark}"))
 }
 
-/// Compiles the examples and tests of the latest release in a copy of this tree, and returns their number.
-fn old_programs() -> Result<usize, String> {
-    let (old, copy) = (sources(LATEST)?, Path::new(FOLDER).join("api"));
+/// Compiles the examples and tests of a release in a copy of this tree, and returns their number.
+fn old_programs(release: &str) -> Result<usize, String> {
+    let (old, copy) = (sources(release)?, Path::new(FOLDER).join("api"));
     let _ = fs::remove_dir_all(&copy);
     copy_tree(Path::new("."), &copy).map_err(failed)?;
     mark_version(&copy, "api")?;
-    // The release's tests include files from its own folders.
-    copy_tree(&old.join("compat"), &copy.join("compat")).map_err(failed)?;
-    // They read the rights that a Redis user needs from the release's documentation, whose file has moved since.
-    copy_tree(&old.join("tenure/src/store/redis"), &copy.join("tenure/src/store/redis")).map_err(failed)?;
+    // The tests of the third release include files from these folders, which have moved since.
+    for moved in ["compat", "tenure/src/store/redis"].into_iter().filter(|_| release == THIRD) {
+        copy_tree(&old.join(moved), &copy.join(moved)).map_err(failed)?;
+    }
     let mut targets = Vec::new();
     for (library, kind) in LIBRARIES.into_iter().flat_map(|library| [(library, "example"), (library, "test")]) {
         let folder = format!("{library}/{kind}s");

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Running, Store, code, eventually, text};
 
-const LATEST: &str = "5b34e3f";
-const RELEASES: [&str; 3] = ["2261b23", "b513435", LATEST];
+const LATEST: &str = "982d7cc";
+const RELEASES: [&str; 4] = ["2261b23", "b513435", "5b34e3f", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[

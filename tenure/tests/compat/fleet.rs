@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{FIRST, LATEST, SECOND, TODAY, Worker, tenure};
+use crate::version::{FIRST, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -54,6 +54,8 @@ macro_rules! tests {
 
 tests!(LATEST, shares_with_the_latest_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
+tests!(THIRD, shares_with_the_third_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
 tests!(SECOND, shares_with_the_second_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
 tests!(FIRST, takes_over_from_the_first_release: redis REDIS, sentinel SENTINEL, cluster CLUSTER, sqlite SQLITE);
@@ -67,6 +69,10 @@ fn shares_with_the_latest_release(url: &str) {
     share(&mut fleet(LATEST, url));
 }
 
+fn shares_with_the_third_release(url: &str) {
+    share(&mut fleet(THIRD, url));
+}
+
 fn shares_with_the_second_release(url: &str) {
     share(&mut fleet(SECOND, url));
 }
@@ -74,13 +80,17 @@ fn shares_with_the_second_release(url: &str) {
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
 fn postgres_is_shared_before_and_after_a_migration() {
+    [THIRD, LATEST].into_iter().for_each(share_through_migrations);
+}
+
+fn share_through_migrations(release: &'static str) {
     let server = testkit::Postgres::start_fast();
     let url = &server.url();
-    tenure(LATEST, url, &["migrate"]);
-    let mut workers = fleet(LATEST, url);
+    tenure(release, url, &["migrate"]);
+    let mut workers = fleet(release, url);
     share(&mut workers);
     // An old machine may run its own `migrate` again, whenever it starts.
-    for version in [TODAY, LATEST] {
+    for version in [TODAY, release] {
         let [old, new, waiter, ..] = &workers;
         let fence = old.take("wait read lock 20").max(new.take("wait read lock 20"));
         let leased = waiter.take("wait lease leased 600");
@@ -99,7 +109,7 @@ fn postgres_is_shared_before_and_after_a_migration() {
         waiter.expect("release", "ok");
         resume(old, &ticket, leased);
         // Some clients are from before the migration, and some from after it.
-        (workers[0], workers[1]) = (Worker::start(LATEST, url), Worker::start(TODAY, url));
+        (workers[0], workers[1]) = (Worker::start(release, url), Worker::start(TODAY, url));
         share(&mut workers);
     }
 }
@@ -108,16 +118,16 @@ fn postgres_is_shared_before_and_after_a_migration() {
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
 fn postgres_refuses_the_second_release_after_a_migration() {
-    for migrators in [&[SECOND][..], &[SECOND, LATEST]] {
+    for migrators in [&[SECOND][..], &[SECOND, THIRD]] {
         let server = testkit::Postgres::start_fast();
         let url = &server.url();
         migrators.iter().for_each(|release| drop(tenure(release, url, &["migrate"])));
-        let mut workers = [SECOND, TODAY, LATEST, TODAY, SECOND, TODAY].map(|version| Worker::start(version, url));
+        let mut workers = [SECOND, TODAY, THIRD, TODAY, SECOND, TODAY].map(|version| Worker::start(version, url));
         share(&mut workers);
-        let [old, new, latest, waiter, idle, other] = &workers;
+        let [old, new, third, waiter, idle, other] = &workers;
         let leased = idle.take("wait lease leased 600");
         let ticket = idle.ask("ticket");
-        let fence = latest.take("wait read lock 60").max(new.take("wait read lock 60"));
+        let fence = third.take("wait read lock 60").max(new.take("wait read lock 60"));
         let fence = fence.max(old.take("wait read lock 10"));
         waiter.send("wait write lock 60");
         eventually("the writer waits", || new.ask("count lock") == "3 1");
@@ -127,7 +137,7 @@ fn postgres_refuses_the_second_release_after_a_migration() {
         for answer in lines.map(|line| idle.ask(line)).into_iter().chain([old.ask("refresh")]) {
             assert!(answer.starts_with("error") && answer.contains("Update tenure"), "{answer}");
         }
-        for reader in [latest, new] {
+        for reader in [third, new] {
             reader.expect("refresh", "ok");
             reader.expect("release", "ok");
         }
@@ -135,7 +145,7 @@ fn postgres_refuses_the_second_release_after_a_migration() {
         assert!(old.ask("refresh").contains("kind: Lost"), "two holders");
         waiter.expect("release", "ok");
         resume(other, &ticket, leased);
-        take_turns(latest, new);
+        take_turns(third, new);
 
         // Its own `migrate` brings its functions back, but it cannot read a lock with several holders.
         new.take("wait permit semaphore 60");

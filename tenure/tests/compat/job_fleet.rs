@@ -4,16 +4,16 @@ use serde_json::Value;
 use tenure::block_on;
 use tenure::job::{Outcome, Skip};
 
-use crate::version::{LATEST, tenure};
+use crate::version::{THIRD, tenure};
 
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
-fn the_latest_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
+fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
     let server = testkit::Redis::start();
     let url = &server.url();
-    let old_run = || tenure(LATEST, url, &["run", "--every=8783h", "--attempts=5", "x", "--", "echo", "ran"]);
+    let old_run = || tenure(THIRD, url, &["run", "--every=8783h", "--attempts=5", "x", "--", "echo", "ran"]);
     let old_trouble = || {
-        let jobs: Vec<Value> = serde_json::from_str(&tenure(LATEST, url, &["jobs", "--json"])).unwrap();
+        let jobs: Vec<Value> = serde_json::from_str(&tenure(THIRD, url, &["jobs", "--json"])).unwrap();
         let is_fine = |job: &&Value| job["failed"] == false && job["overdue"] == false && job["unreadable"].is_null();
         jobs.iter().filter(|job| !is_fine(job)).map(|job| job["last_run"]["error"].to_string()).collect::<Vec<_>>()
     };

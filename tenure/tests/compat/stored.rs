@@ -1,5 +1,5 @@
 //! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From the third
-//! release on, the fixtures also have a crowd of readers and a job.
+//! release on, the fixtures also have a crowd of readers and a job. From the fourth on, that job has a history and is paused.
 //!
 //! `cargo xtask compat --record` writes the fixtures of the latest release. The store's clock is a century ahead then, so that the
 //! locks do not expire.
@@ -13,7 +13,7 @@ use tenure::job::RunResult;
 use testkit::{Clock, Etcd, Postgres, Redis};
 
 use crate::fleet::resume;
-use crate::version::{FIRST, LATEST, SECOND, TODAY, Worker, tenure};
+use crate::version::{FIRST, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
 
 /// In microseconds.
 const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
@@ -27,6 +27,8 @@ const CROWD: usize = 40;
 struct Fixture {
     #[serde(default)]
     has_crowd_and_job: bool,
+    #[serde(default)]
+    has_history_and_pause: bool,
     ticket: String,
     fence: u64,
     /// Each store has a form of its own.
@@ -52,9 +54,8 @@ impl Fixture {
         let worker = Worker::start(release, url);
         let (fence, ticket) = (worker.take("try lease leased 86400"), worker.ask("ticket"));
         drop(worker);
-        let text =
-            serde_json::to_string_pretty(&Self { has_crowd_and_job: true, ticket, fence, rows: rows() }).unwrap();
-        fs::write(path(release, store), text + "\n").unwrap();
+        let fixture = Self { has_crowd_and_job: true, has_history_and_pause: true, ticket, fence, rows: rows() };
+        fs::write(path(release, store), serde_json::to_string_pretty(&fixture).unwrap() + "\n").unwrap();
     }
 
     fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
@@ -71,6 +72,13 @@ impl Fixture {
             let job = block_on(client.job("yearly").info()).unwrap().expect("the job is stored");
             let run = job.last_run.expect("the job has run");
             assert_eq!((&*job.schedule, run.result, run.attempt), ("every 366d in UTC", RunResult::Succeeded, 1));
+        }
+        if self.has_history_and_pause {
+            let job = client.job("yearly");
+            let runs = block_on(job.history()).unwrap().expect("the history is stored").runs;
+            assert_eq!(runs.iter().map(|run| run.result).collect::<Vec<_>>(), [RunResult::Succeeded]);
+            let pause = block_on(job.info()).unwrap().unwrap().paused.expect("the job is paused");
+            assert_eq!(pause.reason, "compat");
         }
         assert_eq!(listed, stored);
         for holder in locks.iter().flat_map(|lock| &lock.holders) {
@@ -94,6 +102,7 @@ impl Fixture {
 /// Call it before the store's clock is set ahead: a job refuses a clock that differs from the machine's.
 fn record_job(release: &str, url: &str) {
     tenure(release, url, &["run", "--every", "366d", "--tz", "UTC", "yearly", "--", "true"]);
+    tenure(release, url, &["jobs", "pause", "yearly", "--reason", "compat"]);
 }
 
 #[test]
@@ -101,7 +110,7 @@ fn the_redis_keys_of_each_release_open() {
     let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
                    (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
     let mut clock = Clock::new();
-    for release in [FIRST, SECOND, LATEST] {
+    for release in [FIRST, SECOND, THIRD, LATEST] {
         let fixture = Fixture::read(release, "redis");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
         // A fence is the time of its grant.
@@ -130,7 +139,7 @@ fn record_redis(release: &'static str) {
 
 #[test]
 fn the_sqlite_file_of_each_release_opens() {
-    for release in [FIRST, SECOND, LATEST] {
+    for release in [FIRST, SECOND, THIRD, LATEST] {
         let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
         for (offset, row) in fixture.pairs() {
             bytes.resize(offset.parse().unwrap(), 0);
@@ -164,7 +173,7 @@ fn sqlite(folder: &Path) -> (PathBuf, String) {
 #[test]
 fn the_postgres_tables_of_each_release_open_with_and_without_a_migration() {
     let server = Postgres::start_fast();
-    for (release, migrates) in [(SECOND, false), (SECOND, true), (LATEST, false), (LATEST, true)] {
+    for (release, migrates) in [SECOND, THIRD, LATEST].into_iter().flat_map(|one| [(one, false), (one, true)]) {
         let fixture = Fixture::read(release, "postgres");
         server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
         server.psql(&fixture.rows.join("\n"));
@@ -194,7 +203,7 @@ fn record_postgres(release: &'static str) {
 
 #[test]
 fn the_etcd_keys_of_each_release_open() {
-    for release in [SECOND, LATEST] {
+    for release in [SECOND, THIRD, LATEST] {
         let (fixture, server) = (Fixture::read(release, "etcd"), Etcd::start());
         let mut client = etcd(&server);
         for (key, value) in fixture.pairs() {

@@ -13,7 +13,8 @@ mod worker;
 
 pub(crate) const FIRST: &str = "2261b23";
 pub(crate) const SECOND: &str = "b513435";
-pub(crate) const LATEST: &str = "5b34e3f";
+pub(crate) const THIRD: &str = "5b34e3f";
+pub(crate) const LATEST: &str = "982d7cc";
 pub(crate) const TODAY: &str = "today";
 
 fn program(release: &str, name: &str) -> Command {
