@@ -12,10 +12,14 @@ use std::time::Duration;
 use tracing::{Instrument, Span};
 
 use crate::acquire::ClientCore;
+use crate::base::env::NEVER;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::base::loss::Loss;
-use crate::hold::hold::{Granted, Hold, NEVER, Terms};
+use crate::hold::hold::Hold;
+use crate::hold::holds::releasing;
+use crate::hold::state::Granted;
+use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Owner, Reply, RequestId, Role};
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
@@ -91,14 +95,14 @@ impl HeldLock {
         let client = &self.client;
         self.stage = Stage::Released;
         if !client.sharing.leave(self.owner.as_ref(), &self.hold) {
-            self.lost = client.renewals.loss(&self.hold);
+            self.lost = client.holds.loss(&self.hold);
             self.report(true);
             return None;
         }
-        if self.task.is_some_and(|task| client.queue.release(&client.renewals, task, &self.hold)) {
+        if self.task.is_some_and(|task| client.queue.release(&client.holds, task, &self.hold)) {
             return None;
         }
-        match client.renewals.end(&self.hold) {
+        match client.holds.finish(&self.hold) {
             Ok(span) => self.span = span,
             Err(loss) => self.lost = Some(loss),
         }
@@ -106,7 +110,7 @@ impl HeldLock {
             return None;
         }
         self.stage = Stage::Ended;
-        Some(self.hold.release_op())
+        Some(Op::Release(self.hold.release_op()))
     }
 
     /// What the store's reply to the release means.
@@ -141,7 +145,7 @@ impl HeldLock {
     fn report(&self, was_ours: bool) {
         if self.lost.is_none() {
             let event = EventKind::Released { held: self.held_for(), was_ours };
-            self.client.renewals.report(&self.hold.shared, &self.span, event);
+            self.client.holds.report(&self.hold.shared, &self.span, event);
         }
     }
 
@@ -161,7 +165,7 @@ impl Drop for HeldLock {
         // One that ended by `max_hold` is being released already.
         if self.stage == Stage::Ended && self.lost != Some(Loss::MaxHold) {
             let held = self.lost.is_none().then(|| self.held_for());
-            self.client.renewals.release_hold(&self.hold, held, self.span.clone());
+            releasing::release_hold(&self.client.holds, &self.hold, held, self.span.clone());
         }
     }
 }

@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | an owner or a crowd of readers shares a hold | `sharing.rs` |
 //! | an owner must not wait in the local queue | `Acquisition::ask_early` |
-//! | the process keeps a released lock (`keep_for`) | `hold/renewal_task/keeping.rs` |
+//! | the process keeps a released lock (`keep_for`) | `hold/holds/passing.rs` |
 //! | other libraries need to find the lock free | `local_queue/pause.rs` |
 //! | the store fails | `outage.rs` |
 //! | a request could overtake a release of the same client | `own_releases.rs` |
@@ -20,7 +20,6 @@
 //! | the client is closed; the release of a lease got no reply | `closing.rs`, `unanswered.rs` |
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::acquire::closing::Closing;
@@ -29,7 +28,7 @@ use crate::acquire::request_limit::RequestLimit;
 use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::hold::renewal_task::RenewalTask;
+use crate::hold::holds::{Holds, passing, releasing};
 use crate::store::ClientStore;
 
 mod closing;
@@ -53,7 +52,7 @@ const LAST_EVENTS: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct ClientCore {
     pub(crate) store: Arc<ClientStore>,
-    pub(crate) renewals: Arc<RenewalTask>,
+    pub(crate) holds: Arc<Holds>,
     pub(crate) queue: Arc<LocalQueue>,
     pub(crate) sharing: Sharing,
     request_limit: RequestLimit,
@@ -64,10 +63,10 @@ pub(crate) struct ClientCore {
 impl ClientCore {
     pub(crate) fn new(store: ClientStore) -> Self {
         let (store, queue) = (Arc::new(store), Arc::<LocalQueue>::default());
-        let renewals = RenewalTask::new(store.clone(), queue.clone());
+        let holds = Holds::new(store.clone(), queue.clone());
         Self {
             store,
-            renewals,
+            holds,
             queue,
             sharing: Sharing::default(),
             request_limit: RequestLimit::default(),
@@ -80,7 +79,7 @@ impl ClientCore {
     ///
     /// [`ErrorKind::Closed`] after [`close`](Self::close).
     pub(crate) fn check_open(&self) -> Result<()> {
-        match self.renewals.is_closed.load(Ordering::Acquire) {
+        match self.holds.is_closed() {
             false => Ok(()),
             true => Err(Error::new(ErrorKind::Closed, "this client was closed: open another")),
         }
@@ -96,11 +95,11 @@ impl ClientCore {
 
     /// Acquires nothing more from now on, and waits for all that the end of the process would cut off.
     pub(crate) async fn close(&self) {
-        self.renewals.is_closed.store(true, Ordering::Release);
+        self.holds.close();
         self.closing.begun.notify_waiters();
-        self.renewals.release_kept();
+        passing::release_kept(&self.holds);
         self.closing.until_finished(&self.store.env).await;
-        self.renewals.all_released().await;
+        releasing::all_released(&self.holds).await;
         self.store.inner.flush().await;
         self.store.env.timeout(LAST_EVENTS, self.store.telemetry.until_events_are_handled()).await;
     }
@@ -108,7 +107,7 @@ impl ClientCore {
 
 impl Drop for ClientCore {
     fn drop(&mut self) {
-        self.renewals.release_kept();
-        self.renewals.finish();
+        passing::release_kept(&self.holds);
+        self.holds.client_is_gone();
     }
 }

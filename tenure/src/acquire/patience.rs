@@ -4,29 +4,28 @@ use std::time::Duration;
 
 use crate::acquire::outage::Outage;
 use crate::acquire::request::{Delays, Request};
-use crate::base::env::Moment;
+use crate::base::env::{Moment, NEVER};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
-use crate::hold::hold::NEVER;
 
 /// The limits of one wait: a timeout, the length of an outage, and the user's policy for retries.
 pub(crate) struct Patience {
-    pub(crate) give_up: Moment,
+    pub(crate) give_up_at: Moment,
     longest_outage: Option<Duration>,
     delays: Option<Delays>,
     retry_at: Moment,
 }
 
 impl Patience {
-    pub(crate) fn new(request: &Request, give_up: Moment, longest_outage: Option<Duration>) -> Self {
+    pub(crate) fn new(request: &Request, give_up_at: Moment, longest_outage: Option<Duration>) -> Self {
         let delays = request.retries.as_ref().map(|retries| retries.0());
-        Self { give_up, longest_outage, delays, retry_at: Moment::default() }
+        Self { give_up_at, longest_outage, delays, retry_at: Moment::default() }
     }
 
     /// Whether the time has passed, or the store has failed for too long.
     pub(crate) fn is_over(&self, outage: &Outage, now: Moment) -> bool {
         let lasted = outage.lasted(now).map_or(Duration::ZERO, |(lasted, _)| lasted);
-        now >= self.give_up || self.longest_outage.is_some_and(|longest| lasted >= longest)
+        now >= self.give_up_at || self.longest_outage.is_some_and(|longest| lasted >= longest)
     }
 
     /// When the user's policy asks again: [`NEVER`] without a policy, and `None` if its retries are used up.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
-use crate::hold::hold::{Renewal, Terms};
+use crate::hold::terms::{Renewal, Terms};
 use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 
 /// The request of one lock. It is built once. Each acquisition sends it with an id, which no other acquisition

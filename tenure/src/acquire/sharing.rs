@@ -113,7 +113,7 @@ impl Entry {
     /// If others are queued in the store, only readers that waited for this grant may share it.
     fn admits_reader(&self, begun: Moment, now: Moment) -> bool {
         let is_open = now - self.hold.since < OPEN_TO_READERS.min(self.request.terms.ttl / 20);
-        is_open && (begun < self.hold.since || !self.hold.shared.lock_state().is_wanted)
+        is_open && (begun < self.hold.since || !self.hold.shared.is_wanted())
     }
 }
 

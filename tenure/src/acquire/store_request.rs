@@ -27,13 +27,13 @@ use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
 use crate::acquire::request_limit::RequestLimit;
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, Moment};
+use crate::base::env::{self, Moment, NEVER};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
-use crate::hold::hold::{ClockReading, Granted, NEVER};
-use crate::hold::renewal_task::RenewalTask;
-use crate::hold::renewal_task::pending_release::PendingRelease;
-use crate::record::{Outcome, Reply, RequestId};
+use crate::hold::holds::Holds;
+use crate::hold::holds::releasing::{self, PendingRelease};
+use crate::hold::state::{ClockReading, Granted};
+use crate::record::{Outcome, Release, Reply, RequestId};
 use crate::store::Watch;
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
@@ -42,7 +42,7 @@ const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_mil
 const FAR_BACK: u32 = 16;
 
 pub(crate) struct StoreRequest {
-    renewals: Arc<RenewalTask>,
+    holds: Arc<Holds>,
     pub(crate) request: Arc<Request>,
     id: RequestId,
     state: State,
@@ -95,10 +95,10 @@ pub(crate) enum Answer {
 }
 
 impl StoreRequest {
-    pub(crate) fn new(renewals: Arc<RenewalTask>, request: Arc<Request>, now: Moment, span: Span) -> Self {
+    pub(crate) fn new(holds: Arc<Holds>, request: Arc<Request>, now: Moment, span: Span) -> Self {
         Self {
-            id: RequestId::new(renewals.store.env.bits()),
-            renewals,
+            id: RequestId::new(holds.store.env.bits()),
+            holds,
             request,
             state: State::Due,
             begun: now,
@@ -112,7 +112,7 @@ impl StoreRequest {
         }
     }
 
-    /// Asks the store, unless an operation is under way already, and waits for the answer until `give_up`.
+    /// Asks the store, unless an operation is under way already, and waits for the answer until `give_up_at`.
     ///
     /// # Errors
     ///
@@ -121,14 +121,14 @@ impl StoreRequest {
     /// # Cancel safety
     ///
     /// An operation that was sent stays under way.
-    pub(crate) async fn ask(&mut self, limit: &RequestLimit, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
-        let env = self.renewals.store.env.clone();
+    pub(crate) async fn ask(&mut self, limit: &RequestLimit, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
+        let env = self.holds.store.env.clone();
         tokio::select! {
             biased;
             answer = self.send_and_receive(limit, if_busy) => return answer,
-            () = env.sleep_until(give_up), if give_up < NEVER => {}
+            () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
-        let overdue = self.is_sent().then(|| self.renewals.store.overdue(self.sent));
+        let overdue = self.is_sent().then(|| self.holds.store.overdue(self.sent));
         Ok(overdue.flatten().map_or(Answer::TimedOut, Answer::Failed))
     }
 
@@ -138,7 +138,7 @@ impl StoreRequest {
                 let (queue_ttl, reply) = (*queue_ttl, reply.await);
                 return self.answer(queue_ttl, reply);
             }
-            let (store, request) = (self.renewals.store.clone(), self.request.clone());
+            let (store, request) = (self.holds.store.clone(), self.request.clone());
             let slot = limit.slot(store.inner.node_of(request.key()), &store.env).await;
             self.sent = store.env.now();
             let mut queue_ttl = Duration::ZERO;
@@ -150,7 +150,7 @@ impl StoreRequest {
             let op = request.op(self.id, queue_ttl);
             // A new request must not overtake this client's releases of the lock. A queued one has its position
             // already.
-            let releases = if self.is_queued() { None } else { self.renewals.releasing.answered(request.key()) };
+            let releases = if self.is_queued() { None } else { self.holds.first_attempts.answered(request.key()) };
             let reply: BoxFuture<'_, _> = match releases {
                 None => Box::pin(async move {
                     let _slot = slot;
@@ -175,7 +175,7 @@ impl StoreRequest {
             self.was_notified = tokio::select! {
                 biased;
                 _ = notifications.next() => true,
-                () = self.renewals.store.env.sleep_until(latest.min(*until)) => false,
+                () = self.holds.store.env.sleep_until(latest.min(*until)) => false,
             };
         }
         if self.rests_until().is_some() {
@@ -210,7 +210,7 @@ impl StoreRequest {
     }
 
     fn answer(&mut self, queue_ttl: Duration, reply: Result<Reply>) -> Result<Answer> {
-        let (now, key) = (self.renewals.store.env.now(), self.request.key());
+        let (now, key) = (self.holds.store.env.now(), self.request.key());
         self.state = State::Over;
         let reply = match reply {
             Err(error) if error.is_transient() => return Ok(self.failed(error, now)),
@@ -252,7 +252,7 @@ impl StoreRequest {
 
     fn failed(&mut self, error: Error, now: Moment) -> Answer {
         self.is_ambiguous |= error.is_ambiguous();
-        self.state = State::Resting { until: now + self.backoff.failed(&self.renewals.store.env) };
+        self.state = State::Resting { until: now + self.backoff.failed(&self.holds.store.env) };
         Answer::Failed(error)
     }
 
@@ -275,7 +275,7 @@ impl StoreRequest {
     fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
         let poll = ((self.sent - self.begun) / 8).clamp(POLL.0, POLL.1);
-        match (self.renewals.store.inner.capabilities().notifications, ahead) {
+        match (self.holds.store.inner.capabilities().notifications, ahead) {
             (false, _) => refresh.min(poll * (1 + ahead / FAR_BACK)),
             (true, 0) => refresh.min(retry_in + Duration::from_millis(1)),
             (true, ..FAR_BACK) => refresh,
@@ -299,19 +299,21 @@ impl Drop for StoreRequest {
         self.state = State::Over;
         self.notifications = None;
         let Request { terms, queue_ttl, .. } = &*self.request;
-        let (now, longest) = (self.renewals.store.env.now(), terms.ttl.max(*queue_ttl));
-        self.renewals.release(PendingRelease {
-            terms: terms.clone(),
-            id: self.id,
-            fence: Fence::NONE,
-            tombstone: if may_reach_store { longest } else { Duration::ZERO },
-            expires: now + if may_reach_store { longest } else { self.queue_ttl() },
-            give_up: now + longest + terms.op_timeout,
-            held: None,
-            after: self.span.clone(),
-            backoff: Backoff::default(),
-            first_attempt: None,
-        });
+        let (now, longest) = (self.holds.store.env.now(), terms.ttl.max(*queue_ttl));
+        let tombstone = if may_reach_store { longest } else { Duration::ZERO };
+        releasing::release(
+            &self.holds,
+            PendingRelease {
+                terms: terms.clone(),
+                op: Release { id: self.id, tombstone, fence: 0 },
+                expires: now + if may_reach_store { longest } else { self.queue_ttl() },
+                retry_until: now + longest + terms.op_timeout,
+                held: None,
+                after: self.span.clone(),
+                backoff: Backoff::default(),
+                first_attempt: None,
+            },
+        );
     }
 }
 

@@ -21,24 +21,25 @@ use crate::acquire::patience::{Patience, gave_up};
 use crate::acquire::report::Report;
 use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
-use crate::base::env::Moment;
+use crate::base::env::{Moment, NEVER};
 use crate::base::error::{Error, Result};
-use crate::hold::hold::{Granted, Hold, NEVER};
+use crate::hold::hold::Hold;
+use crate::hold::state::Granted;
 
 /// How long another process may take to release a lock that it only keeps.
 const KEPT_PAUSE: Duration = Duration::from_millis(2);
 
-/// Waits until the lock is granted, at the latest until `give_up`, and through no longer outage than `longest_outage`.
+/// Waits until the lock is granted, at the latest until `give_up_at`, and through no longer outage than `longest_outage`.
 pub(crate) async fn wait(
     client: &Arc<ClientCore>,
     request: &Arc<Request>,
-    give_up: Moment,
+    give_up_at: Moment,
     longest_outage: Option<Duration>,
 ) -> Result<HeldLock> {
     client.check_open()?;
     let mut acquisition = Acquisition::new(client, request);
     let span = acquisition.report.span();
-    let held = acquisition.wait(give_up, longest_outage).instrument(span).await;
+    let held = acquisition.wait(give_up_at, longest_outage).instrument(span).await;
     held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))
 }
 
@@ -64,7 +65,7 @@ struct Acquisition<'a> {
     /// Its position in the local queue, if it uses that.
     position: Option<Position>,
     /// Its request to the store, once it has one.
-    asking: Option<Box<StoreRequest>>,
+    store_request: Option<Box<StoreRequest>>,
     /// The store has answered that the lock is busy.
     was_busy: bool,
     outage: Outage,
@@ -74,18 +75,27 @@ struct Acquisition<'a> {
 impl<'a> Acquisition<'a> {
     fn new(client: &'a Arc<ClientCore>, request: &'a Arc<Request>) -> Self {
         let (report, outage) = (Report::begin(&client.store, request), Outage::default());
-        Self { client, request, now: report.begun, position: None, asking: None, was_busy: false, outage, report }
+        Self {
+            client,
+            request,
+            now: report.begun,
+            position: None,
+            store_request: None,
+            was_busy: false,
+            outage,
+            report,
+        }
     }
 
     /// The steps that a free lock does not need are in boxes, because `malloc` is slower for futures of more than a
     /// kilobyte.
-    async fn wait(&mut self, give_up: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
+    async fn wait(&mut self, give_up_at: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
         // 1. An owner that holds the lock already shares its hold, and so does a crowd of readers.
         if let Some(held) = self.share()? {
             return Ok(held);
         }
         // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
-        let mut patience = Patience::new(self.request, give_up, longest_outage);
+        let mut patience = Patience::new(self.request, give_up_at, longest_outage);
         self.position = self.request.local_queue.then(|| self.client.queue.join(self.request, self.now));
         let may_ask = self.asks_from().is_some_and(|from| from <= self.now);
         if !may_ask && let Some(held) = Box::pin(self.wait_in_process(&mut patience)).await? {
@@ -95,8 +105,8 @@ impl<'a> Acquisition<'a> {
         loop {
             self.client.check_open()?;
             // An inherited request may have been sent a moment ago.
-            if self.asking().rests_until().is_none() {
-                match self.ask(IfBusy::Queue, give_up).await? {
+            if self.ensure_store_request().rests_until().is_none() {
+                match self.ask(IfBusy::Queue, give_up_at).await? {
                     Answer::Granted(granted) => return Ok(self.begin_hold(granted)),
                     Answer::Busy { ahead } => self.report.waiting(ahead),
                     Answer::Failed(_) | Answer::TimedOut => {}
@@ -149,13 +159,13 @@ impl<'a> Acquisition<'a> {
         while self.asks_from().is_none() {
             let retry_at = patience.next_retry(self.now);
             if early_at <= self.now || retry_at.is_none() {
-                if let Some(held) = self.ask_early(patience.give_up, retry_at.is_some()).await? {
+                if let Some(held) = self.ask_early(patience.give_up_at, retry_at.is_some()).await? {
                     return Ok(Some(held));
                 }
                 early_at = self.now + self.request.queue_ttl.max(self.now - self.report.begun);
             }
-            let retry_at = retry_at.ok_or_else(|| self.give_up())?;
-            if let Some(hold) = self.wait_for_front(retry_at.min(early_at).min(patience.give_up)).await {
+            let retry_at = retry_at.ok_or_else(|| self.final_error())?;
+            if let Some(hold) = self.wait_for_front(retry_at.min(early_at).min(patience.give_up_at)).await {
                 return Ok(Some(self.take(hold).await));
             }
             self.client.check_open()?;
@@ -167,7 +177,8 @@ impl<'a> Acquisition<'a> {
         }
         // The process may be leaving the lock free for other libraries. A task that cannot wait for so long asks at
         // once.
-        if let Some(from) = self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < patience.give_up)
+        if let Some(from) =
+            self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < patience.give_up_at)
         {
             self.client.store.env.sleep_until(from).await;
             self.now = self.client.store.env.now();
@@ -183,7 +194,7 @@ impl<'a> Acquisition<'a> {
         }
         let next = tokio::select! {
             biased;
-            next = client.queue.next(&client.renewals, request, position) => next,
+            next = client.queue.next(&client.holds, request, position) => next,
             () = client.store.env.sleep_until(latest.min(self.now + request.queue_ttl)) => None,
             () = client.closed() => None,
         };
@@ -191,7 +202,7 @@ impl<'a> Acquisition<'a> {
         match next {
             Some(Next::Take(hold)) => return Some(hold),
             Some(Next::Ask(Some(inherited))) => {
-                self.asking.insert(inherited).adopt(request.clone(), self.report.span())
+                self.store_request.insert(inherited).adopt(request.clone(), self.report.span())
             }
             Some(Next::Ask(None)) => {}
             None => client.queue.expire(request.key(), self.now),
@@ -203,24 +214,25 @@ impl<'a> Acquisition<'a> {
     async fn take(&mut self, hold: Hold) -> HeldLock {
         let held = self.acquired(hold, false);
         // The store's later grants must have later fences, so its clock has to pass this one.
-        let ready_at = held.hold.shared.lock_state().fence_is_passed_at();
+        let ready_at = held.hold.shared.fence_is_passed_at();
         self.client.store.env.sleep_until(ready_at).await;
         held
     }
 
     fn leave_local_queue(&mut self) {
         if let Some(position) = self.position.take() {
-            let mut unused = self.asking.take_if(|asking| asking.is_open());
-            self.client.queue.leave(&self.client.renewals, self.request.key(), position, &mut unused);
+            let mut unused = self.store_request.take_if(|request| request.is_open());
+            self.client.queue.leave(&self.client.holds, self.request.key(), position, &mut unused);
         }
     }
 
     // -- 3. at the store -------------------------------------------------------------------------------------------------
 
-    fn asking(&mut self) -> &mut StoreRequest {
-        let Self { client, request, now, report, asking, .. } = self;
-        asking.get_or_insert_with(|| {
-            StoreRequest::new(client.renewals.clone(), Arc::clone(request), *now, report.span()).into()
+    /// The task's request to the store. This creates one if the task has none yet.
+    fn ensure_store_request(&mut self) -> &mut StoreRequest {
+        let Self { client, request, now, report, store_request, .. } = self;
+        store_request.get_or_insert_with(|| {
+            StoreRequest::new(client.holds.clone(), Arc::clone(request), *now, report.span()).into()
         })
     }
 
@@ -229,9 +241,9 @@ impl<'a> Acquisition<'a> {
     /// # Errors
     ///
     /// Those after which asking again cannot help.
-    async fn ask(&mut self, if_busy: IfBusy, give_up: Moment) -> Result<Answer> {
-        let (client, give_up) = (self.client, give_up.max(self.now + Duration::from_millis(1)));
-        let answer = self.asking().ask(&client.request_limit, if_busy, give_up).await?;
+    async fn ask(&mut self, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
+        let (client, give_up_at) = (self.client, give_up_at.max(self.now + Duration::from_millis(1)));
+        let answer = self.ensure_store_request().ask(&client.request_limit, if_busy, give_up_at).await?;
         self.now = client.store.env.now();
         self.was_busy |= matches!(answer, Answer::Busy { .. });
         self.track_outage(&answer);
@@ -245,15 +257,15 @@ impl<'a> Acquisition<'a> {
     /// When the wait is over.
     async fn rest(&mut self, patience: &mut Patience) -> Result<()> {
         let (client, env) = (self.client, &self.client.store.env);
-        if let (Some(position), Some(asking)) = (&self.position, &self.asking) {
-            client.queue.not_granted(position, asking, asking.rests_until().unwrap_or(self.now), &self.outage);
+        if let (Some(position), Some(asked)) = (&self.position, &self.store_request) {
+            client.queue.not_granted(position, asked, asked.rests_until().unwrap_or(self.now), &self.outage);
         }
         self.check(patience)?;
-        let retry_at = patience.next_retry(self.now).ok_or_else(|| self.give_up())?;
+        let retry_at = patience.next_retry(self.now).ok_or_else(|| self.final_error())?;
         tokio::select! {
             biased;
-            () = self.asking().rest(retry_at) => {}
-            () = env.sleep_until(patience.give_up), if patience.give_up < NEVER => {}
+            () = self.ensure_store_request().rest(retry_at) => {}
+            () = env.sleep_until(patience.give_up_at), if patience.give_up_at < NEVER => {}
             () = client.closed() => {}
         }
         self.now = env.now();
@@ -262,9 +274,9 @@ impl<'a> Acquisition<'a> {
 
     /// Begins the hold that the store has granted. The renewal task renews it from now on.
     fn begin_hold(&mut self, granted: Granted) -> HeldLock {
-        let hold = self.client.renewals.hold(self.request.terms.clone(), granted);
+        let hold = self.client.holds.begin(self.request.terms.clone(), granted);
         self.client.sharing.share(self.request, &hold);
-        let notified = self.asking().was_notified;
+        let notified = self.ensure_store_request().was_notified;
         self.acquired(hold, notified)
     }
 
@@ -274,17 +286,18 @@ impl<'a> Acquisition<'a> {
     fn acquired(&mut self, hold: Hold, notified: bool) -> HeldLock {
         self.report.acquired(&hold, notified, self.now);
         let task = self.position.take().and_then(|position| {
-            let mut unused = self.asking.take_if(|asking| asking.is_open());
+            let mut unused = self.store_request.take_if(|request| request.is_open());
             self.client.queue.granted(position, self.request, &hold, &mut unused, self.now)
         });
         HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task)
     }
 
     fn check(&self, patience: &Patience) -> Result<()> {
-        if patience.is_over(&self.outage, self.now) { Err(self.give_up()) } else { Ok(()) }
+        if patience.is_over(&self.outage, self.now) { Err(self.final_error()) } else { Ok(()) }
     }
 
-    fn give_up(&self) -> Error {
+    /// The error with which the task gives up.
+    fn final_error(&self) -> Error {
         let key = self.request.key();
         let is_behind_a_holder =
             self.position.as_ref().is_some_and(|position| self.client.queue.is_busy(key, position));
@@ -297,8 +310,8 @@ impl<'a> Acquisition<'a> {
     ///
     /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it. A
     /// task whose retries are used up asks once before it gives up.
-    async fn ask_early(&mut self, give_up: Moment, goes_on: bool) -> Result<Option<HeldLock>> {
-        match self.ask(IfBusy::Leave, give_up).await? {
+    async fn ask_early(&mut self, give_up_at: Moment, goes_on: bool) -> Result<Option<HeldLock>> {
+        match self.ask(IfBusy::Leave, give_up_at).await? {
             Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
             // The store would queue this request ahead of all others, as it does if the owner reads and now wants to
             // write. So the task does not wait in the local queue either.
@@ -311,7 +324,7 @@ impl<'a> Acquisition<'a> {
     /// `keep_for`: takes the hold that this process keeps, if there is one.
     async fn take_kept_hold(&mut self) -> Option<HeldLock> {
         let position = self.position.as_mut().filter(|position| position.is_offered_a_hold())?;
-        match Box::pin(self.client.queue.next(&self.client.renewals, self.request, position)).await? {
+        match Box::pin(self.client.queue.next(&self.client.holds, self.request, position)).await? {
             Next::Take(hold) => Some(self.take(hold).await),
             Next::Ask(_) => None,
         }
@@ -330,7 +343,7 @@ impl<'a> Acquisition<'a> {
             return;
         }
         self.outage.inherit(self.outage_of_the_front());
-        let sent = self.asking().sent;
+        let sent = self.ensure_store_request().sent;
         if let Answer::Failed(error) = answer
             && let Some(event) = self.outage.add(error, sent, self.now)
         {

@@ -277,6 +277,9 @@ pub type Micros = u64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(pub(crate) u64);
 
+/// A point in time that never comes.
+pub(crate) const NEVER: Moment = Moment(u64::MAX);
+
 impl Add<Duration> for Moment {
     type Output = Moment;
 

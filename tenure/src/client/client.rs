@@ -301,7 +301,7 @@ impl Client {
     /// ```
     pub fn health(&self) -> Vec<NodeHealth> {
         let store = &self.client.store;
-        let (holds, soonest) = self.client.renewals.census();
+        let (holds, soonest) = self.client.holds.census();
         let now = store.env.now();
         let soonest = soonest.map(|deadline| deadline - now);
         let mut nodes = store.inner.nodes();

@@ -14,8 +14,8 @@ use crate::acquire::held_lock::HeldLock;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::loss::Loss;
-use crate::hold::hold::{End, HoldState};
-use crate::hold::renewal_task::renewal::Attempt;
+use crate::hold::hold::HoldState;
+use crate::hold::holds::renewing;
 use crate::record::{Owner, RequestId};
 use crate::store::ClientStore;
 use tenure_fence::Fence;
@@ -144,15 +144,13 @@ impl Guard {
     ///
     /// Nothing is lost when the future is dropped. It may outlive the guard.
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + use<> {
-        self.held.client.renewals.lost(&self.held.hold)
+        self.held.client.holds.lost(&self.held.hold)
     }
 
     /// Who [broke](crate::Client::break_lock) the lock: host, process id and purpose. `None` if the hold was not lost in that way, or
     /// the notification got lost. Anybody who can write to the store may have written it.
     pub fn broken_by(&self) -> Option<String> {
-        let state = self.held.hold.shared.lock_state();
-        let is_gone = state.end == Some(End::Lost(Loss::Gone));
-        state.broken_by.as_deref().filter(|_| is_gone).map(str::to_owned)
+        self.held.hold.shared.broken_by()
     }
 
     /// Runs `work` while the hold is certain. The work runs in the hold's [span](Self::span) if it is called from where the lock was
@@ -201,17 +199,12 @@ impl Guard {
     ///
     /// A renewal that was sent may still be carried out.
     pub async fn refresh(&self) -> Result<()> {
-        let (shared, store) = (&self.held.hold.shared, self.store());
         self.check()?;
         if self.held.is_unlocked() {
             return Ok(());
         }
-        let attempt = Attempt::new(shared, store.env.now());
-        let reply = store.apply(self.key(), &attempt.op(shared), shared.terms.op_timeout).await;
-        let failure = reply.as_ref().err().cloned();
-        self.held.client.renewals.renewed(shared, attempt, reply);
-        self.check()?;
-        failure.map_or(Ok(()), Err)
+        let answered = renewing::refresh(&self.held.client.holds, &self.held.hold.shared).await;
+        self.check().and(answered)
     }
 
     /// Makes sure, inside your own transaction on Postgres, that nobody else gets the lock before the transaction has ended. So it
@@ -253,7 +246,7 @@ impl Guard {
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         // The next task of this process must not get the hold without the store, which knows of the transaction.
-        if !self.held.hold.begin_commit() {
+        if !self.held.client.holds.begin_commit(&self.held.hold) {
             return Err(self.held.lost_error(self.held.hold.loss()));
         }
         crate::store::verify_transaction(transaction, self.key(), self.id()).await

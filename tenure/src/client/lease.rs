@@ -25,7 +25,8 @@ use crate::base::key::Key;
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
 pub(crate) use crate::client::ticket::Ticket;
-use crate::hold::hold::{ClockReading, Granted, Renewal, TTL, Terms};
+use crate::hold::state::{ClockReading, Granted};
+use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Reply, Role};
 use crate::telemetry::event::EventKind;
 
@@ -90,10 +91,7 @@ impl Lease {
             store.env.timeout(spare.min(*op_timeout), hand_over).await;
         }
         let hold = held.into_hold();
-        let (deadline, store_clock) = {
-            let state = hold.shared.lock_state();
-            (state.deadline, state.store_clock)
-        };
+        let (deadline, store_clock) = (hold.shared.deadline(), hold.shared.store_clock());
         let ticket = Ticket {
             store: store.kind.to_owned(),
             key: key.clone(),
@@ -202,7 +200,7 @@ impl Lease {
         let terms = Terms { key, permits, ttl, max_hold, renewal, op_timeout, keep_for };
         let (now, is_wanted) = (client.store.env.now(), false);
         let granted = Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted };
-        let hold = client.renewals.hold(terms.into(), granted);
+        let hold = client.holds.begin(terms.into(), granted);
         Guard::new(HeldLock::new(client, Some(owner), hold, None))
     }
 

@@ -16,7 +16,7 @@ use crate::acquire::held_lock::HeldLock;
 use crate::acquire::outage::LONG_OUTAGE;
 use crate::acquire::request::Request;
 use crate::acquire::wait;
-use crate::base::env::Moment;
+use crate::base::env::{Moment, NEVER};
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
 use crate::base::error::Result;
@@ -26,7 +26,7 @@ use crate::client::info::{LockInfo, Meta};
 use crate::client::lease::Lease;
 use crate::client::lock::options::{Options, invalid, option_setters, within};
 use crate::client::wait::Wait;
-use crate::hold::hold::{NEVER, Renewal, TTL, Terms};
+use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Owner, Permits, RequestId};
 
 /// How many requests an owner may have at once by default.
@@ -116,19 +116,19 @@ impl Lock {
 
     pub(crate) async fn acquire(&self, timeout: Option<Duration>) -> Result<Guard> {
         let env = &self.client.store.env;
-        let give_up = timeout.map_or(NEVER, |timeout| env.now() + timeout);
-        let error = match self.wait(give_up).await {
+        let give_up_at = timeout.map_or(NEVER, |timeout| env.now() + timeout);
+        let error = match self.wait(give_up_at).await {
             Ok(held) => return Ok(Guard::new(held)),
             Err(error) => error,
         };
-        let left = timeout.map(|_| give_up - env.now());
+        let left = timeout.map(|_| give_up_at - env.now());
         fall_back(self, &error, left).await?.ok_or(error)
     }
 
     /// Waits for the lock without asking the fallback handler.
-    pub(crate) fn wait(&self, give_up: Moment) -> impl Future<Output = Result<HeldLock>> {
+    pub(crate) fn wait(&self, give_up_at: Moment) -> impl Future<Output = Result<HeldLock>> {
         let longest_outage = self.fallback.as_ref().map(|_| self.request.terms.ttl.max(LONG_OUTAGE));
-        wait::wait(&self.client, &self.request, give_up, longest_outage)
+        wait::wait(&self.client, &self.request, give_up_at, longest_outage)
     }
 
     /// Tries once without asking the fallback handler.
@@ -201,7 +201,7 @@ impl Lock {
         if let Some(is_held) = self.client.queue.is_held(self.request.key(), now) {
             return Ok(is_held);
         }
-        if let Some(releases) = self.client.renewals.releasing.answered(self.request.key()) {
+        if let Some(releases) = self.client.holds.first_attempts.answered(self.request.key()) {
             self.client.store.env.timeout(self.request.terms.op_timeout, releases).await;
         }
         Ok(self.info().await?.is_locked())

@@ -84,17 +84,17 @@ impl Client {
 pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: Option<Duration>) -> Result<Guards> {
     check(client, locks)?;
     let env = &client.store.env;
-    let give_up = timeout.map(|timeout| env.now() + timeout);
+    let give_up_at = timeout.map(|timeout| env.now() + timeout);
     let mut wanted: Vec<(usize, &Lock)> = locks.iter().enumerate().collect();
     wanted.sort_by(|(_, a), (_, b)| a.name().cmp(b.name()));
     let mut held = Vec::new();
     while let Some((place, lock)) = wanted.get(held.len()) {
-        let guard = lock.acquire(give_up.map(|give_up| give_up - env.now())).await?;
+        let guard = lock.acquire(give_up_at.map(|give_up_at| give_up_at - env.now())).await?;
         held.push((place, guard));
         // Take again what was lost during the wait. If such a lock is busy, release all that come after it before waiting for it.
         // Two clients that take their locks in different orders could wait for each other for ever.
         while let Some(lost) = held.iter().position(|(_, guard)| !guard.is_held()) {
-            let left = give_up.map_or(Duration::MAX, |give_up| give_up - env.now());
+            let left = give_up_at.map_or(Duration::MAX, |give_up_at| give_up_at - env.now());
             match env.timeout(left, wanted[lost].1.try_once()).await {
                 Some(Ok(Some(again))) => held[lost].1 = Guard::new(again),
                 _ => held.truncate(lost),

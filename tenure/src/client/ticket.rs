@@ -10,7 +10,7 @@ use crate::base::duration::within;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::info::time;
-use crate::hold::hold::TTL;
+use crate::hold::terms::TTL;
 use crate::record::{Micros, Owner, Permits, RequestId};
 
 /// The ticket of a [`Lease`](crate::Lease). Anybody who has it can refresh and release the lease, so **keep it secret.**

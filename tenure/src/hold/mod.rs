@@ -1,15 +1,17 @@
-//! What keeps a lock held: its deadline, its renewals, and releases in the background.
+//! A *hold* is a granted lock until it ends. This layer keeps it held, and ends it.
 //!
 //! | file | |
 //! | --- | --- |
-//! | `hold.rs` | the states of one hold, and the words for them; begin here |
-//! | `renewal_task.rs`, `renewal_task/schedule.rs` | the background task, and its timetable |
-//! | `renewal_task/renewal.rs` | one renewal, and what follows if it fails |
-//! | `renewal_task/pending_release.rs`, `releasing.rs` | releases in the background |
-//! | `renewal_task/passing.rs`, `keeping.rs` | a hold between two tasks of this process |
+//! | `state.rs` | decides what each event means for one hold, and has the diagram; begin here |
+//! | `terms.rs`, `hold.rs` | a hold's options; the hold as a task sees it, which only reads |
+//! | `holds.rs` | owns the holds of a client: it passes each event to its hold, and carries the decision out |
+//! | `holds/renewing.rs`, `releasing.rs`, `passing.rs` | renewing a hold, releasing it, and passing it on within this process |
+//! | `holds/task.rs`, `schedule.rs` | the renewal task, which sends what is due, and its timetable |
 //!
 //! It uses `base`, `record`, `telemetry` and `store`.
 
 #[allow(clippy::module_inception)]
 pub(crate) mod hold;
-pub(crate) mod renewal_task;
+pub(crate) mod holds;
+pub(crate) mod state;
+pub(crate) mod terms;

@@ -315,14 +315,14 @@ impl Job {
         let (env, now) = (plan.env(), time(plan.env().wall()));
         let patience = self.timeout.unwrap_or(plan.schedule.period_at(now)?);
         let mut slot = Slot::of_caller(&plan, now, now, patience).await?;
-        let give_up = env.now() + patience;
+        let give_up_at = env.now() + patience;
         if let Some(skipped) = slot.check(patience, |message| tracing::warn!("{message}")).await? {
             return Ok(Outcome::Skipped(skipped.skip));
         }
         // A free lock is taken even if no time is left.
         let guard = match lock.try_lock().await {
             Ok(Some(guard)) => guard,
-            _ => lock.lock().timeout(give_up - env.now()).await?,
+            _ => lock.lock().timeout(give_up_at - env.now()).await?,
         };
         let _run = self.client.client.closing.wait_for(self.ttl);
         slot.catch_up(time(env.wall()))?;

@@ -67,10 +67,10 @@ where
     F: Future<Output = Result<T>>,
 {
     let (env, mut backoff) = (&client.client.store.env, Backoff::default());
-    let give_up = env.now() + patience;
+    let give_up_at = env.now() + patience;
     loop {
         match ask().await {
-            Err(error) if error.is_transient() && env.now() < give_up => env.sleep(backoff.failed(env)).await,
+            Err(error) if error.is_transient() && env.now() < give_up_at => env.sleep(backoff.failed(env)).await,
             answer => return answer,
         }
     }

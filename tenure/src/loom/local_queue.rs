@@ -17,8 +17,9 @@ use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
 use crate::base::loss::Loss;
-use crate::hold::hold::{End, Hold};
-use crate::hold::renewal_task::renewal::Attempt;
+use crate::hold::hold::Hold;
+use crate::hold::holds::{passing, renewing};
+use crate::hold::state::{End, Event};
 use crate::record::{Outcome, Reply, Role};
 use crate::world::World;
 
@@ -39,7 +40,7 @@ impl Task {
     async fn turn(&mut self) -> Next {
         let (client, position) = (&self.client, self.position.as_mut().unwrap());
         while position.asks_from().is_none() {
-            if let Some(turn) = client.queue.next(&client.renewals, &self.request, position).await {
+            if let Some(turn) = client.queue.next(&client.holds, &self.request, position).await {
                 return turn;
             }
         }
@@ -57,7 +58,7 @@ impl Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        self.client.queue.leave(&self.client.renewals, self.request.key(), self.position.take().unwrap(), &mut None);
+        self.client.queue.leave(&self.client.holds, self.request.key(), self.position.take().unwrap(), &mut None);
     }
 }
 
@@ -115,7 +116,7 @@ fn model_a_hold_that_was_passed_on_is_accepted_or_released() {
         let (held, mut next) = (held(world), Task::join(world));
         let (client, shared) = (world.client().clone(), held.hold.shared.clone());
         drop(held);
-        let too_late = thread::spawn(move || client.renewals.decline(&shared.current()));
+        let too_late = thread::spawn(move || passing::decline(&client.holds, &shared.current()));
         let turn = block_on(next.turn());
         too_late.join().unwrap();
         match turn {
@@ -133,7 +134,7 @@ fn model_a_hold_whose_next_task_leaves_is_passed_on_or_released_once() {
         let (held, next, mut behind) = (held(world), Task::join(world), Task::join(world));
         let (client, shared) = (world.client().clone(), held.hold.shared.clone());
         drop(held);
-        let too_late = thread::spawn(move || client.renewals.decline(&shared.current()));
+        let too_late = thread::spawn(move || passing::decline(&client.holds, &shared.current()));
         drop(next);
         let turn = block_on(behind.turn());
         too_late.join().unwrap();
@@ -175,10 +176,10 @@ fn model_a_task_that_gets_a_lost_hold_learns_of_the_loss() {
     World::model(|world| {
         let (held, mut next) = (held(world), Task::join(world));
         let (client, shared) = (world.client().clone(), held.hold.shared.clone());
-        let attempt = Attempt::new(&shared, world.now());
+        let attempt = renewing::begin(&client.holds, &shared, true);
         let renewal = thread::spawn(move || {
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 1_000_000_001 };
-            client.renewals.renewed(&shared, attempt, Ok(reply));
+            renewing::answered(&client.holds, &shared, attempt, &Ok(reply));
         });
         let release = thread::spawn(move || drop(held));
         let turn = block_on(next.turn());
@@ -195,8 +196,8 @@ fn model_a_task_that_waits_for_a_loss_is_woken() {
     World::model(|world| {
         let held = held(world);
         let (client, shared) = (world.client().clone(), held.hold.shared.clone());
-        let losing = thread::spawn(move || client.renewals.lose(&shared));
-        assert_eq!(block_on(world.client().renewals.lost(&held.hold)), Loss::Gone);
+        let losing = thread::spawn(move || _ = client.holds.handle(&shared, Event::Gone));
+        assert_eq!(block_on(world.client().holds.lost(&held.hold)), Loss::Gone);
         losing.join().unwrap();
     });
 }

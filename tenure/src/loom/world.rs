@@ -9,7 +9,8 @@ use crate::base::env::{Env, Moment};
 use crate::base::sync::model;
 use crate::client::client::Client;
 use crate::client::lock::Lock;
-use crate::hold::hold::{ClockReading, Granted, Hold};
+use crate::hold::hold::Hold;
+use crate::hold::state::{ClockReading, Granted};
 use crate::record::RequestId;
 use crate::store::Memory;
 use tenure_fence::Fence;
@@ -51,10 +52,10 @@ impl World {
         let deadline = now + Duration::from_secs(29);
         let (id, fence) = (RequestId::new(1), Fence::new(10));
         let granted = Granted { id, fence, now, deadline, ambiguous: false, store_clock, is_wanted: false };
-        self.client().renewals.hold(request.terms.clone(), granted)
+        self.client().holds.begin(request.terms.clone(), granted)
     }
 
     pub(crate) fn pending_releases(&self) -> usize {
-        self.client().renewals.schedule().pending_releases
+        self.client().holds.schedule().pending_releases
     }
 }

@@ -16,7 +16,6 @@ mod queue;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError};
 
-use tenure_fence::Fence;
 use tokio::sync::oneshot;
 
 use self::pause::Pauses;
@@ -29,7 +28,7 @@ use crate::base::env::Moment;
 use crate::base::key::Key;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::hold::hold::{Hold, SharedHold};
-use crate::hold::renewal_task::{OnEnd, RenewalTask};
+use crate::hold::holds::{Holds, OnEnd, passing};
 use crate::record::Permits;
 
 type Event = queue::Event<Arc<SharedHold>>;
@@ -135,7 +134,7 @@ impl LocalQueue {
     /// Nothing is lost when the future is dropped.
     pub(crate) async fn next(
         &self,
-        renewals: &Arc<RenewalTask>,
+        holds: &Arc<Holds>,
         request: &Arc<Request>,
         position: &mut Position,
     ) -> Option<Next> {
@@ -146,12 +145,12 @@ impl LocalQueue {
         };
         if let Next::Take(hold) = &next {
             position.stage = Stage::Holding(hold.clone());
-            renewals.restore_ttl(hold).await;
+            passing::restore_ttl(holds, hold).await;
         }
-        let (now, task) = (renewals.store.env.now(), position.task);
+        let (now, task) = (holds.store.env.now(), position.task);
         let mut queues = self.lock();
         let is_in_time = match &mut next {
-            Next::Take(hold) => renewals.accept(hold),
+            Next::Take(hold) => passing::accept(holds, hold),
             Next::Ask(_) => {
                 let accepted = Event::Accepted { task, until: request.asks_until(now) };
                 queues.asks_at(request.key(), position, now, accepted).is_some()
@@ -192,7 +191,7 @@ impl LocalQueue {
         if let Some(Next::Ask(Some(inherited))) = queues.stop_waiting(task, stage) {
             _dropped_after_unlocking = unused.replace(inherited);
         }
-        let room = (!is_mutex && !hold.shared.lock_state().is_wanted).then(|| room_for(request));
+        let room = (!is_mutex && !hold.shared.is_wanted()).then(|| room_for(request));
         queues.change(hold.key(), is_mutex, now, unused, |lock| {
             lock.outage = Outage::default();
             lock.was_busy &= room.is_none() || !lock.queue.is_at_front(task);
@@ -203,22 +202,26 @@ impl LocalQueue {
 
     /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
     /// the process keeps it. Otherwise the next task asks the store, and the caller has to release the hold there.
-    pub(crate) fn release(&self, renewals: &Arc<RenewalTask>, task: u64, hold: &Hold) -> bool {
-        let (mut queues, now) = (self.lock(), renewals.store.env.now());
+    ///
+    /// This locks three mutexes, in the order of `hold/holds.rs`: the local queues, the schedule, and the hold. The queues
+    /// stay locked until the hold is passed on, so that the next task cannot leave in between.
+    pub(crate) fn release(&self, holds: &Arc<Holds>, task: u64, hold: &Hold) -> bool {
+        let (mut queues, now) = (self.lock(), holds.store.env.now());
         let (mut stays, mut shared_since) = (false, None);
         queues.change(hold.key(), true, now, &mut None, |lock| {
             if !lock.queue.is_at_front(task) {
                 return None;
             }
             stays = match lock.queue.next_accepts_within() {
-                Some(time) => renewals.pass_on(hold, time),
-                None => renewals.keep(hold),
+                Some(time) => passing::offer(holds, hold, time),
+                None => passing::keep(holds, hold),
             };
-            // A single task leaves the lock free between two holds anyway.
-            shared_since = (lock.queue.waiting() > 0 || hold.local_fence() != Fence::NONE).then_some(lock.held_since);
+            // The pause lets other libraries find the lock free. It is only needed if several tasks follow each other,
+            // because a task that is alone releases the lock in the store each time.
+            shared_since = (lock.queue.waiting() > 0 || hold.passes() > 0).then_some(lock.held_since);
             Some(if stays { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) })
         });
-        if let Some(since) = shared_since.filter(|_| !stays && renewals.store.inner.capabilities().polled) {
+        if let Some(since) = shared_since.filter(|_| !stays && holds.store.inner.capabilities().polled) {
             queues.pauses.begin_if_due(hold.key(), since, now);
         }
         stays
@@ -227,7 +230,7 @@ impl LocalQueue {
     /// A task gives up. The next task gets its `unused` request, and the hold that it was just offered.
     pub(crate) fn leave(
         &self,
-        renewals: &Arc<RenewalTask>,
+        holds: &Arc<Holds>,
         key: &Key,
         position: Position,
         unused: &mut Option<Box<StoreRequest>>,
@@ -238,15 +241,15 @@ impl LocalQueue {
         match queues.stop_waiting(task, stage) {
             Some(Next::Take(hold)) => {
                 drop(queues);
-                if !self.release(renewals, task, &hold) {
-                    renewals.decline(&hold);
+                if !self.release(holds, task, &hold) {
+                    passing::decline(holds, &hold);
                 }
                 return;
             }
             Some(Next::Ask(Some(inherited))) => _dropped_after_unlocking = unused.replace(inherited),
             Some(Next::Ask(None)) | None => {}
         }
-        queues.change(key, is_mutex, renewals.store.env.now(), unused, |_| Some(Event::Left(task)));
+        queues.change(key, is_mutex, holds.store.env.now(), unused, |_| Some(Event::Left(task)));
     }
 
     /// Removes the tasks from the front that nobody seems to poll, or whose hold has expired.
@@ -370,7 +373,7 @@ impl Queues {
     fn expire(&mut self, key: &Key, now: Moment) {
         // The renewal task reports the end of a hold, but its runtime may have ended.
         self.change(key, true, now, &mut None, |lock| match lock.queue.hold() {
-            Some(hold) => (hold.lock_state().deadline <= now).then_some(Event::HoldEnded),
+            Some(hold) => (hold.deadline() <= now).then_some(Event::HoldEnded),
             None => Some(Event::TimePassed),
         });
         self.change(key, false, now, &mut None, |_| Some(Event::TimePassed));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::base::env::Moment;
 use crate::base::key::Key;
-use crate::hold::hold::LONGEST_PASSING;
+use crate::hold::holds::passing::LONGEST_PASSING;
 
 /// This is longer than other programs usually wait before they ask again.
 const PAUSE: Duration = Duration::from_millis(350);

@@ -33,7 +33,8 @@ use crate::client::guard::{Guard, Guards};
 use crate::client::lock::Lock;
 use crate::client::lock_all::lock_all;
 use crate::client::wait::Wait;
-use crate::hold::hold::{ClockReading, Hold};
+use crate::hold::hold::Hold;
+use crate::hold::state::{ClockReading, Event};
 use crate::record::{Txid, micros};
 use crate::store::ClientStore;
 use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict, properties_of};
@@ -131,7 +132,7 @@ impl Transaction {
         }
         // If the store did not tell its time, the fence is as good.
         let granted = ClockReading { now: first.fence.get(), at: first.since };
-        let ClockReading { now, at } = first.shared.lock_state().store_clock.unwrap_or(granted);
+        let ClockReading { now, at } = first.shared.store_clock().unwrap_or(granted);
         // The store's clock may run faster by a hundredth.
         let clock = now + micros((store.env.now() - at).mul_f64(1.01));
         let (lock, until) = (first.key().clone(), clock + micros(DEFAULT_RETENTION));
@@ -214,9 +215,10 @@ impl Transaction {
         let (store, now) = (commit_store(&*client.store.inner)?, client.store.env.now());
         // While a commit may still arrive at the store, its hold is not passed on within the process. So the store
         // learns of the hold's end, and refuses a late commit.
+        let end_commit = |hold: &Hold| _ = client.holds.handle(&hold.shared, Event::CommitAnswered);
         for (n, hold) in holds.iter().enumerate() {
-            if !hold.is_held(now) || !hold.begin_commit() {
-                holds[..n].iter().for_each(Hold::end_commit);
+            if !hold.is_held(now) || !client.holds.begin_commit(hold) {
+                holds[..n].iter().for_each(end_commit);
                 return Ok(Verdict::NotHeld { lock: hold.key().clone() });
             }
         }
@@ -225,11 +227,11 @@ impl Transaction {
         let limit = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
         let verdict = ask(&client.store, limit, || store.commit(&commit)).await;
         if !verdict.as_ref().is_err_and(is_uncertain) {
-            holds.iter().for_each(Hold::end_commit);
+            holds.iter().for_each(end_commit);
         }
         if let Ok(Verdict::NotHeld { lock }) = &verdict {
             let lost = holds.iter().filter(|hold| hold.key() == lock && hold.end().is_none());
-            lost.for_each(|hold| client.renewals.lose(&hold.shared));
+            lost.for_each(|hold| _ = client.holds.handle(&hold.shared, Event::Gone));
         }
         verdict
     }
@@ -307,7 +309,7 @@ async fn ask<'a>(
     limit: Duration,
     question: impl Fn() -> BoxFuture<'a, Result<Verdict>>,
 ) -> Result<Verdict> {
-    let give_up = store.env.now() + 2 * limit;
+    let give_up_at = store.env.now() + 2 * limit;
     let (mut pause, mut no_reply) = (PAUSE.0, None);
     loop {
         let error = match (store.measured(question(), limit).await, no_reply) {
@@ -318,7 +320,7 @@ async fn ask<'a>(
             (Err(error), None) => return Err(error),
             (Err(_), Some(earlier)) => earlier,
         };
-        if store.env.now() + pause >= give_up {
+        if store.env.now() + pause >= give_up_at {
             return Err(error);
         }
         no_reply = Some(error);

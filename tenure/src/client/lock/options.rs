@@ -10,7 +10,7 @@ use crate::base::margin::certain_for;
 use crate::client::codec::Encoded;
 use crate::client::info::META_MAX;
 use crate::client::lock::fallback::Handler;
-use crate::hold::hold::{Renewal, TTL};
+use crate::hold::terms::{Renewal, TTL};
 
 /// The options of a lock. A client has one set as the default of its locks.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ macro_rules! option_setters {
         /// Without, call [`Guard::refresh`](crate::Guard::refresh).
         pub fn watchdog(mut self, on: bool) -> Self {
             self.set().renewal =
-                if on { $crate::hold::hold::Renewal::Adaptive } else { $crate::hold::hold::Renewal::Off };
+                if on { $crate::hold::terms::Renewal::Adaptive } else { $crate::hold::terms::Renewal::Off };
             self
         }
 
@@ -137,7 +137,7 @@ macro_rules! option_setters {
         /// [`Client::health`](crate::Client::health) has the measured values. If one attempt takes longer than a sixth of the
         /// ttl, three do not fit: the ttl is too short for this store.
         pub fn watchdog_interval(mut self, interval: Duration) -> Self {
-            self.set().renewal = $crate::hold::hold::Renewal::Every(interval);
+            self.set().renewal = $crate::hold::terms::Renewal::Every(interval);
             self
         }
 

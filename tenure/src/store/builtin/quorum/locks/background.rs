@@ -106,8 +106,8 @@ impl Inner {
     }
 
     async fn repeat_release(&self, place: Place) {
-        let give_up = self.env.now() + self.longest_ttl;
-        while self.env.now() < give_up && self.try_release(place).await.is_err() {
+        let give_up_at = self.env.now() + self.longest_ttl;
+        while self.env.now() < give_up_at && self.try_release(place).await.is_err() {
             self.env.sleep(self.env.jitter(2 * self.node_timeout)).await;
         }
         self.background.releases().by_place.remove(&place);

@@ -7,10 +7,11 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::base::env::Moment;
+use super::releasing::PendingRelease;
+use crate::base::env::{Moment, NEVER};
 use crate::base::key::Key;
-use crate::hold::hold::{NEVER, Renewal, SharedHold, State};
-use crate::hold::renewal_task::pending_release::PendingRelease;
+use crate::hold::hold::SharedHold;
+use crate::hold::state::{Decision, Event, State};
 use crate::record::RequestId;
 
 /// What is due within this time may be done together with what is due now.
@@ -26,6 +27,8 @@ pub(crate) struct Schedule {
     /// What is due at each node, by [`Store::node_of`](crate::store::Store::node_of).
     nodes: BTreeMap<usize, Node>,
     last_serial: u64,
+    /// The last request that was wanted before its hold was known here: the notification can overtake the grant.
+    pub(super) wanted_early: Option<RequestId>,
     /// How many releases are not answered yet, waiting or under way.
     pub(crate) pending_releases: usize,
     /// When the store has dropped all that they release by itself.
@@ -65,21 +68,28 @@ impl Schedule {
     /// Adds a new hold. Returns when to look at it.
     pub(crate) fn add(&mut self, hold: &Arc<SharedHold>) -> Moment {
         self.by_request.insert(hold.id.without_attempt(), hold.clone());
-        self.update(hold, |_new| ()).1
+        let look = hold.read(State::next_look).unwrap_or(NEVER);
+        self.holds.insert((look, hold.serial), hold.clone());
+        look
     }
 
-    /// Changes a hold, and moves it to where it belongs then. Returns that time as well.
-    pub(crate) fn update<T>(&mut self, hold: &Arc<SharedHold>, change: impl FnOnce(&mut State) -> T) -> (T, Moment) {
-        let mut state = hold.lock_state();
-        self.holds.remove(&(state.look_at, hold.serial));
-        let result = change(&mut state);
-        state.look_at = state.next_look().unwrap_or(NEVER);
-        if state.end.is_none() {
-            self.holds.insert((state.look_at, hold.serial), hold.clone());
-        } else {
-            self.by_request.remove(&hold.id.without_attempt());
+    /// Has a hold handle an event, and moves it to where it belongs then. Returns that time with the decision.
+    pub(super) fn handle(
+        &mut self,
+        hold: &Arc<SharedHold>,
+        event: Event<'_>,
+        now: Moment,
+    ) -> (Option<Decision>, Moment) {
+        let (before, decision, after) =
+            hold.change(|state| (state.next_look(), state.handle(event, &hold.terms, now), state.next_look()));
+        // A guard without a lock has no entry.
+        let entry = before.filter(|_| before != after).and_then(|look| self.holds.remove(&(look, hold.serial)));
+        match (entry, after) {
+            (Some(entry), Some(look)) => _ = self.holds.insert((look, hold.serial), entry),
+            (Some(_), None) => _ = self.by_request.remove(&hold.id.without_attempt()),
+            (None, _) => {}
         }
-        (result, state.look_at)
+        (decision, after.unwrap_or(NEVER))
     }
 
     pub(crate) fn add_release(&mut self, due: Moment, release: PendingRelease) {
@@ -100,20 +110,16 @@ impl Schedule {
             return Vec::new();
         }
         let soon = self.holds.range(..=(now + TOGETHER, u64::MAX));
-        let due: Vec<_> = soon.filter(|((at, _), hold)| *at <= now || may_be_early(hold, *at - now)).collect();
-        let due: Vec<_> = due.into_iter().map(|(_, hold)| hold.clone()).collect();
+        let due = soon.filter(|((at, _), hold)| *at <= now || may_be_early(hold, *at, now));
+        let due: Vec<_> = due.map(|(_, hold)| hold.clone()).collect();
         let mut over = Vec::new();
         for hold in due {
-            let (is_suspect, deadline) = {
-                let state = hold.lock_state();
-                if state.user.accept_by().is_some() || state.deadline <= now {
-                    drop(state);
-                    over.push(hold);
-                    continue;
-                }
-                (state.backoff.failures > 0, state.deadline)
-            };
-            self.update(&hold, |state| state.renew_at = NEVER);
+            if !hold.read(|state| state.is_renewed_at(now)) {
+                over.push(hold);
+                continue;
+            }
+            self.handle(&hold, Event::RenewalDue, now);
+            let (is_suspect, deadline) = hold.read(|state| (state.failures() > 0, state.deadline()));
             let node = self.nodes.entry(node_of(&hold.terms.key)).or_default();
             node.renewals.insert((!is_suspect, deadline, hold.serial), hold);
         }
@@ -146,11 +152,21 @@ impl Schedule {
         hold.min(release)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.holds.is_empty() && self.releases.is_empty() && self.nodes.values().all(Node::is_idle)
+    /// Until when the renewal task has nothing to do. `None` if it never will have, and ends.
+    pub(crate) fn plan_sleep(&mut self, is_idle: bool, now: Moment) -> Option<Moment> {
+        let is_empty = self.holds.is_empty() && self.releases.is_empty() && self.nodes.values().all(Node::is_idle);
+        if self.client_is_gone && is_empty && is_idle {
+            self.task = None;
+            return None;
+        }
+        // If a hold ended before its renewal, the time planned for that stays. Then the next hold, which is renewed
+        // later, does not have to wake the task.
+        let due = self.next_due();
+        self.wakes_at = if self.wakes_at > now { due.min(self.wakes_at) } else { due };
+        Some(self.wakes_at)
     }
 
-    pub(crate) fn holds(&self) -> impl Iterator<Item = &Arc<SharedHold>> {
+    pub(crate) fn holds(&self) -> impl ExactSizeIterator<Item = &Arc<SharedHold>> {
         self.holds.values()
     }
 
@@ -161,18 +177,7 @@ impl Schedule {
     /// Makes every renewal due that was under way: the runtime that would have seen the replies has ended.
     pub(crate) fn resume(&mut self, now: Moment) {
         let holds: Vec<_> = self.holds.values().cloned().collect();
-        for hold in holds.iter().filter(|hold| hold.terms.renewal != Renewal::Off) {
-            self.update(hold, |state| {
-                if state.renew_at == NEVER && state.deadline < hold.terms.end(state.since) {
-                    state.renew_at = now;
-                }
-            });
-        }
-    }
-
-    /// How many holds there are, and the soonest of their deadlines.
-    pub(crate) fn census(&self) -> (usize, Option<Moment>) {
-        (self.holds.len(), self.holds.values().map(|hold| hold.lock_state().deadline).min())
+        holds.iter().for_each(|hold| _ = self.handle(hold, Event::Interrupted, now));
     }
 }
 
@@ -184,21 +189,14 @@ impl Node {
     fn next_work(&mut self, number: usize, window: usize) -> Work {
         let room = window.saturating_sub(self.under_way);
         let due = std::iter::from_fn(|| self.renewals.pop_first()).map(|(_, hold)| hold);
-        // The others have ended meanwhile, or their users have renewed them.
-        let is_due = |hold: &Arc<SharedHold>| {
-            let state = hold.lock_state();
-            state.end.is_none() && state.renew_at == NEVER
-        };
-        let renewals: Vec<_> = due.filter(is_due).take(room).collect();
+        let renewals: Vec<_> = due.filter(|hold| hold.read(State::awaits_renewal)).take(room).collect();
         let releases: Vec<_> = self.releases.drain(..(room - renewals.len()).min(self.releases.len())).collect();
         self.under_way += renewals.len() + releases.len();
         Work { node: number, renewals, releases }
     }
 }
 
-/// Whether a hold may be renewed so much sooner than planned. A retry may not.
-fn may_be_early(hold: &SharedHold, early: Duration) -> bool {
-    let state = hold.lock_state();
-    let is_renewal = state.user.accept_by().is_none() && state.look_at < state.deadline;
-    is_renewal && state.backoff.failures == 0 && early <= hold.terms.renewed_early()
+/// Whether a renewal that is planned for `look` may be sent now already. A retry may not.
+fn may_be_early(hold: &SharedHold, look: Moment, now: Moment) -> bool {
+    look - now <= hold.terms.renewed_early() && hold.read(|state| state.is_renewed_at(look) && state.failures() == 0)
 }

@@ -7,19 +7,16 @@ use loom::future::block_on;
 use loom::thread;
 
 use crate::base::backoff::Backoff;
-use crate::hold::renewal_task::pending_release::PendingRelease;
-use crate::record::{Outcome, Reply, RequestId, Role};
+use crate::hold::holds::releasing::{self, PendingRelease};
+use crate::record::{Outcome, Release, Reply, RequestId, Role};
 use crate::world::World;
-use tenure_fence::Fence;
 
 fn pending_release(world: &World) -> PendingRelease {
     PendingRelease {
         terms: world.request().terms.clone(),
-        id: RequestId::new(1),
-        fence: Fence::NONE,
-        tombstone: Duration::ZERO,
+        op: Release { id: RequestId::new(1), tombstone: Duration::ZERO, fence: 0 },
         expires: world.now() + world.request().terms.ttl,
-        give_up: world.now(),
+        retry_until: world.now(),
         held: None,
         after: tracing::Span::none(),
         backoff: Backoff::default(),
@@ -29,7 +26,7 @@ fn pending_release(world: &World) -> PendingRelease {
 
 /// How many releases are due.
 fn take(world: &World) -> usize {
-    let mut schedule = world.client().renewals.schedule();
+    let mut schedule = world.client().holds.schedule();
     schedule.take_due(world.now(), |_| 0);
     schedule.next_work(10).iter().map(|work| work.releases.len()).sum()
 }
@@ -37,15 +34,16 @@ fn take(world: &World) -> usize {
 #[test]
 fn model_a_release_wakes_a_task_that_goes_to_sleep() {
     World::model(|world| {
-        let renewals = &world.client().renewals;
+        let holds = &world.client().holds;
         // From the first release on, the task counts as running.
-        renewals.release(pending_release(world));
+        releasing::release(holds, pending_release(world));
         assert_eq!(take(world), 1);
         let (client, release) = (world.client().clone(), pending_release(world));
-        let arriving = thread::spawn(move || client.renewals.release(release));
+        let arriving = thread::spawn(move || releasing::release(&client.holds, release));
         while take(world) == 0 {
-            if renewals.plan_rest(false).is_some_and(|wakes_at| wakes_at > world.now()) {
-                block_on(renewals.wake.notified());
+            let wakes_at = holds.schedule().plan_sleep(false, world.now());
+            if wakes_at.is_some_and(|wakes_at| wakes_at > world.now()) {
+                block_on(holds.wake.notified());
             }
         }
         arriving.join().unwrap();
@@ -56,14 +54,14 @@ fn model_a_release_wakes_a_task_that_goes_to_sleep() {
 fn model_closing_a_client_waits_for_every_release() {
     World::model(|world| {
         let releases = [pending_release(world), pending_release(world)];
-        world.client().renewals.schedule().pending_releases = releases.len();
-        world.client().renewals.schedule().releases_expire = releases[0].expires;
+        world.client().holds.schedule().pending_releases = releases.len();
+        world.client().holds.schedule().releases_expire = releases[0].expires;
         let threads = releases.map(|release| {
             let client = world.client().clone();
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::Holder }, now: 1_000_000_000 };
-            thread::spawn(move || client.renewals.released(release, Ok(reply)))
+            thread::spawn(move || releasing::answered(&client.holds, release, Ok(reply)))
         });
-        block_on(world.client().renewals.all_released());
+        block_on(releasing::all_released(&world.client().holds));
         assert_eq!(world.pending_releases(), 0);
         threads.into_iter().for_each(|thread| thread.join().unwrap());
     });

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use crate::base::key::Key;
 
 #[derive(Debug, Default)]
-pub(crate) struct Releasing {
+pub(crate) struct FirstAttempts {
     releases: Mutex<Releases>,
     answered: Notify,
 }
@@ -25,9 +25,9 @@ struct Releases {
 
 /// A release counts as unanswered until this is dropped.
 #[derive(Debug)]
-pub(crate) struct FirstAttempt(Arc<Releasing>, (Key, u64));
+pub(crate) struct FirstAttempt(Arc<FirstAttempts>, (Key, u64));
 
-impl Releasing {
+impl FirstAttempts {
     pub(crate) fn begin(self: &Arc<Self>, key: &Key) -> FirstAttempt {
         let mut releases = self.lock();
         releases.last_number += 1;
@@ -45,11 +45,11 @@ impl Releasing {
         }
         let earlier = (key.clone(), 0)..=(key.clone(), releases.last_number);
         releases.by_lock.range(earlier.clone()).next()?;
-        let releasing = self.clone();
+        let attempts = self.clone();
         Some(async move {
             loop {
-                let answered = releasing.answered.notified();
-                if releasing.lock().by_lock.range(earlier.clone()).next().is_none() {
+                let answered = attempts.answered.notified();
+                if attempts.lock().by_lock.range(earlier.clone()).next().is_none() {
                     return;
                 }
                 answered.await;

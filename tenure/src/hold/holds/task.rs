@@ -1,0 +1,89 @@
+//! The renewal task of a client. It sleeps until something in the schedule is due, and then sends it.
+//!
+//! ```text
+//!   schedule                     each time something is due
+//!   12.1 s  renew a              ┌─ renew: first suspect holds, then by deadline ─┐
+//!   12.1 s  renew b        ───▶  │  repeat releases                               │ ──▶ for each node, in batches
+//!   12.3 s  c has expired        └─ end holds whose time has passed               ┘
+//! ```
+//!
+//! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards
+//! are gone and everything is released.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tracing::Instrument;
+
+use super::schedule::Work;
+use super::{BATCH, Holds, WINDOW, releasing, renewing};
+use crate::hold::state::Event;
+use crate::telemetry::span;
+
+pub(super) async fn run(holds: Arc<Holds>) {
+    let (holds, store) = (&holds, &holds.store);
+    let mut under_way: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
+    loop {
+        let over = holds.schedule().take_due(store.env.now(), |key| store.inner.node_of(key));
+        over.iter().for_each(|hold| _ = holds.handle(hold, Event::TimePassed));
+        let (work, estimate) = (holds.schedule().next_work(WINDOW), store.health.estimate());
+        for Work { node, renewals, mut releases } in work {
+            for batch in renewing::batches(renewals, estimate, store.env.now()) {
+                let slot = Slot { holds, node, size: batch.len() };
+                let span = span::renewals(batch.iter().map(|hold| hold.span()));
+                let renewal = renewing::send(holds, batch, estimate).instrument(span);
+                under_way.push(Box::pin(slot.run(renewal, estimate.silence)));
+            }
+            while !releases.is_empty() {
+                let batch: Vec<_> = releases.drain(..releases.len().min(BATCH)).collect();
+                let slot = Slot { holds, node, size: batch.len() };
+                let span = span::releases(batch.iter().map(|release| release.after.clone()));
+                under_way.push(Box::pin(slot.run(releasing::send(holds, batch).instrument(span), estimate.silence)));
+            }
+        }
+        let Some(wakes_at) = holds.schedule().plan_sleep(under_way.is_empty(), store.env.now()) else { return };
+        tokio::select! {
+            biased;
+            Some(()) = under_way.next() => {}
+            () = holds.wake.notified() => {}
+            () = store.env.sleep_until(wakes_at) => {}
+        }
+    }
+}
+
+/// Limits the operations that are under way at one node. A batch no longer counts when it ends, or when the node has
+/// sent no reply for some time: operations that hang must not keep others from being sent.
+struct Slot<'a> {
+    holds: &'a Holds,
+    node: usize,
+    size: usize,
+}
+
+impl Slot<'_> {
+    async fn run(mut self, batch: impl Future<Output = ()>, silence: Duration) {
+        let (holds, env) = (self.holds, &self.holds.store.env);
+        let (mut batch, sent) = (pin!(batch), env.now());
+        loop {
+            let left = (holds.schedule().heard_at(self.node).max(sent) + silence) - env.now();
+            if left.is_zero() {
+                break;
+            }
+            if env.timeout(left, &mut batch).await.is_some() {
+                return;
+            }
+        }
+        holds.schedule().make_room(self.node, std::mem::take(&mut self.size), None);
+        holds.wake.notify_one();
+        batch.await;
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.holds.schedule().make_room(self.node, self.size, Some(self.holds.store.env.now()));
+    }
+}

@@ -1,0 +1,57 @@
+//! The options of a hold, which never change while it lasts.
+
+use std::time::Duration;
+
+use crate::base::env::{Moment, NEVER};
+use crate::base::key::Key;
+use crate::record::Permits;
+
+/// The shortest and the longest ttl.
+pub(crate) const TTL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(7 * 24 * 3600));
+
+/// What is held of one lock, for how long, and how it is renewed.
+#[derive(Clone, Debug)]
+pub(crate) struct Terms {
+    pub(crate) key: Key,
+    pub(crate) permits: Permits,
+    pub(crate) ttl: Duration,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) renewal: Renewal,
+    pub(crate) op_timeout: Duration,
+    /// How long the process keeps the lock after its release, unless somebody else wants it.
+    pub(crate) keep_for: Duration,
+}
+
+/// When holds are renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Renewal {
+    Off,
+    /// In time for three attempts, as measured on the store.
+    Adaptive,
+    /// So long after the last renewal was sent.
+    Every(Duration),
+}
+
+impl Terms {
+    /// The ttl that the store is asked for when the lock has been held for so long.
+    ///
+    /// A process that only keeps the lock may die. Then others must not wait for longer than `keep_for`. So a hold gets
+    /// its whole ttl when it is renewed for the first time.
+    pub(crate) fn ttl_after(&self, held: Duration) -> Duration {
+        if held < self.keep_for / 4 { self.keep_for } else { self.ttl }
+    }
+
+    /// When a hold that began at `since` is over, however often it is renewed.
+    pub(crate) fn end(&self, since: Moment) -> Moment {
+        self.max_hold.map_or(NEVER, |longest| since + longest)
+    }
+
+    /// How much sooner than planned a hold may be renewed, so that it goes together with others.
+    pub(crate) fn renewed_early(&self) -> Duration {
+        match self.renewal {
+            Renewal::Off => Duration::ZERO,
+            Renewal::Every(interval) => interval / 4,
+            Renewal::Adaptive => self.ttl / 40,
+        }
+    }
+}
