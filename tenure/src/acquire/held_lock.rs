@@ -79,6 +79,7 @@ impl HeldLock {
 
     /// Releases the lock. If it fails, or its future is dropped, the release goes on in the background.
     pub(crate) async fn release(mut self) -> Result<()> {
+        self.client.store.process.check()?;
         let Some(op) = self.begin_release() else { return self.result() };
         let (store, terms) = (&self.client.store, &self.hold.shared.terms);
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
@@ -89,7 +90,8 @@ impl HeldLock {
     /// Ends the hold here. Returns the operation that releases it in the store, unless another guard or task has it
     /// now.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
-        if self.stage == Stage::Released {
+        // After a fork, the lock is the parent's.
+        if self.stage == Stage::Released || self.client.store.process.is_inherited() {
             return None;
         }
         let client = &self.client;
@@ -138,6 +140,9 @@ impl HeldLock {
     }
 
     pub(crate) fn lost_error(&self, loss: Loss) -> Error {
+        if let Err(inherited) = self.client.store.process.check() {
+            return inherited;
+        }
         Error::new(ErrorKind::Lost, format!("the lock {:?} is no longer held: {loss}", self.hold.key()))
     }
 

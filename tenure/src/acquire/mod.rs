@@ -45,7 +45,7 @@ mod store_request;
 mod unanswered;
 pub(crate) mod wait;
 
-/// How long `close` waits for the `on_event` callback, which may block for ever.
+/// How long `close` waits for the log and the `on_event` callback, which may block for ever.
 const LAST_EVENTS: Duration = Duration::from_secs(5);
 
 /// What the locks and guards of one client share.
@@ -77,8 +77,9 @@ impl ClientCore {
 
     /// # Errors
     ///
-    /// [`ErrorKind::Closed`] after [`close`](Self::close).
+    /// [`ErrorKind::Closed`] after [`close`](Self::close), and [`ErrorKind::Unsupported`] after a fork.
     pub(crate) fn check_open(&self) -> Result<()> {
+        self.store.process.check()?;
         match self.holds.is_closed() {
             false => Ok(()),
             true => Err(Error::new(ErrorKind::Closed, "this client was closed: open another")),
@@ -95,6 +96,9 @@ impl ClientCore {
 
     /// Acquires nothing more from now on, and waits for all that the end of the process would cut off.
     pub(crate) async fn close(&self) {
+        if self.store.process.is_inherited() {
+            return;
+        }
         self.holds.close();
         self.closing.begun.notify_waiters();
         passing::release_kept(&self.holds);
@@ -107,6 +111,10 @@ impl ClientCore {
 
 impl Drop for ClientCore {
     fn drop(&mut self) {
+        if self.store.process.is_inherited() {
+            // Dropping the store would close the parent's connections.
+            return std::mem::forget(self.holds.clone());
+        }
         passing::release_kept(&self.holds);
         self.holds.client_is_gone();
     }

@@ -6,6 +6,9 @@
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 #![allow(clippy::disallowed_methods, reason = "this is where they are allowed")]
 
+mod thread;
+
+use std::cell::RefCell;
 use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::ops::{Add, Sub};
@@ -20,6 +23,10 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+#[cfg(feature = "postgres")]
+pub(crate) use self::thread::with_result;
+pub(crate) use self::thread::{Executor, call_program, log, until_logged};
+use super::process::{PerProcess, Process};
 use super::system;
 
 /// The clocks and the randomness of a client: those of the system, or simulated ones.
@@ -104,6 +111,11 @@ impl Env {
         }
     }
 
+    /// Whether this follows the clock of a tokio runtime, so that it works only there.
+    pub(crate) fn is_simulated(&self) -> bool {
+        matches!(self.0, Kind::Simulated(_))
+    }
+
     /// The time on a clock that never goes back, and goes on during a suspend.
     pub fn now(&self) -> Moment {
         match &self.0 {
@@ -177,7 +189,7 @@ impl Env {
     pub fn bits(&self) -> u128 {
         let mut bytes = [0; 16];
         match &self.0 {
-            Kind::System => rand::rng().fill_bytes(&mut bytes),
+            Kind::System => fill_randomly(&mut bytes),
             Kind::Simulated(simulated) => {
                 simulated.random.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(&mut bytes);
             }
@@ -191,17 +203,33 @@ impl Env {
     }
 }
 
+fn fill_randomly(bytes: &mut [u8]) {
+    thread_local! {
+        static SEEDED_IN: RefCell<Option<Process>> = const { RefCell::new(None) };
+    }
+    let mut random = rand::rng();
+    // After a fork, the child would draw the same request ids as its parent, and the store would grant a lock to both.
+    SEEDED_IN.with_borrow_mut(|process| {
+        if process.as_ref().is_none_or(Process::is_inherited) {
+            random.reseed().expect("the operating system has no random numbers");
+            *process = Some(Process::default());
+        }
+    });
+    random.fill_bytes(bytes);
+}
+
 /// Simulations begin on the first of January 2025.
 const SIMULATED_EPOCH: Micros = 1_735_689_600_000_000;
 
-/// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither.
+/// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither. Work that a hold
+/// depends on needs an `Executor` instead.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
     Some(runtime()?.spawn(future))
 }
 
 /// The runtime on which [`spawn`] spawns.
-pub(crate) fn runtime() -> Option<Handle> {
-    Handle::try_current().ok().or_else(|| Some(BLOCKING.get()?.handle().clone()))
+fn runtime() -> Option<Handle> {
+    Handle::try_current().ok().or_else(|| Some(BLOCKING.get().get()?.handle().clone()))
 }
 
 /// Names the runtime of the caller.
@@ -217,18 +245,24 @@ pub(crate) fn start(future: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Whether the caller runs in a runtime.
-pub(crate) fn has_runtime() -> bool {
+/// Whether the caller can [`start`] a task of that executor.
+pub(crate) fn can_start(executor: Executor) -> bool {
     // The models do the work of background tasks themselves.
-    !cfg!(loom) && Handle::try_current().is_ok()
+    !cfg!(loom)
+        && match Handle::try_current() {
+            Ok(_) => true,
+            // A thread that is ending cannot enter a runtime.
+            Err(error) => executor == Executor::Thread && !error.is_thread_local_destroyed(),
+        }
 }
 
-/// The runtime of [`block_on`]. It is never dropped, because a guard may live until the process ends.
-static BLOCKING: OnceLock<Runtime> = OnceLock::new();
+/// The runtime of [`block_on`]. It is never dropped, because a guard may live until the process ends. The program can spawn tasks
+/// on it, so it is not the one of tenure's own thread.
+static BLOCKING: PerProcess<OnceLock<Runtime>> = PerProcess::new();
 
 /// Waits for a future on the calling thread: this is how a program without async uses this crate.
 ///
-/// Between two calls a thread in the background renews and releases locks. It is started once for the whole process.
+/// Locks are also renewed and released between two calls.
 ///
 /// ```
 /// # fn main() -> tenure::Result<()> {
@@ -249,18 +283,12 @@ pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
     blocking().block_on(future.into_future())
 }
 
-/// Spawns a task on the runtime of [`block_on`], so that it also runs while the caller blocks its own thread.
-#[cfg(feature = "postgres")]
-pub(crate) fn spawn_apart(future: impl Future<Output = ()> + Send + 'static) {
-    blocking().spawn(future);
-}
-
 fn blocking() -> &'static Runtime {
     let start = || {
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("tenure").enable_all().build();
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("tenure-block-on").enable_all().build();
         runtime.expect("the operating system refused to start a thread")
     };
-    BLOCKING.get_or_init(start)
+    BLOCKING.get().get_or_init(start)
 }
 
 /// Spawns a thread, for blocking work.

@@ -10,5 +10,6 @@ pub(crate) mod health;
 pub(crate) mod key;
 pub(crate) mod loss;
 pub(crate) mod margin;
+pub(crate) mod process;
 pub(crate) mod sync;
 pub(crate) mod system;

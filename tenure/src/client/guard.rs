@@ -41,15 +41,16 @@ use tenure_fence::Fence;
 /// | what happens | the hold |
 /// | --- | --- |
 /// | a panic while it is held | is released, because the guard is dropped |
-/// | the guard is dropped in another runtime, or outside of any | is released, if need be by the runtime that renews it |
+/// | the guard is dropped in another runtime, or outside of any | is released |
 /// | all [`Client`](crate::Client) values are dropped | goes on, because the guard keeps what it needs |
-/// | the guard is leaked, as by [`mem::forget`](std::mem::forget) | is renewed for as long as its runtime runs; [`max_hold`](crate::LockBuilder::max_hold) limits that |
-/// | the runtime ends | is reported as lost at its deadline, and the lock is free soon after. If the client is used in another runtime before, that one renews it |
+/// | the guard is leaked, as by [`mem::forget`](std::mem::forget), or the program hangs | is renewed until the process ends; [`max_hold`](crate::LockBuilder::max_hold) limits that |
+/// | the program blocks its runtime, lets it rest, or ends it | goes on, because tenure's own thread renews it |
+/// | the process forks | goes on in the parent. The child's copy of the guard is not held, and releases nothing |
 /// | the process ends | expires within its ttl |
 ///
-/// The background task runs in the runtime in which the client was first used, and the connection to Redis in the one in which the
-/// store was opened. If nobody drives one of them, as a current-thread runtime outside of `block_on`, nothing is renewed or released,
-/// and requests get no reply.
+/// The memory store, a store over the program's own connection, and a store of your own do not use tenure's thread. Their holds
+/// are renewed and released in the runtime that took the client's first lock, and only while that runtime has a free thread. If
+/// it ends, the next runtime that uses the client takes over.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct Guard {
     pub(crate) held: HeldLock,
@@ -128,11 +129,14 @@ impl Guard {
 
     /// How the hold stands. Does not ask the store.
     pub fn state(&self) -> HoldState {
-        self.held.hold.state(self.store().env.now())
+        if self.is_held() { self.held.hold.state(self.store().env.now()) } else { HoldState::Lost }
     }
 
     /// How long the hold is certain without a further renewal. Zero if it is over.
     pub fn remaining(&self) -> Duration {
+        if self.store().process.is_inherited() {
+            return Duration::ZERO;
+        }
         let left = self.held.hold.remaining(self.store().env.now());
         if self.held.is_unlocked() { left.min(self.held.hold.shared.terms.ttl) } else { left }
     }

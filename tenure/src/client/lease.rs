@@ -124,7 +124,8 @@ impl Lease {
 
     /// The time for which the lock is certainly still held, unless the lease is refreshed; zero once it is over.
     pub fn remaining(&self) -> Duration {
-        self.deadline - self.client.store.env.now()
+        let store = &self.client.store;
+        if store.process.is_inherited() { Duration::ZERO } else { self.deadline - store.env.now() }
     }
 
     /// Whether the lock is certainly still held. This does not know whether somebody else with the ticket has released it.

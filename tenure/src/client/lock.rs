@@ -194,6 +194,7 @@ impl Lock {
     ///
     /// It only reads.
     pub async fn is_locked(&self) -> Result<bool> {
+        self.client.store.process.check()?;
         let now = self.client.store.env.now();
         if self.client.sharing.is_held(&self.request, now) {
             return Ok(true);

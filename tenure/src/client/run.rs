@@ -88,8 +88,6 @@ impl LockBuilder {
     ///
     /// Nothing can stop such work when the lock is lost. So long work should check [`Guard::is_held`] between its steps.
     ///
-    /// Open the client with [`block_on`], or in a runtime that keeps running. An idle current-thread runtime renews nothing.
-    ///
     /// ```
     /// # fn main() -> std::io::Result<()> {
     /// # let folder = tempfile::tempdir()?;

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::builtin::quorum::{Quorum, QuorumBuilder};
-use crate::store::shared::{Capabilities, CommitStore, HoldListener, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, CommitStore, HoldListener, NoteStore, Properties, Snapshot, Store, Watch};
 use crate::{Key, NodeHealth, Result};
 
 #[derive(Clone, Debug)]
@@ -139,6 +139,10 @@ impl Store for Ring {
 
     fn commit_store(&self) -> Option<&dyn CommitStore> {
         self.0.commit_store()
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        self.0.properties()
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -29,8 +29,8 @@ use tracing::Span;
 
 use self::first_attempts::FirstAttempts;
 use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
-use self::schedule::Schedule;
-use crate::base::env::{self, Moment, NEVER};
+use self::schedule::{Running, Schedule};
+use crate::base::env::{Executor, Moment, NEVER};
 use crate::base::loss::Loss;
 use crate::base::sync::{Mutex, MutexGuard, Notify};
 use crate::hold::hold::{Hold, SharedHold};
@@ -105,6 +105,9 @@ impl Holds {
 
     /// Has a hold handle an event, and carries out what follows if the hold ends. The rest is left to the caller.
     pub(crate) fn handle(self: &Arc<Self>, hold: &Arc<SharedHold>, event: Event<'_>) -> Option<Decision> {
+        if self.store.process.is_inherited() {
+            return None;
+        }
         let mut schedule = self.schedule();
         // This is checked under the mutex, so that `close` finds each hold that is kept.
         if matches!(event, Event::Offered { .. } | Event::Kept) && self.is_closed() {
@@ -177,10 +180,13 @@ impl Holds {
     }
 
     /// Completes when the hold is lost, and never if it was released or passed on. It watches the time itself, because
-    /// the runtime of the renewal task may have ended.
+    /// the renewal task may be in a runtime that has ended.
     pub(crate) fn lost(self: &Arc<Self>, hold: &Hold) -> impl Future<Output = Loss> + Send + use<> {
         let (holds, hold) = (self.clone(), hold.clone());
         async move {
+            if holds.store.process.is_inherited() {
+                return Loss::Gone;
+            }
             loop {
                 let changed = hold.shared.changed.notified();
                 match hold.end() {
@@ -241,13 +247,17 @@ impl Holds {
 
     /// Starts the renewal task if it does not run and there is a runtime. Returns whether it ran already.
     fn ensure_running(self: &Arc<Self>, schedule: &mut Schedule) -> bool {
-        let is_running = schedule.task.as_ref().is_some_and(|task| !task.is_finished());
-        if !is_running {
-            schedule.resume(self.store.env.now());
-            schedule.runtime = env::runtime();
-            schedule.task = env::spawn(task::run(self.clone()));
+        let running = schedule.task.as_ref().filter(|task| !task.handle.is_finished());
+        if running.is_some_and(|task| task.executor == Executor::Thread || task.executor == self.store.executor()) {
+            return true;
         }
-        is_running
+        // Only a task in the caller's runtime has to be replaced: that runtime has ended, or a lazy store has opened.
+        schedule.task.take().inspect(|task| task.handle.abort());
+        schedule.resume(self.store.env.now());
+        let executor = self.store.executor();
+        let started = executor.runtime().zip(executor.spawn(task::run(self.clone())));
+        schedule.task = started.map(|(runtime, handle)| Running { executor, runtime, handle });
+        false
     }
 
     /// Has the hold of a request handle a notification. False if this client has no such hold.

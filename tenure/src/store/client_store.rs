@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use tracing::Span;
 
-use crate::base::env::{Env, Moment};
+use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
+use crate::base::process::Process;
 use crate::record::{Op, Reply};
-use crate::store::builtin::{Properties, properties_of};
-use crate::store::shared::{Snapshot, Store};
+use crate::store::builtin::properties_of;
+use crate::store::shared::{Properties, Snapshot, Store};
 use crate::telemetry::Telemetry;
 use crate::telemetry::event::EventKind;
 
@@ -24,7 +25,9 @@ pub(crate) struct ClientStore {
     pub(crate) inner: Arc<dyn Store>,
     /// The store's kind, which also names its node where it has only one.
     pub(crate) kind: &'static str,
-    pub(crate) properties: &'static Properties,
+    pub(crate) properties: Properties,
+    /// The process that has built the client.
+    pub(crate) process: Process,
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Health,
@@ -37,13 +40,20 @@ impl ClientStore {
         let kind = inner.capabilities().kind;
         Self {
             kind,
-            properties: properties_of(kind),
+            properties: inner.properties().unwrap_or_else(|| properties_of(kind)),
+            process: Process::default(),
             inner,
             env,
             telemetry,
             health: Health::default(),
             members: AtomicU64::default(),
         }
+    }
+
+    /// Where the client's background work runs. A lazy store may only know that once it is open.
+    pub(crate) fn executor(&self) -> Executor {
+        let properties = self.inner.properties().filter(|_| !self.env.is_simulated());
+        properties.map_or(Executor::Caller, |properties| properties.executor)
     }
 
     /// Carries out one operation. Its reply may take as long as `limit`.
@@ -71,6 +81,7 @@ impl ClientStore {
 
     /// Waits for an answer of the store for no longer than `limit`, and records it for the node's health.
     pub(crate) async fn measured<T>(&self, operation: impl Future<Output = Result<T>>, limit: Duration) -> Result<T> {
+        self.process.check()?;
         let sent = self.env.now();
         let result = self.env.timeout(limit, operation).await.unwrap_or_else(|| Err(no_reply(limit)));
         self.record(sent, result.as_ref().err());
@@ -126,11 +137,13 @@ impl ClientStore {
 
     /// Reads a lock's record. The reply may take as long as `limit`.
     pub(crate) async fn read(&self, key: &Key, limit: Duration) -> Result<Snapshot> {
+        self.process.check()?;
         self.env.timeout(limit, self.inner.read(key)).await.unwrap_or_else(|| Err(unavailable(limit)))
     }
 
     /// Lists the names of the locks. As there may be many, the reply may take ten times as long as `limit`.
     pub(crate) async fn scan(&self, limit: Duration) -> Result<Vec<Key>> {
+        self.process.check()?;
         self.env.timeout(10 * limit, self.inner.scan()).await.unwrap_or_else(|| Err(unavailable(10 * limit)))
     }
 }

@@ -37,17 +37,18 @@ pub use self::builtin::open;
 pub(crate) use self::builtin::postgres::verify as verify_transaction;
 #[cfg(feature = "postgres")]
 pub use self::builtin::postgres::{Postgres, PostgresBuilder, PostgresClient, PostgresError, PostgresTransaction};
+pub(crate) use self::builtin::properties_of;
 pub use self::builtin::quorum::{ChangeStep, Members, NodeStatus, Quorum, QuorumBuilder};
 #[cfg(feature = "redis")]
 pub use self::builtin::redis::{Redis, RedisBuilder, RedisConnection};
 #[cfg(all(feature = "sqlite", unix))]
 pub use self::builtin::sqlite::Sqlite;
-pub(crate) use self::builtin::{WallClock, properties_of};
 pub(crate) use self::client_store::ClientStore;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub use self::shared::Password;
+pub(crate) use self::shared::WallClock;
 pub(crate) use self::shared::commit::collection;
-pub use self::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Wakeup, Watch};
+pub use self::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Properties, Snapshot, Store, Wakeup, Watch};
 /// For the stores of this project.
 #[doc(hidden)]
 pub use self::shared::{Commit, CommitHold, CommitStep, CommitStore, Verdict};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tenure_fence::Fence;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::watch;
-use tracing::Span;
+use tracing::{Level, Span};
 
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -206,18 +206,21 @@ impl fmt::Display for Event {
 
 impl Event {
     /// Writes the event to the log: as a warning where somebody may have to act.
-    pub(crate) fn log(&self) {
-        match &self.kind {
+    fn log(&self) {
+        let is_warning = matches!(
+            self.kind,
             EventKind::Lost { .. }
-            | EventKind::Suspect { .. }
-            | EventKind::Degraded { .. }
-            | EventKind::Unavailable { .. }
-            | EventKind::NodeDown { .. }
-            | EventKind::CommitUnknown { .. }
-            | EventKind::Transaction { state: "unknown" | "unreadable" | "stuck", .. } => {
-                tracing::warn!(target: "tenure", "{self}")
-            }
-            _ => tracing::debug!(target: "tenure", "{self}"),
+                | EventKind::Suspect { .. }
+                | EventKind::Degraded { .. }
+                | EventKind::Unavailable { .. }
+                | EventKind::NodeDown { .. }
+                | EventKind::CommitUnknown { .. }
+                | EventKind::Transaction { state: "unknown" | "unreadable" | "stuck", .. }
+        );
+        let event = self.clone();
+        match is_warning {
+            true => env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{event}")),
+            false => env::log(Level::DEBUG, move || tracing::debug!(target: "tenure", "{event}")),
         }
     }
 }
@@ -274,8 +277,7 @@ struct CallbackQueue {
 }
 
 impl Listeners {
-    /// The callback runs on a thread of its own: in a task, one that blocks would stop the renewals of a current-thread
-    /// runtime.
+    /// The callback runs on a thread of its own: in a task, one that blocks would stop the renewals.
     pub(super) fn new(callback: Option<Callback>) -> Result<Self> {
         let start = |callback: Callback| {
             let (sender, events) = sync_channel::<Event>(QUEUE);
@@ -305,7 +307,7 @@ impl Listeners {
     /// Logs the event within `span`, or within the current one if that is none, and sends it. False if the callback misses it.
     pub(super) fn send(&self, name: &Key, span: &Span, kind: EventKind) -> bool {
         let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
-        let is_logged = tracing::enabled!(target: "tenure", tracing::Level::WARN);
+        let is_logged = tracing::enabled!(target: "tenure", Level::WARN);
         if readers.is_none() && !is_logged && self.callback.is_none() {
             return true;
         }
@@ -323,6 +325,7 @@ impl Listeners {
     }
 
     pub(super) async fn until_handled(&self) {
+        env::until_logged().await;
         if let Some(queue) = &self.callback {
             let queued = queue.queued.load(Relaxed);
             let _ = queue.handled.clone().wait_for(|handled| *handled >= queued).await;

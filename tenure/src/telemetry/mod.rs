@@ -127,7 +127,7 @@ impl Telemetry {
         self.listeners.subscribe()
     }
 
-    /// Completes when the `on_event` callback has returned for all events so far.
+    /// Completes when all events so far are in the log, and the `on_event` callback has returned for them.
     pub(crate) async fn until_events_are_handled(&self) {
         self.listeners.until_handled().await;
     }

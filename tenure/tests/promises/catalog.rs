@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::checks::{closing, holds, jobs, leaders, leases, locks, maintenance, outages, owners};
-use crate::checks::{rights, running, servers, sharing, transactions, waiting};
+use crate::checks::{closing, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
+use crate::checks::{program, rights, running, servers, sharing, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Redis, Sentinel};
 use crate::incident::Incident;
@@ -24,7 +24,7 @@ pub(crate) struct Promise {
 pub(crate) enum Runs {
     /// In each run of the tests, and again after each incident in the long step.
     Always,
-    /// The check starts servers of its own, so it is not repeated after incidents. Stores with costly servers have it in the long step.
+    /// The check starts servers, a process or a crowd of its own, so it is not repeated after incidents. Stores with costly servers have it in the long step.
     Once,
     /// The same, but all stores have it in the long step.
     Long,
@@ -68,6 +68,12 @@ const NO_NETWORK: &Exception = &Exception {
     during: None,
     effect: Effect::NotKept,
     text: "This is not tested on memory and SQLite, which have no network.",
+};
+const NO_THREAD: &Exception = &Exception {
+    stores: &[Memory],
+    during: None,
+    effect: Effect::NotKept,
+    text: "The memory store, a store over [your own connection](connect.md) and a store of your own renew and release in your runtime, and only while that has a free thread.",
 };
 const SEMAPHORE_NEEDS_VOTES: &Exception = &Exception {
     stores: &[RedisQuorum, PostgresQuorum],
@@ -312,6 +318,27 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A paused job starts nothing until it is resumed.", except RING_SPREADS_JOBS;
             jobs::a_job_is_listed_until_it_is_forgotten:
                 "A job is listed, and its slot counts as done, until the job is forgotten.", except RING_LISTS_ALL, except FORGETTING_NEEDS_ALL;
+        },
+    ),
+    (
+        "Your program",
+        promises! {
+            program::holds_are_renewed_while_the_program_is_blocked:
+                "While the process runs and the store is healthy, locks, permits, leaders and jobs are renewed, also if the program blocks all of its workers.", except NO_THREAD, except RING_SPREADS_JOBS;
+            program::a_hold_does_not_depend_on_the_runtime_that_opened_its_client:
+                "A hold goes on if the runtime that opened its client rests or ends.", except NO_THREAD;
+            program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
+                "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_THREAD;
+            [Once] program::a_log_that_nobody_reads_costs_no_hold:
+                "A log that blocks because nobody reads it costs no hold.", except NO_THREAD;
+            [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
+                "After `fork`, a new client works in the child. An inherited client fails at once, and leaves the parent's locks alone.";
+            [Once] program::clients_share_their_threads_which_let_the_process_end:
+                "All clients of a process share their threads, which do not keep the process from ending.";
+            [Once] load::a_crowd_of_releases_starves_no_renewal:
+                "Thousands of releases at once, 40 ms from the store, cost no other lock its hold.";
+            [Once] load::a_crowd_of_tasks_on_free_locks_gets_no_error:
+                "A large load makes a healthy store slower: thousands of tasks, 40 ms from the store, get no error and lose no hold.";
         },
     ),
     (

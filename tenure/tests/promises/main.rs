@@ -3,7 +3,7 @@
 //! | file | has |
 //! | --- | --- |
 //! | `catalog.rs` | the promises, and the exceptions that stores have |
-//! | `checks/` | one function for each promise |
+//! | `checks/`, `child.rs` | one function for each promise, and the programs of those that need a process of their own |
 //! | `world.rs` | what a check gets: clients, and names that nobody has used |
 //! | `deployment.rs`, `incident.rs` | the servers of each store, and what happens to them |
 //! | `users.rs`, `copies.rs` | users with the documented rights, and standbys or replicas that can hang |
@@ -21,6 +21,7 @@
 
 mod catalog;
 mod checks;
+mod child;
 mod copies;
 mod deployment;
 mod incident;
@@ -48,6 +49,9 @@ use crate::world::World;
 const HANGS: Duration = Duration::from_secs(180);
 
 fn main() -> ExitCode {
+    if let Some(code) = child::main() {
+        return code;
+    }
     // Each connection through a link takes seven files.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();

@@ -48,6 +48,18 @@ pub(in crate::base) fn clock_name() -> io::Result<String> {
     Ok(format!("{} {}", boot.trim(), namespace.display()))
 }
 
+/// Notices whether the caller is in a child of the process that has created it.
+#[derive(Clone, Debug, Default)]
+pub(in crate::base) struct ForkDetector(forkguard::atfork::Guard);
+
+impl ForkDetector {
+    #[inline]
+    pub(in crate::base) fn has_forked(&self) -> bool {
+        // The guard reports each fork only once, so this asks a copy.
+        self.0.clone().detected_fork()
+    }
+}
+
 pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

@@ -29,6 +29,16 @@ pub(in crate::base) fn wall() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
+/// Windows has no `fork`.
+#[derive(Clone, Debug, Default)]
+pub(in crate::base) struct ForkDetector;
+
+impl ForkDetector {
+    pub(in crate::base) fn has_forked(&self) -> bool {
+        false
+    }
+}
+
 pub(crate) fn host_name() -> String {
     whoami::hostname().unwrap_or_default()
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Holds, renewing};
-use crate::base::env;
 use crate::base::margin::certain_for;
 use crate::hold::hold::Hold;
 use crate::hold::state::{Decision, Event, State};
@@ -53,7 +52,8 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     }
     // In a task of its own, so that it also serves the next task if this one gives up.
     let (owner, batch) = (holds.clone(), vec![hold.shared.clone()]);
-    if let Some(task) = env::spawn(async move { renewing::send(&owner, batch, owner.store.health.estimate()).await }) {
+    let renewal = async move { renewing::send(&owner, batch, owner.store.health.estimate()).await };
+    if let Some(task) = holds.store.executor().spawn(renewal) {
         let _ = task.await;
     }
     if hold.remaining(before) < whole - whole / 20 {

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::runtime::Handle;
 use tracing::{Instrument, Span};
 
 use super::first_attempts::FirstAttempt;
@@ -47,28 +46,28 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held: Option<Duratio
     release(holds, PendingRelease { terms, op, expires, retry_until, held, after, backoff, first_attempt: None });
 }
 
-/// Begins a release. It is sent before this returns, unless many are under way. So the lock is free also if the caller
-/// then blocks its thread.
+/// Begins a release. The store has it before this returns, unless many are under way. So the lock is free also if the
+/// caller then blocks the runtime of the renewal task.
 pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
+    if holds.store.process.is_inherited() {
+        return;
+    }
     release.first_attempt = Some(holds.first_attempts.begin(&release.terms.key));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
     // The store may have more of it than the client knows, so each release gets one attempt.
     schedule.releases_expire = schedule.releases_expire.max(release.expires).max(now + release.terms.op_timeout);
-    let is_running = env::has_runtime() && {
-        holds.ensure_running(&mut schedule);
-        // The task could not start if the present runtime is about to end. Then a request would panic.
-        schedule.task.as_ref().is_some_and(|task| !task.is_finished())
-    };
-    if schedule.pending_releases > WINDOW || !is_running {
+    holds.ensure_running(&mut schedule);
+    // The task could not start if the present runtime is about to end. Then a request would panic.
+    let task = schedule.task.as_ref().filter(|task| !task.handle.is_finished() && env::can_start(task.executor));
+    let Some(runtime) = task.filter(|_| schedule.pending_releases <= WINDOW).map(|task| task.runtime.clone()) else {
         schedule.add_release(now, release);
         return holds.wake_at(schedule, now);
-    }
-    let runtime = schedule.runtime.clone();
+    };
     drop(schedule);
-    // The reply comes in the task's runtime: the present one may end before, or stand still outside of `block_on`.
-    let _entered = runtime.as_ref().map(Handle::enter);
+    // The reply comes in the task's runtime: the present one may be blocked, or end before.
+    let _entered = runtime.enter();
     let (holds, span) = (holds.clone(), span::releases([release.after.clone()].into_iter()));
     let sending = async move {
         send(&holds, vec![release]).await;

@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use super::releasing::PendingRelease;
-use crate::base::env::{Moment, NEVER};
+use crate::base::env::{Executor, Moment, NEVER};
 use crate::base::key::Key;
 use crate::hold::hold::SharedHold;
 use crate::hold::state::{Decision, Event, State};
@@ -35,10 +35,16 @@ pub(crate) struct Schedule {
     pub(crate) releases_expire: Moment,
     /// When the task looks at the schedule next.
     pub(crate) wakes_at: Moment,
-    pub(crate) task: Option<JoinHandle<()>>,
-    /// Where the task runs.
-    pub(crate) runtime: Option<Handle>,
-    pub(crate) client_is_gone: bool,
+    pub(super) task: Option<Running>,
+    pub(super) client_is_gone: bool,
+}
+
+/// The renewal task, and where it runs.
+#[derive(Debug)]
+pub(super) struct Running {
+    pub(super) handle: JoinHandle<()>,
+    pub(super) executor: Executor,
+    pub(super) runtime: Handle,
 }
 
 #[derive(Debug, Default)]

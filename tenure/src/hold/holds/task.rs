@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards
-//! are gone and everything is released.
+//! are gone and everything is released. It runs on tenure's own thread, unless the store needs the caller's runtime.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use tracing::Instrument;
 
 use super::schedule::Work;
 use super::{BATCH, Holds, WINDOW, releasing, renewing};
+use crate::base::env::NEVER;
 use crate::hold::state::Event;
 use crate::telemetry::span;
 
@@ -50,7 +51,7 @@ pub(super) async fn run(holds: Arc<Holds>) {
             biased;
             Some(()) = under_way.next() => {}
             () = holds.wake.notified() => {}
-            () = store.env.sleep_until(wakes_at) => {}
+            () = store.env.sleep_until(wakes_at), if wakes_at < NEVER => {}
         }
     }
 }

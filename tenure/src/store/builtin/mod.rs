@@ -19,12 +19,12 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 
 use self::driver::{CHECK_THE_FENCE, Code, Driver};
-pub(crate) use self::driver::{Properties, WallClock};
-use super::shared::Store;
 use super::shared::scheme::Scheme;
 #[cfg(any(feature = "etcd", feature = "internals", feature = "postgres", feature = "redis", feature = "sqlite"))]
 use super::shared::url::Url;
+use super::shared::{Properties, Store, WallClock};
 use super::wrappers::Lazy;
+use crate::base::env::Executor;
 use crate::base::error::{Error, Result, invalid};
 
 mod driver;
@@ -79,6 +79,7 @@ const OF_OTHER_STORES: Properties = Properties {
     max_passes: None,
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
+    executor: Executor::Caller,
 };
 
 /// Opens the store at `url`.
@@ -119,7 +120,7 @@ impl Lazy {
         check(url)?;
         let (driver, _) = find(url)?;
         let url = Arc::<str>::from(url);
-        Ok(Self::of(driver.kind, driver.properties.has_queue, move || {
+        Ok(Self::of(driver.kind, driver.properties, move || {
             let url = url.clone();
             async move { open(&url).await }.boxed()
         }))
@@ -131,14 +132,24 @@ impl Lazy {
     where
         F: Future<Output = Result<S>> + Send + 'static,
     {
+        Self::on(Executor::Caller, kind, open)
+    }
+
+    /// The same with the executor that runs `open`.
+    fn on<S: Store, F>(executor: Executor, kind: &'static str, open: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<S>> + Send + 'static,
+    {
         let shared = |store: Result<S>| -> Result<Arc<dyn Store>> { Ok(Arc::new(store?)) };
-        Self::of(kind, properties_of(kind).has_queue, move || open().map(shared).boxed())
+        Self::of(kind, Properties { executor, ..properties_of(kind) }, move || open().map(shared).boxed())
     }
 }
 
-/// The properties of the store with that [`kind`](crate::store::Capabilities::kind).
-pub(crate) fn properties_of(kind: &str) -> &'static Properties {
-    DRIVERS.iter().find(|driver| driver.kind == kind).map_or(&OF_OTHER_STORES, |driver| &driver.properties)
+/// The properties of a store that only says its [`kind`](crate::store::Capabilities::kind). It may be a wrapper of the
+/// program, which needs the program's runtime.
+pub(crate) fn properties_of(kind: &str) -> Properties {
+    let driver = DRIVERS.iter().find(|driver| driver.kind == kind);
+    driver.map_or(OF_OTHER_STORES, |driver| Properties { executor: Executor::Caller, ..driver.properties })
 }
 
 /// Checks a URL, and opens nothing.
@@ -185,12 +196,12 @@ fn unknown(scheme: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{DRIVERS, find, properties_of};
+    use super::{DRIVERS, find};
 
     #[test]
     fn no_driver_hides_a_scheme_or_the_kind_of_another() {
         for driver in DRIVERS {
-            assert!(std::ptr::eq(properties_of(driver.kind), &driver.properties), "{}", driver.kind);
+            assert_eq!(DRIVERS.iter().filter(|other| other.kind == driver.kind).count(), 1, "{}", driver.kind);
             for family in driver.urls {
                 for name in family.names.iter().chain(family.tls_names) {
                     let (found, scheme) = find(&format!("{}:", name.to_uppercase())).unwrap();

@@ -11,6 +11,7 @@ use super::notes::NoteStore;
 #[cfg(doc)]
 use super::notifications::Hub;
 use super::notifications::{HoldListener, Watch};
+use super::properties::Properties;
 use crate::base::error::Result;
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
@@ -50,6 +51,15 @@ pub trait Store: Debug + Send + Sync + 'static {
 
     /// The store's capabilities.
     fn capabilities(&self) -> Capabilities;
+
+    /// Further facts about a store of this crate. A wrapper passes them on.
+    ///
+    /// With those of a store that was opened by its URL, the client calls the wrapper on tenure's own thread, where it must
+    /// not block. Then locks are renewed also while the program blocks its runtime. With `None`, the client renews them in the
+    /// runtime of its caller, and follows that runtime's clock.
+    fn properties(&self) -> Option<Properties> {
+        None
+    }
 
     /// Carries out several operations, in one round trip for each node if the store can. They are not atomic together. The
     /// replies have the order of the operations.

@@ -2,7 +2,7 @@
 //!
 //! | | |
 //! | --- | --- |
-//! | `contract.rs` | the trait, and what a store promises |
+//! | `contract.rs`, `properties.rs` | the trait, what a store promises, and how a client treats it |
 //! | `notes.rs`, `commit.rs` | optional parts of a store: notes for jobs, and commits that check a lock |
 //! | `notifications.rs` | how a notification finds its waiter or holder in this process |
 //! | `scheme.rs`, `url.rs` | how a store describes its URLs, and the parser that follows the description |
@@ -14,6 +14,7 @@ mod contract;
 pub(super) mod net;
 mod notes;
 pub(super) mod notifications;
+mod properties;
 pub(super) mod scheme;
 pub(crate) mod url;
 
@@ -23,3 +24,5 @@ pub use contract::{Capabilities, Snapshot, Store};
 pub use net::password::Password;
 pub use notes::{Note, NoteStore};
 pub use notifications::{HoldListener, Hub, Wakeup, Watch};
+pub use properties::Properties;
+pub(crate) use properties::WallClock;

@@ -9,13 +9,13 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::base::env::{Env, spawn};
+use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Reply, RequestId, Txid};
 use crate::store::shared::{
-    Capabilities, Commit, CommitStore, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Verdict, Watch,
+    Capabilities, Commit, CommitStore, HoldListener, Hub, Note, NoteStore, Properties, Snapshot, Store, Verdict, Watch,
 };
 
 /// A store that opens when it is first needed. Until that succeeds, each operation tries it, and fails as in any other outage.
@@ -35,7 +35,8 @@ type Opened = Result<Arc<dyn Store>>;
 
 struct Inner {
     kind: &'static str,
-    has_queue: bool,
+    /// Those of the store until it is open.
+    properties: Properties,
     open: Box<dyn Fn() -> BoxFuture<'static, Opened> + Send + Sync>,
     store: OnceLock<Arc<dyn Store>>,
     /// For those who watch or listen before the store is open.
@@ -54,14 +55,14 @@ struct Early {
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Lazy {
-    /// The public constructors are beside the table of drivers, which knows whether a kind of store has a queue.
+    /// The public constructors are beside the table of drivers, which has the properties.
     pub(in crate::store) fn of(
         kind: &'static str,
-        has_queue: bool,
+        properties: Properties,
         open: impl Fn() -> BoxFuture<'static, Opened> + Send + Sync + 'static,
     ) -> Self {
         let (store, hub, early) = Default::default();
-        Self(Arc::new(Inner { kind, has_queue, open: Box::new(open), store, hub, early }))
+        Self(Arc::new(Inner { kind, properties, open: Box::new(open), store, hub, early }))
     }
 
     fn early(&self) -> MutexGuard<'_, Early> {
@@ -87,7 +88,7 @@ impl Lazy {
             return attempt.clone();
         }
         let (lazy, (done, attempt)) = (self.clone(), watch::channel(None));
-        spawn(async move { _ = done.send(Some(lazy.open().await)) });
+        self.0.properties.executor.spawn(async move { _ = done.send(Some(lazy.open().await)) });
         early.watched.retain(|id, _| self.0.hub.is_waiting(*id));
         early.attempt.insert(attempt).clone()
     }
@@ -103,7 +104,7 @@ impl Lazy {
         store.listen(self.0.hub.relay());
         let mut early = self.early();
         for (id, key) in std::mem::take(&mut early.watched) {
-            spawn(forward(store.watch(&key, id), id, self.0.hub.clone()));
+            self.0.properties.executor.spawn(forward(store.watch(&key, id), id, self.0.hub.clone()));
         }
         let _ = self.0.store.set(store);
         Ok(())
@@ -163,8 +164,13 @@ impl Store for Lazy {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let unopened = Capabilities { queue: self.0.has_queue, kept_since: u64::MAX, ..Capabilities::new(self.0.kind) };
+        let unopened =
+            Capabilities { queue: self.0.properties.has_queue, kept_since: u64::MAX, ..Capabilities::new(self.0.kind) };
         self.0.store.get().map_or(unopened, |store| store.capabilities())
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        self.0.store.get().map_or(Some(self.0.properties), |store| store.properties())
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! etcd alone decides what has expired: a request holds the lock, or waits for it, for as long as its key exists.
-//! `locks/` carries out the operations over `connection/`. Both run on the thread of `worker.rs`.
+//! `locks/` carries out the operations over `connection/`. An operation takes several round trips, so all of it runs
+//! on tenure's own thread.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -29,7 +30,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Inbox, Micros, Notification, Op, Reply, RequestId};
 use crate::store::shared::net::listener::keep_listening;
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod builder;
 mod connection;
@@ -40,7 +41,6 @@ pub(crate) mod inspect;
 mod locks;
 mod notes;
 mod url;
-mod worker;
 
 /// A store in etcd, 3.4 or later.
 ///
@@ -72,7 +72,7 @@ mod worker;
 ///
 /// # Limits
 ///
-/// A lock can have 1,000 holders. Each store has a thread, which ends after the last clone of the store.
+/// A lock can have 1,000 holders.
 #[derive(Clone)]
 pub struct Etcd(Arc<Inner>);
 
@@ -108,8 +108,10 @@ impl Etcd {
     }
 
     /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without one. That
-    /// client chooses the members, and ends with the runtime in which it was made. The store has no thread of its own, so it only
-    /// releases a dropped guard while that runtime has a free thread.
+    /// client chooses the members, and ends with the runtime in which it was made.
+    ///
+    /// **Locks over your client are only renewed and released while its runtime runs.** If the program blocks that runtime for a
+    /// ttl, it loses them. A store with a URL uses tenure's own thread instead.
     pub fn over(client: Client, prefix: impl Into<String>) -> Self {
         Self::new(Connection::over(client, "etcd".to_owned(), prefix.into()))
     }
@@ -122,14 +124,15 @@ impl Etcd {
         store
     }
 
-    /// The connection. This also starts the delivery of notifications, at first and after the caller's runtime has ended.
+    /// The connection. This also starts the delivery of notifications, at first and after the runtime of the program's
+    /// client has ended.
     fn connection(&self) -> &Arc<Connection> {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
         let mut delivery = delivery.lock().unwrap_or_else(PoisonError::into_inner);
         if delivery.as_ref().is_none_or(JoinHandle::is_finished) {
             let (inbox, shared) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
             let listen = move |listener| shared.clone().listen(inbox.clone(), listener);
-            *delivery = connection.worker.spawn(keep_listening(Env::system(), hub.clone(), listen));
+            *delivery = connection.executor.spawn(keep_listening(Env::system(), hub.clone(), listen));
         }
         connection
     }
@@ -153,12 +156,13 @@ impl fmt::Debug for Etcd {
 #[async_trait]
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.0.connection.process.check()?;
         let (connection, inbox, key, op) = (self.connection().clone(), self.0.inbox.clone(), key.clone(), op.clone());
         let operation = async move {
             let _admitted = connection.traffic.admit(&op).await;
             Operation::new(&connection, &inbox, &key).apply(&op).boxed().await
         };
-        self.0.connection.worker.run(operation).await
+        self.0.connection.executor.run(operation).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
@@ -216,6 +220,10 @@ impl Store for Etcd {
                 .write(Txn::new().and_then([locks::plan::deposit(&connection.prefix, &notification, lease)]))
                 .await;
         }
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        Some(Properties { executor: self.0.connection.executor, ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

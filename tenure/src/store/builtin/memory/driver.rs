@@ -1,10 +1,12 @@
 //! The driver of `memory:`.
 
+use crate::base::env::Executor;
 use crate::base::error::{Result, invalid};
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver};
 #[cfg(feature = "internals")]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+use crate::store::shared::{Properties, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "memory",
@@ -30,6 +32,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
+        executor: Executor::Caller,
     },
     code: Ok(Code {
         open: |url| Box::pin(async { check(url).map(|()| std::sync::Arc::new(super::Memory::new()) as _) }),

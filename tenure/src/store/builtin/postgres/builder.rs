@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::Level;
 
 use super::connection::database::{Connect, Connections, Database};
 use super::connection::gate::Gate;
@@ -12,7 +13,7 @@ use super::notifications::Listener;
 use super::upkeep::Upkeep;
 use super::url::{MAX_POOL_SIZE, Options};
 use super::{Inner, Postgres, schema};
-use crate::base::env::Env;
+use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Result, invalid};
 use crate::store::shared::{Hub, Password};
 use crate::store::wrappers::Lazy;
@@ -77,7 +78,8 @@ impl PostgresBuilder {
 
     /// A store that opens when it is first needed, so that the program can start while the server is down.
     pub fn lazy(self) -> Lazy {
-        Lazy::with("postgres", move || self.clone().open())
+        let executor = if let Source::Url(_) = self.source { Executor::Thread } else { Executor::Caller };
+        Lazy::on(executor, "postgres", move || self.clone().open())
     }
 
     /// Checks that the table exists and that the user may read it.
@@ -99,14 +101,14 @@ impl PostgresBuilder {
                 Connections::Borrowed(connect.clone(), [self.pool_size; 2].map(Gate::new).into())
             }
         };
-        let mut database = Database { connections, schema: None };
+        let mut database = Database::new(connections);
         let (table, others) = schema::find(&database, &self.schemas).await?;
         database.schema = (!table.is_default(&others)).then(|| table.schema.clone());
         if table.may_lock && !table.is_current {
-            tracing::info!(
-                server = database.location(),
-                "busy locks are slow until the table's owner runs `tenure migrate`"
-            );
+            let server = database.location().to_owned();
+            env::log(Level::INFO, move || {
+                tracing::info!(server, "busy locks are slow until the table's owner runs `tenure migrate`")
+            });
         }
         let hub = Hub::new();
         let listener = Box::pin(self.listen(&database, &hub)).await;
@@ -138,8 +140,11 @@ impl PostgresBuilder {
         };
         let opened = Env::system().timeout(LISTENING, Listener::open(options, database, hub.clone())).await;
         let Some(Ok(Some(listener))) = opened else {
-            let error = opened.and_then(Result::err).map(tracing::field::display);
-            tracing::info!(server = database.location(), error, "no notifications arrive: waiters ask again and again");
+            let (server, error) =
+                (database.location().to_owned(), opened.and_then(Result::err).map(tracing::field::display));
+            env::log(Level::INFO, move || {
+                tracing::info!(server, error, "no notifications arrive: waiters ask again and again")
+            });
             return None;
         };
         // Poolers that give each transaction another session deliver no notifications.

@@ -70,7 +70,7 @@ impl PostgresServer {
     ///
     /// It only reads.
     pub async fn lock_tables(&self) -> Result<(LockTable, Vec<LockTable>)> {
-        let database = Database { connections: Connections::Own(self.0.clone()), schema: None };
+        let database = Database::new(Connections::Own(self.0.clone()));
         schema::find(&database, &self.0.connector.options.schemas).await
     }
 

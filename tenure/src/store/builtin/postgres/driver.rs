@@ -1,9 +1,11 @@
 //! The driver of Postgres. Its URLs are read as libpq reads them.
 
-use crate::store::builtin::driver::{Code, Driver, Properties, WallClock};
+use crate::base::env::Executor;
+use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "postgres", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+use crate::store::shared::{Properties, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "postgres",
@@ -29,6 +31,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: true,
         instead_of_commits: "Begin a transaction of the database, and call `guard.verify` in it",
+        executor: Executor::Thread,
     },
     code: CODE,
 };

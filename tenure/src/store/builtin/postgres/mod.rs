@@ -20,7 +20,7 @@ use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Inbox, Notification, Op, Reply, RequestId};
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod builder;
 pub(crate) mod commands;
@@ -132,6 +132,9 @@ impl Postgres {
 
     /// A store on connections that the program has, such as a pool. A statement uses a connection only while it runs.
     ///
+    /// **Locks over your connections are only renewed while their runtime runs**, and while the pool has a free connection. If the
+    /// program blocks that runtime for a ttl, it loses them. A store with a URL renews on tenure's own thread instead.
+    ///
     /// ```no_run
     /// # async fn example(client: tokio_postgres::Client) -> tenure::Result<()> {
     /// let store = tenure::store::Postgres::over(std::sync::Arc::new(client)).open().await?;
@@ -185,7 +188,6 @@ impl Store for Postgres {
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {
-        self.0.listener.iter().for_each(notifications::Listener::revive);
         self.0.hub.watch(id)
     }
 
@@ -203,6 +205,10 @@ impl Store for Postgres {
 
     fn note_store(&self) -> Option<&dyn NoteStore> {
         Some(&self.0.database)
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        Some(Properties { executor: self.0.database.executor(), ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

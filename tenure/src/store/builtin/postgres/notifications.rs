@@ -1,6 +1,5 @@
 //! Notifications: one connection listens on this client's channel.
 
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -11,7 +10,7 @@ use super::connection::gate::Priority;
 use super::connection::user_connection::PostgresClient;
 use super::errors::{explain, unexpected};
 use super::url::Options;
-use crate::base::env::{Env, spawn};
+use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::{Inbox, RequestId};
 use crate::store::shared::Hub;
@@ -25,9 +24,7 @@ const BACKEND: &str = "SELECT concat_ws(' ', pid, coalesce(extract(epoch FROM ba
 
 pub(super) struct Listener {
     pub(super) inbox: Inbox,
-    connector: Arc<Connector>,
-    hub: Hub,
-    task: Mutex<Option<JoinHandle<()>>>,
+    task: Option<JoinHandle<()>>,
 }
 
 impl Listener {
@@ -36,7 +33,7 @@ impl Listener {
         if options.is_pooler {
             return Ok(None);
         }
-        let (env, connector) = (Env::system(), Arc::new(Connector::new(options)));
+        let (env, connector) = (Env::system(), Connector::new(options));
         let inbox = Inbox::from(format!("tenure_{:032x}", env.bits()));
         let Some(mut session) = session_of_its_own(&connector, database).await? else { return Ok(None) };
         subscribe(&connector, &session, &inbox).await?;
@@ -45,22 +42,14 @@ impl Listener {
             let _ = session.client.batch_execute(&format!("UNLISTEN {inbox}")).await;
             return Ok(None);
         }
-        let task = Mutex::new(spawn(listen(connector.clone(), inbox.clone(), hub.clone(), Some(session))));
-        Ok(Some(Self { inbox, connector, hub, task }))
-    }
-
-    /// Starts another task if the runtime of the last one has ended.
-    pub(super) fn revive(&self) {
-        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
-        if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            *task = spawn(listen(self.connector.clone(), self.inbox.clone(), self.hub.clone(), None));
-        }
+        let task = Executor::Thread.spawn(listen(connector, inbox.clone(), hub, session));
+        Ok(Some(Self { inbox, task }))
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.task.get_mut().unwrap_or_else(PoisonError::into_inner).iter().for_each(JoinHandle::abort);
+        self.task.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -105,8 +94,8 @@ async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Res
     reply.map_err(|error| explain(location, error))
 }
 
-async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first: Option<Session>) {
-    let (connector, inbox, hub) = (&*connector, &*inbox, &hub);
+async fn listen(connector: Connector, inbox: Inbox, hub: Hub, first: Session) {
+    let (connector, inbox, hub, mut first) = (&connector, &*inbox, &hub, Some(first));
     keep_listening(Env::system(), hub.clone(), |listener| {
         let first = first.take();
         async move {

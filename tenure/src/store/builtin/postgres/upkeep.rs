@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::connection::gate::Priority;
 use super::schema::LockTable;
 use super::{Inner, schema};
-use crate::base::env::{Env, Moment, spawn};
+use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 
 const EVERY: Duration = Duration::from_secs(10);
@@ -59,8 +59,8 @@ pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
         state.clean_at = now + 2 * EVERY;
     }
     if checks || cleans {
-        let store = store.clone();
-        spawn(async move {
+        let (executor, store) = (store.database.executor(), store.clone());
+        executor.spawn(async move {
             if checks {
                 Env::system().timeout(EVERY, check(&store)).await;
             }

@@ -14,7 +14,7 @@ use super::node::{Node, Opener, check_node};
 use super::replica::{Finder, Replicas};
 use super::{Inner, Quorum};
 use crate::base::duration::within;
-use crate::base::env::Env;
+use crate::base::env::{Env, Executor, call_program};
 use crate::base::error::{Result, invalid};
 use crate::store::shared::{Hub, Store};
 
@@ -34,7 +34,7 @@ pub struct QuorumBuilder {
     longest_ttl: Duration,
     retention: Duration,
     members_ttl: Duration,
-    opener: Option<Opener>,
+    pub(super) opener: Option<Opener>,
     env: Env,
 }
 
@@ -119,7 +119,11 @@ impl QuorumBuilder {
         O: Fn(String) -> F + Send + Sync + 'static,
         F: Future<Output = Result<Arc<dyn Store>>> + Send + 'static,
     {
-        self.opener = Some(Arc::new(move |name| Box::pin(open(name))));
+        let open = Arc::new(open);
+        self.opener = Some(Arc::new(move |name| {
+            let open = open.clone();
+            Box::pin(call_program(async move { open(name).await }))
+        }));
         self
     }
 
@@ -156,12 +160,16 @@ impl QuorumBuilder {
         within("retention", self.retention, (millisecond, day))?;
         within("members_ttl", self.members_ttl, (millisecond, Duration::from_secs(3600)))?;
 
+        let uses_thread = |store: &Arc<dyn Store>| store.properties().is_some_and(|of| of.executor == Executor::Thread);
+        let all_use_thread = self.nodes.iter().filter_map(|(_, store)| store.as_ref()).all(uses_thread);
+        let executor = if all_use_thread && !self.env.is_simulated() { Executor::Thread } else { Executor::Caller };
         let members = self.nodes.iter().map(|(name, _)| name.clone()).collect();
         let membership = Membership::new(0, vec![members], self.weights);
         let view = View { is_new: true, ..View::new(membership, vec![(0..count).collect()]) };
         let listeners = Hub::new();
-        let node =
-            |(name, store): (String, _)| Arc::new(Node::new(&name, store, self.opener.clone(), listeners.clone()));
+        let node = |(name, store): (String, _)| {
+            Arc::new(Node::new(&name, store, self.opener.clone(), listeners.clone(), executor))
+        };
         let nodes = self.nodes.into_iter().map(node);
         Ok(Quorum(Arc::new(Inner {
             nodes: RwLock::new(nodes.collect()),
@@ -181,6 +189,7 @@ impl QuorumBuilder {
             listeners,
             rounds: AtomicU64::new(0),
             env: self.env,
+            executor,
         })))
     }
 

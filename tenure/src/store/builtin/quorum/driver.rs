@@ -1,10 +1,12 @@
 //! The drivers of a quorum and a ring. Their URLs list Redis servers, so they have the dialect and the feature of Redis.
 
-use crate::store::builtin::driver::{Code, Driver, Properties, WallClock};
+use crate::base::env::Executor;
+use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "redis", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::builtin::redis::driver::DIALECT;
 use crate::store::shared::scheme::{Family, Replicas};
+use crate::store::shared::{Properties, WallClock};
 
 pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
     kind: "redlock",
@@ -21,6 +23,7 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
+        executor: Executor::Thread,
     },
     code: CODE,
 };
@@ -40,6 +43,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
+        executor: Executor::Thread,
     },
     code: CODE,
 };

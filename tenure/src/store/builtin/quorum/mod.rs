@@ -42,13 +42,13 @@ use self::members::stored::is_reserved;
 use self::node::{Node, Opener, Trust};
 use self::replica::Replicas;
 use self::voters::{Group, Voters, preference, votes_needed, weighted};
-use crate::base::env::Env;
+use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Permits, Reply, RequestId};
 use crate::store::shared::notifications::Watches;
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod builder;
 pub(super) mod driver;
@@ -151,6 +151,8 @@ struct Inner {
     /// The number of rounds of voting.
     rounds: AtomicU64,
     env: Env,
+    /// The thread, if all nodes can use it.
+    executor: Executor,
 }
 
 impl Quorum {
@@ -386,6 +388,11 @@ impl Store for Quorum {
         let requests = self.0.requests();
         let nodes = self.0.view().nodes().into_iter();
         nodes.map(|node| self.0.node(node).health(requests.holds_at(node))).collect()
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        let driver = if self.0.is_ring { driver::RING } else { driver::REDLOCK };
+        Some(Properties { executor: self.0.executor, ..driver.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OnceCell, Semaphore, oneshot};
 
 use super::voters::Voters;
-use crate::base::env::{Env, Moment, spawn};
+use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
 use crate::record::micros;
@@ -42,6 +42,7 @@ pub(super) struct Node {
     store: OnceCell<Arc<dyn Store>>,
     opener: Option<Opener>,
     listeners: Hub,
+    executor: Executor,
     failures: AtomicU32,
     /// Until when it is left alone.
     rests_until: AtomicU64,
@@ -67,12 +68,19 @@ pub(super) enum Trust {
 
 impl Node {
     /// A node with its store, or one that `opener` reaches when it is asked for the first time.
-    pub(super) fn new(name: &str, store: Option<Arc<dyn Store>>, opener: Option<Opener>, listeners: Hub) -> Self {
+    pub(super) fn new(
+        name: &str,
+        store: Option<Arc<dyn Store>>,
+        opener: Option<Opener>,
+        listeners: Hub,
+        executor: Executor,
+    ) -> Self {
         Self {
             name: name.into(),
             store: OnceCell::new_with(store),
             opener,
             listeners,
+            executor,
             failures: AtomicU32::new(0),
             rests_until: AtomicU64::new(0),
             last_failure: Mutex::default(),
@@ -94,7 +102,7 @@ impl Node {
             return Ok(store.clone());
         }
         let (node, (result_to, result)) = (self.clone(), oneshot::channel());
-        spawn(async move { _ = result_to.send(node.open_now().await) });
+        self.executor.spawn(async move { _ = result_to.send(node.open_now().await) });
         result.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the async runtime has ended")))
     }
 

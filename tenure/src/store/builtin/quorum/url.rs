@@ -20,7 +20,6 @@ use futures_util::stream::FuturesUnordered;
 use super::node::{Node, named, with_reasons};
 use super::{Inner, Quorum, QuorumBuilder, unavailable};
 use crate::base::duration;
-use crate::base::env::spawn;
 use crate::base::error::{ErrorKind, Result, invalid};
 use crate::store::builtin::redis::find_replica;
 use crate::store::builtin::{open, parse_url};
@@ -74,7 +73,7 @@ impl Inner {
                 return Err(denied.unwrap_or_else(|| unavailable(with_reasons("too few nodes answer", &errors))));
             }
         }
-        spawn(async move { while pending.next().await.is_some() {} });
+        self.executor.spawn(async move { while pending.next().await.is_some() {} });
         Ok(())
     }
 }
@@ -126,15 +125,15 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     if url.hosts.is_none() {
         builder.place_of = Some(Arc::new(move |name| placed(name).map(|node| node.place).unwrap_or_default()));
     }
-    let builder = builder.opener(move |name| {
+    builder.opener = Some(Arc::new(move |name| {
         let (node, like_others) = (opened(&name), like_others(&listed, &name));
-        async move {
+        Box::pin(async move {
             match (open(&node?.master).await, like_others) {
                 (Err(error), Some(url)) if !error.is_transient() => open(&url).await,
                 (store, _) => store,
             }
-        }
-    });
+        })
+    }));
     Ok((builder, Arc::new(move |name| node(name).map_or_else(|_| url_of(name), |node| node.master))))
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::url::Config;
 use super::{Redis, RedisConnection, url};
+use crate::base::env::Executor;
 use crate::base::error::Result;
 use crate::store::shared::Password;
 use crate::store::wrappers::Lazy;
@@ -78,7 +79,8 @@ impl RedisBuilder {
     /// If the URL or a setting is invalid.
     pub fn lazy(self) -> Result<Lazy> {
         let (config, connection) = (self.config()?, self.connection());
-        Ok(Lazy::with("redis", move || Redis::open(config.clone(), connection.clone())))
+        let executor = if connection.is_some() { Executor::Caller } else { Executor::Thread };
+        Ok(Lazy::on(executor, "redis", move || Redis::open(config.clone(), connection.clone())))
     }
 
     fn connection(&self) -> Option<Arc<dyn RedisConnection>> {

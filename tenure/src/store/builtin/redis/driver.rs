@@ -1,9 +1,11 @@
 //! The driver of Redis and Valkey: one server, a socket, Sentinels, or a cluster.
 
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver, Properties, WallClock};
+use crate::base::env::Executor;
+use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver};
 #[cfg(all(feature = "redis", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+use crate::store::shared::{Properties, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "redis",
@@ -43,6 +45,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
+        executor: Executor::Thread,
     },
     code: CODE,
 };

@@ -17,13 +17,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::{BoxFuture, join_all};
 use redis::{Cmd, Value};
+use tracing::Level;
 
-use crate::base::env::Env;
+use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Outcome, Reply, RequestId, Txid};
 use crate::store::shared::commit::{Commit, CommitStore, Verdict};
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod builder;
 #[cfg(feature = "internals")]
@@ -179,6 +180,7 @@ struct Inner {
     /// The server was a replica when the store was opened, and has carried out nothing since.
     is_replica: AtomicBool,
     stale_reads: bool,
+    executor: Executor,
 }
 
 impl Redis {
@@ -213,6 +215,9 @@ impl Redis {
     ///
     /// A store that connects by its [URL](Self::connect) is faster: it takes a free lock with plain commands instead of a script. And
     /// only such a store can be a node of a quorum.
+    ///
+    /// **Locks over your connection are only renewed while its runtime runs.** If the program blocks that runtime for a ttl, it loses
+    /// them. A store with a URL renews on tenure's own thread instead.
     pub fn over(connection: impl RedisConnection) -> RedisBuilder {
         RedisBuilder::new(Source::Connection(Arc::new(connection)))
     }
@@ -254,6 +259,7 @@ impl Redis {
     fn open_at(config: Config, user: Option<Arc<dyn RedisConnection>>) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             let (env, hub, mut keys) = (Env::system(), Hub::new(), Keys::of(&config));
+            let executor = if user.is_some() { Executor::Caller } else { Executor::Thread };
             let inbox: Arc<str> = keys.inbox(env.bits()).into();
             let connect = {
                 let (env, hub, inbox) = (env.clone(), hub.clone(), inbox.clone());
@@ -265,9 +271,8 @@ impl Redis {
             let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::of_reading)?;
             keys.is_sharded = probed.is_sharded;
             if probed.lacks_common_clock && probed.read_only.is_none() {
-                tracing::warn!(
-                    "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*"
-                );
+                let line = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
+                env::log(Level::WARN, move || tracing::warn!("{line}"));
             }
             // Slower replicas count as gone, because the connection's other commands wait for them.
             let limit = Duration::from_millis(500).min(config.response_timeout / 2).as_millis().max(1) as u64;
@@ -285,6 +290,7 @@ impl Redis {
                 is_replica: probed.is_replica.into(),
                 probed,
                 stale_reads: config.read_replica,
+                executor,
             })))
         })
     }
@@ -597,6 +603,10 @@ impl Store for Redis {
             // Without a marker, the data only counts as complete since the client has connected.
             Servers::Cluster(_) => Ok(()),
         }
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        Some(Properties { executor: self.0.executor, ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -11,7 +11,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 
 use async_trait::async_trait;
 use tokio::sync::oneshot;
@@ -20,13 +20,14 @@ use self::clock::Clock;
 use self::file::File;
 use self::format::Format;
 use self::notifications::{Receiver, send};
+use self::thread::FileThread;
 use self::url::Options;
 use self::worker::{Request, Worker};
-use crate::base::env::spawn_thread;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::process::Process;
 use crate::record::{Inbox, Notification, Op, Reply, RequestId};
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod batch;
 mod clock;
@@ -38,6 +39,7 @@ mod legacy;
 mod notes;
 mod notifications;
 mod place;
+mod thread;
 mod url;
 mod worker;
 
@@ -73,7 +75,7 @@ mod worker;
 /// * On Linux, setting the wall clock has no effect. On other systems the store uses the wall clock, and has no notifications.
 /// * Containers with separate networks do not receive each other's notifications. Their waiters ask from time to time.
 ///
-/// Clones share one connection and one thread.
+/// Clones share one connection. All stores of one file in a process share one thread.
 #[derive(Clone)]
 pub struct Sqlite(Arc<Inner>);
 
@@ -85,11 +87,19 @@ struct Inner {
     /// `None` on systems without such notifications.
     receiver: Option<Receiver>,
     requests: mpsc::Sender<Request>,
-    jobs: mpsc::Sender<Job>,
+    /// Only jobs on `thread` lock it, so nobody ever waits for this mutex.
+    worker: Arc<Mutex<Worker>>,
+    thread: FileThread,
+    process: Process,
 }
 
-/// Something to do on the store's thread.
-type Job = Box<dyn FnOnce(&Worker) + Send>;
+impl Drop for Inner {
+    fn drop(&mut self) {
+        // Closing the connection may block, so the thread drops it. After a fork, no thread does: the file stays the parent's.
+        let worker = self.worker.clone();
+        self.thread.send(move || drop(worker));
+    }
+}
 
 impl Sqlite {
     /// The store in the file at `path`, which is created if it is missing.
@@ -130,9 +140,9 @@ impl Sqlite {
     /// The file may be created although the future was dropped.
     pub async fn connect(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
-        let path = options.path.clone();
+        let (path, thread) = (options.path.clone(), FileThread::of(&options.path)?);
         let (reply_to, opened) = oneshot::channel();
-        spawn("tenure-open", &path, move || drop(reply_to.send(Self::with(&options))))?;
+        thread.send(move || drop(reply_to.send(Self::with(&options))));
         opened.await.map_err(|_| ended(&path))?
     }
 
@@ -141,31 +151,30 @@ impl Sqlite {
         let (clock, hub, format) = (Clock::of(&file)?, Hub::new(), file.format);
         let receiver = Receiver::new(hub.clone()).ok();
         let inbox = receiver.as_ref().map_or_else(|| Inbox::from(""), |receiver| receiver.name.clone());
-        let ((requests, arrived), (jobs, queue)) = (mpsc::channel(), mpsc::channel::<Job>());
-        let worker = Worker { file, clock, hub: hub.clone(), inbox, requests: arrived };
-        let (path, is_durable) = (options.path.clone(), options.is_durable);
-        spawn("tenure-sqlite", &path, move || queue.into_iter().for_each(|job| job(&worker)))?;
-        Ok(Self(Arc::new(Inner { path, is_durable, format, hub, receiver, requests, jobs })))
+        let (requests, arrived) = mpsc::channel();
+        let worker = Arc::new(Mutex::new(Worker { file, clock, hub: hub.clone(), inbox, requests: arrived }));
+        let (path, is_durable, process) = (options.path.clone(), options.is_durable, Process::default());
+        let thread = FileThread::of(&path)?;
+        Ok(Self(Arc::new(Inner { path, is_durable, format, hub, receiver, requests, worker, thread, process })))
     }
 
-    /// Runs `work` on the store's thread.
+    /// Runs `work` on the file's thread, and waits for its result.
     async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Worker) -> Result<T> + Send + 'static) -> Result<T> {
         let (reply_to, answer) = oneshot::channel();
-        // If the thread has ended, there is no answer either.
-        let _ = self.0.jobs.send(Box::new(move |worker| drop(reply_to.send(work(worker)))));
+        self.start(move |worker| drop(reply_to.send(work(worker))))?;
         answer.await.map_err(|_| ended(&self.0.path))?
     }
-}
 
-fn spawn(name: &str, path: &Path, run: impl FnOnce() + Send + 'static) -> Result<()> {
-    spawn_thread(name, run).map_err(|error| {
-        let message = format!("the operating system refused a thread for {}: {error}", path.display());
-        Error::with_source(ErrorKind::Unavailable, message, error)
-    })
+    fn start(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
+        self.0.process.check()?;
+        let worker = self.0.worker.clone();
+        self.0.thread.send(move || work(&worker.lock().unwrap_or_else(PoisonError::into_inner)));
+        Ok(())
+    }
 }
 
 fn ended(path: &Path) -> Error {
-    Error::new(ErrorKind::NoReply, format!("the thread for {} has ended", path.display()))
+    Error::new(ErrorKind::NoReply, format!("an operation on {} has panicked. Try again", path.display()))
 }
 
 // For the journal of `tenure-transactions`.
@@ -195,7 +204,7 @@ impl Store for Sqlite {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let (reply_to, answer) = oneshot::channel();
         let _ = self.0.requests.send(Request { key: key.clone(), op: op.clone(), reply_to });
-        let _ = self.0.jobs.send(Box::new(Worker::apply));
+        self.start(Worker::apply)?;
         answer.await.map_err(|_| ended(&self.0.path))?
     }
 
@@ -233,6 +242,10 @@ impl Store for Sqlite {
 
     async fn scan(&self) -> Result<Vec<Key>> {
         self.run(|worker| worker.scan()).await
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        Some(driver::DRIVER.properties)
     }
 
     fn capabilities(&self) -> Capabilities {

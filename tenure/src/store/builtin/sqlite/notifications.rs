@@ -9,13 +9,12 @@
 //! A notification is valid if it has the id of a request: 128 random bits that only the file has. Other systems than Linux have no
 //! such sockets. Without a socket the inbox has no name, and waiters ask from time to time.
 
-use std::io::{ErrorKind::Interrupted, Result};
-use std::net::Shutdown;
+use std::io::{self, Result};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::base::env::{Env, spawn_thread};
+use tokio::task::JoinHandle;
+
+use crate::base::env::{Env, Executor};
 use crate::record::{Inbox, Notification};
 use crate::store::shared::Hub;
 
@@ -24,43 +23,39 @@ const MOST: usize = 64 << 10;
 /// The most notifications in a datagram. Each grant takes about 60 bytes.
 const AT_ONCE: usize = 500;
 
-/// Receives the notifications of other processes, on a thread of its own.
+/// Receives the notifications of other processes, on tenure's own thread.
 #[derive(Debug)]
 pub(super) struct Receiver {
     pub(super) name: Inbox,
-    socket: Arc<UnixDatagram>,
-    is_closed: Arc<AtomicBool>,
+    task: JoinHandle<()>,
 }
 
 impl Receiver {
     /// Delivers notifications to `hub` until it is dropped.
     pub(super) fn new(hub: Hub) -> Result<Self> {
         let name = Inbox::from(format!("tenure/{:032x}", Env::system().bits()));
-        let (socket, is_closed) = (Arc::new(UnixDatagram::bind_addr(&address(&name)?)?), Arc::<AtomicBool>::default());
-        let receiver = Self { name, socket: socket.clone(), is_closed: is_closed.clone() };
-        spawn_thread("tenure-inbox", move || {
-            let mut datagram = vec![0; MOST];
-            while !is_closed.load(Relaxed) {
-                let length = match socket.recv(&mut datagram) {
-                    Ok(length) => length,
-                    // By a signal handler of the program.
-                    Err(error) if error.kind() == Interrupted => continue,
-                    Err(_) => return,
-                };
-                let text = String::from_utf8_lossy(&datagram[..length]);
-                let notifications = text.split('\0').filter_map(|text| Notification::parse(text, Inbox::from("")));
-                notifications.for_each(|notification| hub.deliver(&notification));
-            }
-        })?;
-        Ok(receiver)
+        let socket = UnixDatagram::bind_addr(&address(&name)?)?;
+        socket.set_nonblocking(true)?;
+        let task = Executor::Thread.spawn(async move { _ = receive(socket, hub).await });
+        Ok(Self { name, task: task.ok_or_else(|| io::Error::other("tenure's thread cannot start"))? })
     }
 }
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.is_closed.store(true, Relaxed);
-        // This wakes the thread, which then ends.
-        let _ = self.socket.shutdown(Shutdown::Both);
+        self.task.abort();
+    }
+}
+
+async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
+    let socket = tokio::net::UnixDatagram::from_std(socket)?;
+    let mut datagram = Vec::with_capacity(MOST);
+    loop {
+        datagram.clear();
+        socket.recv_buf(&mut datagram).await?;
+        let text = String::from_utf8_lossy(&datagram);
+        let notifications = text.split('\0').filter_map(|text| Notification::parse(text, Inbox::from("")));
+        notifications.for_each(|notification| hub.deliver(&notification));
     }
 }
 

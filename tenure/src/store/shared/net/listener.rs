@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tracing::Level;
 
 use crate::base::backoff::Backoff;
-use crate::base::env::{Env, Moment};
+use crate::base::env::{self, Env, Moment};
 use crate::base::error::Result;
 use crate::record::Notification;
 use crate::store::shared::Hub;
@@ -44,7 +45,7 @@ where
     loop {
         let since = Arc::new(OnceLock::new());
         if let Err(error) = listen(Listener { env: env.clone(), hub: hub.clone(), since: since.clone() }).await {
-            tracing::debug!(%error, "no notifications for a while");
+            env::log(Level::DEBUG, move || tracing::debug!(%error, "no notifications for a while"));
         }
         if since.get().is_some_and(|since| env.now() - *since >= STABLE) {
             backoff = Backoff::default();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
+use crate::base::env::call_program;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::store::shared::url::{Options, short};
 
@@ -46,6 +47,8 @@ impl Password {
 
     /// The result of a function. If it fails, the store is [`Unavailable`](ErrorKind::Unavailable), and asks again for the next
     /// connection. The message includes the function's error, so keep secrets out of that.
+    ///
+    /// The function runs in a tokio runtime of tenure, on a thread of its own.
     pub fn provider<F, E>(provide: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<String, E>> + Send + 'static,
@@ -75,10 +78,11 @@ impl Password {
 
     /// The password as it is now. The caller sets the time limit.
     pub(crate) async fn get(&self) -> Result<String> {
-        match &self.0 {
+        match self.0.clone() {
             Source::Text(text) => Ok(text.to_string()),
-            Source::File(path) => read(path),
-            Source::Provider(provide) => provide().await,
+            // The file may be a pipe, or on a network disk that hangs.
+            Source::File(path) => call_program(async move { read(&path) }).await,
+            Source::Provider(provide) => call_program(async move { provide().await }).await,
         }
     }
 }

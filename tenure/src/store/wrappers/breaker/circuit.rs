@@ -2,9 +2,10 @@
 
 use std::sync::PoisonError;
 use std::time::Duration;
+use tracing::Level;
 
 use super::BreakerState;
-use crate::base::env::{Env, Moment};
+use crate::base::env::{self, Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::Op;
@@ -111,7 +112,8 @@ impl Circuit {
             if sent < open.since {
                 return;
             }
-            tracing::info!(target: "tenure", "the circuit breaker of the {} store closed: it answers again", self.kind);
+            let line = format!("the circuit breaker of the {} store closed: it answers again", self.kind);
+            env::log(Level::INFO, move || tracing::info!(target: "tenure", "{line}"));
         }
         *status = Status::default();
     }
@@ -126,7 +128,8 @@ impl Circuit {
                 status.failures += 1;
                 if status.failures >= self.failures {
                     let (kind, failures) = (self.kind, self.failures);
-                    tracing::warn!(target: "tenure", "the circuit breaker of the {kind} store opened after {failures} failures");
+                    let line = format!("the circuit breaker of the {kind} store opened after {failures} failures");
+                    env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{line}"));
                     status.open = Some(Open { since: now, trial_at, has_trial: false });
                 }
             }

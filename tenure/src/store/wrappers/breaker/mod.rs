@@ -28,7 +28,9 @@ use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Reply, RequestId};
-use crate::store::shared::{Capabilities, CommitStore, HoldListener, Note, NoteStore, Snapshot, Store, Watch};
+use crate::store::shared::{
+    Capabilities, CommitStore, HoldListener, Note, NoteStore, Properties, Snapshot, Store, Watch,
+};
 
 mod circuit;
 
@@ -314,6 +316,10 @@ impl Store for Breaker {
     /// A commit is made under a hold, so it always passes.
     fn commit_store(&self) -> Option<&dyn CommitStore> {
         self.0.store.commit_store()
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        self.0.store.properties()
     }
 
     fn capabilities(&self) -> Capabilities {

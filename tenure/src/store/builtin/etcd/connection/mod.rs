@@ -14,9 +14,9 @@ use super::errors::{explain, needs_connection, needs_login, says};
 use super::locks::stored::{LeaseTime, found, seconds};
 use super::locks::traffic::Traffic;
 use super::url::Config;
-use super::worker::Worker;
-use crate::base::env::{Env, Moment};
+use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::Process;
 use crate::record::Micros;
 use crate::store::shared::net::dial::HEAD_START;
 use crate::store::shared::net::listener::Listener;
@@ -30,7 +30,8 @@ const PAGE: i64 = 2_000;
 
 pub(super) struct Connection {
     pub(super) prefix: String,
-    pub(super) worker: Worker,
+    pub(super) executor: Executor,
+    pub(super) process: Process,
     pub(super) traffic: Traffic,
     /// `None` for a client of the program, which connects again by itself.
     target: Option<Arc<Target>>,
@@ -82,26 +83,36 @@ impl Session {
 
 impl Connection {
     pub(super) async fn open(config: Config) -> Result<Self> {
-        let worker = Worker::start().await?;
+        let executor = Executor::Thread;
         let connect = async move { Ok((dial::connect(&config, None, HEAD_START).await?, config)) };
-        let (Chosen { member, cluster, .. }, config) = worker.run(connect.boxed()).await?;
+        let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;
         let connection = Self::over(member.client, member.name, config.prefix.clone());
-        Ok(Self { worker, target: Some(Target { config, cluster: cluster.into() }.into()), ..connection })
+        Ok(Self { executor, target: Some(Target { config, cluster: cluster.into() }.into()), ..connection })
     }
 
     pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
         let current = std::future::ready(Ok(Session::new(client, name))).boxed().shared();
-        Self { prefix, worker: Worker::Caller, traffic: Traffic::new(), target: None, current: current.into() }
+        Self {
+            prefix,
+            executor: Executor::Caller,
+            process: Process::default(),
+            traffic: Traffic::new(),
+            target: None,
+            current: current.into(),
+        }
     }
 
     fn session(&self) -> Connecting {
+        if let Err(inherited) = self.process.check() {
+            return std::future::ready(Err(inherited)).boxed().shared();
+        }
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(target) = self.target.clone()
             && current.clone().now_or_never().is_some_and(|session| !session.is_ok_and(|session| session.is_usable()))
         {
             // In a task, because it may take longer than any one caller waits.
             let (done, connected) = oneshot::channel();
-            self.worker.spawn(async move { _ = done.send(target.connect().await) });
+            self.executor.spawn(async move { _ = done.send(target.connect().await) });
             let ended =
                 |_| Err(Error::new(ErrorKind::Unavailable, "the task that connected to etcd has panicked. Try again"));
             *current = connected.map(move |session| session.unwrap_or_else(ended)).boxed().shared();
@@ -203,7 +214,7 @@ impl Connection {
     /// Ends a lease that nothing needs any more. etcd itself removes a thousand in a second at most.
     pub(super) fn revoke(&self, lease: i64) {
         let session = self.session();
-        self.worker.spawn(async move {
+        self.executor.spawn(async move {
             if let Ok(session) = session.await {
                 let _ = session.client.lease_client().revoke(lease).await;
             }

@@ -207,7 +207,7 @@ impl<'a> Operation<'a> {
     async fn grant_waiters(&self) {
         let (connection, inbox, key) = (self.connection.clone(), self.inbox.clone(), self.key.clone());
         let grants = async move { Operation::new(&connection, &inbox, &key).write_grants().await };
-        if let Some(task) = self.connection.worker.spawn(grants) {
+        if let Some(task) = self.connection.executor.spawn(grants) {
             Env::system().timeout(GRANTS_WAIT, task).await;
         }
     }

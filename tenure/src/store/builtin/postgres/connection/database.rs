@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::oneshot;
 
 use super::gate::{Gate, Priority};
 use super::pool::Pool;
 use super::standby;
 use super::user_connection::{PostgresClient, PostgresError, literal};
-use crate::base::env::start;
+use crate::base::env::{Executor, start, with_result};
 use crate::base::error::Result;
+use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::unexpected;
 
 /// Clones the program's client.
@@ -29,9 +29,32 @@ pub(crate) struct Database {
     pub(crate) connections: Connections,
     /// The schema of the tables, unless the session's search path finds them.
     pub(crate) schema: Option<String>,
+    process: Process,
 }
 
 impl Database {
+    pub(crate) fn new(connections: Connections) -> Self {
+        Self { connections, schema: None, process: Process::default() }
+    }
+
+    pub(crate) fn executor(&self) -> Executor {
+        if let Connections::Own(_) = self.connections { Executor::Thread } else { Executor::Caller }
+    }
+
+    /// Runs work that others wait for in a task, because the caller might never be polled again. Dropping the caller ends it.
+    pub(crate) async fn in_task<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let (task, result) = with_result(work);
+        match self.executor() {
+            Executor::Thread => _ = Executor::Thread.spawn(task),
+            // The caller may drop a guard, and then block the runtime.
+            Executor::Caller => start(task),
+        }
+        result.await
+    }
+
     /// The server, as messages name it.
     pub(crate) fn location(&self) -> &str {
         match &self.connections {
@@ -67,6 +90,7 @@ impl Database {
         parameters: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<String>>> {
         Box::pin(async move {
+            self.process.check()?;
             let mut retries = 0..RETRIES;
             loop {
                 match self.send(priority, statement, parameters).await {
@@ -106,25 +130,12 @@ impl Database {
         };
         let (statement, parameters): (_, Vec<_>) =
             (statement.to_owned(), parameters.iter().map(ToString::to_string).collect());
-        let rows = in_task(async move {
+        let rows = self.in_task(async move {
             let _permit = gates[usize::from(priority.is_holder)].enter(priority.lock).await;
-            client.query(&statement, &parameters.iter().map(String::as_str).collect::<Vec<_>>()).await
+            Ok(client.query(&statement, &parameters.iter().map(String::as_str).collect::<Vec<_>>()).await)
         });
-        rows.await.unwrap_or_else(|| Err(PostgresError::NoReply("the async runtime has ended".into())))
+        rows.await.unwrap_or_else(|ended| Err(PostgresError::NoReply(ended.into())))
     }
-}
-
-/// Runs work that others wait for in a task, because the caller might never be polled again. Dropping the caller ends it.
-pub(crate) async fn in_task<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Option<T> {
-    let (mut reply_to, reply) = oneshot::channel();
-    start(async move {
-        tokio::select! {
-            biased;
-            () = reply_to.closed() => {}
-            value = work => drop(reply_to.send(value)),
-        }
-    });
-    reply.await.ok()
 }
 
 /// A name as an identifier in SQL.

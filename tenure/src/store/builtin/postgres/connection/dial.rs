@@ -15,11 +15,11 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Error as Failure, Row, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
+use tracing::Level;
 
 use super::standby::is_cancelled_wait;
-use super::task::Driver;
 use super::user_connection::typed;
-use crate::base::env::Env;
+use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system::{self, libpq};
 use crate::store::builtin::postgres::errors::explain;
@@ -35,7 +35,6 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     /// The task of the connection. It ends by itself once the client is gone and the server has replied.
     pub(crate) task: Option<JoinHandle<()>>,
-    pub(super) driver: Driver,
     pub(crate) notifications: mpsc::UnboundedReceiver<String>,
     /// For the request that cancels a statement.
     pub(crate) tls: MakeRustlsConnect,
@@ -49,17 +48,22 @@ impl Session {
         let (heard, notifications) = mpsc::unbounded_channel();
         let is_unconfirmed = Arc::new(AtomicBool::new(false));
         let warned = is_unconfirmed.clone();
-        let (driver, task) = Driver::spawn(async move {
+        let task = Executor::Thread.spawn(async move {
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
                 match message {
                     Ok(AsyncMessage::Notification(message)) => _ = heard.send(message.payload().to_owned()),
                     Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => warned.store(true, Relaxed),
                     Ok(_) => {}
-                    Err(error) => return tracing::debug!(%error, "a connection to Postgres ended"),
+                    Err(error) => {
+                        return env::log(
+                            Level::DEBUG,
+                            move || tracing::debug!(%error, "a connection to Postgres ended"),
+                        );
+                    }
                 }
             }
         });
-        Ok(Self { client, task, driver, notifications, tls, prepared: HashMap::new(), is_unconfirmed })
+        Ok(Self { client, task, notifications, tls, prepared: HashMap::new(), is_unconfirmed })
     }
 
     /// Whether a commit since the last call has stopped waiting for a synchronous standby. The warning comes before the reply.
@@ -188,7 +192,9 @@ impl Connector {
         let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
         let mut errors = Vec::new();
         for mode in modes {
-            let failure = match Session::open(config.ssl_mode(*mode), self.tls(*mode)?).await {
+            let (config, tls) = (config.ssl_mode(*mode).clone(), self.tls(*mode)?);
+            // A socket belongs to the runtime that has opened it.
+            let failure = match Executor::Thread.run(async move { Ok(Session::open(&config, tls).await) }).await? {
                 Ok(session) => return Ok(session),
                 Err(failure) => failure,
             };

@@ -1,7 +1,7 @@
 //! How statements reach the server.
 //!
 //! ```text
-//!   database.rs ──▶ gate.rs ──▶ pool.rs ──▶ dial.rs opens a connection, and task.rs runs it
+//!   database.rs ──▶ gate.rs ──▶ pool.rs ──▶ dial.rs opens a connection
 //!                           └─▶ user_connection.rs, sqlx.rs: the program's own connections
 //! ```
 //!
@@ -14,5 +14,4 @@ pub(super) mod pool;
 #[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
 mod sqlx;
 pub(super) mod standby;
-mod task;
 pub(super) mod user_connection;

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::future::join;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio_postgres::error::SqlState;
@@ -14,10 +13,10 @@ use tokio_postgres::error::SqlState;
 use super::dial::{Connector, Session};
 use super::gate::{Gate, Priority};
 use super::standby::unconfirmed;
-use super::task::Driver;
 use super::user_connection::{PostgresClient, PostgresError, first_column};
-use crate::base::env::{Env, Moment, spawn, spawn_apart, start};
+use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::explain;
 use crate::store::builtin::postgres::url::{Options, SILENCE};
 
@@ -31,6 +30,7 @@ pub(crate) type Permits = [Option<OwnedSemaphorePermit>; 2];
 
 pub(crate) struct Pool {
     pub(crate) connector: Connector,
+    process: Process,
     /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: other programs would get them too.
     settings: String,
     /// No connection pooler is between us and the server. It would give prepared statements to other programs.
@@ -63,6 +63,7 @@ impl Pool {
         let size = options.pool_size;
         Arc::new(Self {
             connector: Connector::new(options),
+            process: Process::default(),
             settings,
             is_direct: false.into(),
             running: Gate::new(size),
@@ -95,6 +96,7 @@ impl Pool {
 
     /// An idle connection, or a new one.
     pub(crate) async fn take(self: &Arc<Self>) -> Result<Pooled> {
+        self.process.check()?;
         if let Some(pooled) = self.take_idle() {
             return Ok(pooled);
         }
@@ -160,7 +162,7 @@ impl Pool {
         session.notifications.close();
         let task = session.task.as_ref().map(JoinHandle::abort_handle);
         if let Some(task) = session.task.take() {
-            spawn(attend(Arc::downgrade(self), task, permit, self.connector.options.idle_timeout));
+            Executor::Thread.spawn(attend(Arc::downgrade(self), task, permit, self.connector.options.idle_timeout));
         }
         if !self.settings.is_empty() {
             let set = env.timeout(limit, session.client.batch_execute(&self.settings)).await;
@@ -173,51 +175,35 @@ impl Pool {
     ///
     /// A task of its own keeps the connection until the reply has come. So a caller that nobody polls any more keeps none, and
     /// statements that hang do not open more and more of them.
-    ///
-    /// A release does not depend on the caller's thread after the first poll. By then it is sent, or it runs on another thread.
     pub(crate) async fn query(self: &Arc<Self>, priority: Priority, statement: &str, parameters: &[&str]) -> Rows {
         let (reply_to, reply) = oneshot::channel();
         let parameters = parameters.iter().map(ToString::to_string).collect();
-        let at_once = || Some(([Some(self.running.try_enter()?), None], self.take_idle()?));
-        let ready = if priority.is_release { at_once() } else { None };
-        let is_apart = priority.is_release && ready.is_none();
-        let serve = self.clone().serve(priority, ready, statement.to_owned(), parameters, reply_to);
-        if is_apart {
-            spawn_apart(serve)
-        } else {
-            start(serve)
-        }
-        reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the async runtime has ended".into())))
+        Executor::Thread.spawn(self.clone().serve(priority, statement.to_owned(), parameters, reply_to));
+        reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the task that sent it has ended".into())))
     }
 
     async fn serve(
         self: Arc<Self>,
         priority: Priority,
-        ready: Option<(Permits, Pooled)>,
         statement: String,
         parameters: Vec<String>,
         mut reply_to: oneshot::Sender<Rows>,
     ) {
-        let (permits, pooled) = match ready {
-            Some(ready) => ready,
-            None => {
-                let permits = tokio::select! {
-                    biased;
-                    () = reply_to.closed() => return,
-                    permits = self.permits(priority) => permits,
-                };
-                // Connecting goes on if nobody waits any more. Otherwise impatient callers would never get a connection.
-                match self.take().await {
-                    Ok(pooled) if reply_to.is_closed() => return self.put_back(pooled),
-                    Ok(pooled) => (permits, pooled),
-                    Err(error) => return drop(reply_to.send(Err(PostgresError::NotSent(error.into())))),
-                }
-            }
+        let permits = tokio::select! {
+            biased;
+            () = reply_to.closed() => return,
+            permits = self.permits(priority) => permits,
+        };
+        // Connecting goes on if nobody waits any more. Otherwise impatient callers would never get a connection.
+        let pooled = match self.take().await {
+            Ok(pooled) if reply_to.is_closed() => return self.put_back(pooled),
+            Ok(pooled) => pooled,
+            Err(error) => return drop(reply_to.send(Err(PostgresError::NotSent(error.into())))),
         };
         let (env, sent) = (Env::system(), Env::system().now());
         let (token, tls, task) =
             (pooled.session.client.cancel_token(), pooled.session.tls.clone(), pooled.task.clone());
-        let mut run = pin!(self.run(pooled, priority, &statement, &parameters));
+        let mut run = pin!(self.run(pooled, &statement, &parameters));
         let is_given_up = async {
             env.sleep(SUSPECT).await;
             // A NAT that has forgotten this connection has forgotten the idle ones too. A retry needs a new one.
@@ -236,18 +222,13 @@ impl Pool {
         }
     }
 
-    async fn run(&self, mut pooled: Pooled, priority: Priority, statement: &str, parameters: &[String]) -> Rows {
+    async fn run(&self, mut pooled: Pooled, statement: &str, parameters: &[String]) -> Rows {
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
         let (session, is_direct) = (&mut pooled.session, self.is_direct.load(Relaxed));
-        let driver = priority.is_release.then(|| session.driver.clone());
-        let query = async {
-            match is_direct {
-                true => first_column(session.query_prepared(statement, &parameters).await),
-                false => PostgresClient::query(&mut session.client, statement, &parameters).await,
-            }
+        let rows = match is_direct {
+            true => first_column(session.query_prepared(statement, &parameters).await),
+            false => PostgresClient::query(&mut session.client, statement, &parameters).await,
         };
-        // The first poll of the query only passes it to the task of the connection.
-        let (rows, ()) = join(query, async { driver.iter().for_each(Driver::step) }).await;
         let is_usable = match &rows {
             // On a stricter level, a statement fails where it should wait for its turn.
             Err(PostgresError::Refused { code, .. }) if code == "40001" && is_direct => {

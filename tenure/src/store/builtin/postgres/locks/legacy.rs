@@ -9,10 +9,9 @@ use std::time::Duration;
 use super::row::{Answer, encode, holder_data, to_hex};
 use super::verify::{TRANSACTION, transaction_as_holder};
 use crate::base::env::Env;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Micros, Op, Outcome, Permits, Record, Reply, RequestId};
-use crate::store::builtin::postgres::connection::database::in_task;
 use crate::store::builtin::postgres::connection::gate::Priority;
 use crate::store::builtin::postgres::{Inner, notifications};
 
@@ -43,8 +42,8 @@ impl Turns {
 
 /// Carries out an operation on a row that was read, and on the newer one if it has changed meanwhile.
 pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
-    let (store, key, op) = (store.clone(), key.clone(), op.clone());
-    let reply = in_task(async move {
+    let (database, store, key, op) = (&store.database, store.clone(), key.clone(), op.clone());
+    let reply = database.in_task(async move {
         let turn = store.turns.of(key.as_str());
         let mut _turn = turn.try_lock().ok();
         if _turn.is_none() {
@@ -54,7 +53,7 @@ pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answe
         }
         replace(&store, &key, &op, row).await
     });
-    reply.await.unwrap_or_else(|| Err(Error::new(ErrorKind::NoReply, "the async runtime has ended")))
+    reply.await
 }
 
 async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::requests::{State, longest};
-use crate::base::env::spawn;
+use crate::base::env::Executor;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Op, Outcome, Release, Reply, RequestId};
@@ -30,6 +30,7 @@ pub(super) struct Pending {
     answers: FuturesUnordered<BoxFuture<'static, Answer>>,
     /// A request that is cancelled keeps its pass until the nodes have answered.
     pub(super) gate_pass: GatePass,
+    executor: Executor,
 }
 
 /// A request may be under way while it has this; see [`Node::arriving`](super::node::Node::arriving).
@@ -66,7 +67,7 @@ impl Drop for Pending {
         let mut answers = std::mem::take(&mut self.answers);
         if !answers.is_empty() {
             let gate_pass = self.gate_pass.take();
-            spawn(async move {
+            self.executor.spawn(async move {
                 while answers.next().await.is_some() {}
                 drop(gate_pass);
             });
@@ -92,7 +93,7 @@ impl Inner {
             };
             answer.boxed()
         };
-        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None }
+        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None, executor: self.executor }
     }
 
     /// Sends each node its release. A node's answer only counts when the request's earlier attempts are released there, too.
@@ -107,7 +108,7 @@ impl Inner {
             };
             answer.boxed()
         };
-        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None }
+        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None, executor: self.executor }
     }
 
     /// Carries out an operation at one node.
@@ -172,7 +173,7 @@ impl Inner {
             request.completing = Some(completing);
         }
         let (inner, key) = (self.clone(), key.clone());
-        spawn(async move {
+        self.executor.spawn(async move {
             while pending.next().await.is_some() {}
             let (mut asked_once, mut pause) = (Some(asked_once), Duration::ZERO);
             loop {

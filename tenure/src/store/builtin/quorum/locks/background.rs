@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::base::env::spawn;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Op, Release, RequestId};
@@ -74,7 +73,7 @@ impl Inner {
         }
         let add = |(node, release)| self.background.add(node, key, release);
         let (inner, places) = (self.clone(), releases.into_iter().map(add).collect::<Vec<_>>());
-        spawn(async move {
+        self.executor.spawn(async move {
             join_all(places.into_iter().map(|place| inner.repeat_release(place))).await;
         })
     }

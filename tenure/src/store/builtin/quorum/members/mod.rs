@@ -22,12 +22,13 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all, try_join};
 use tokio::sync::oneshot;
+use tracing::Level;
 
 use self::stored::{Membership, is_reserved, lasts, members_key, options_key, remove};
 use super::node::{Node, Trust, no_opener};
 use super::voters::{Group, Voters, votes_needed};
 use super::{Inner, Quorum, unavailable};
-use crate::base::env::{Moment, spawn};
+use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, Permits, micros};
@@ -196,24 +197,30 @@ impl Inner {
         let view = self.view();
         let age = view.read_at.map(|read_at| self.env.now() - read_at);
         if age.is_none_or(|age| age >= self.members_ttl) {
-            // In a task of its own: if the caller has less time than a dead node takes, the node must count as failed all the same.
-            let (inner, (result_to, result)) = (self.clone(), oneshot::channel());
-            spawn(async move { _ = result_to.send(inner.read_members(inner.members_ttl).await) });
-            return result.await.unwrap_or_else(|_| Err(unavailable("the async runtime has ended")));
+            return self.read_members(self.members_ttl).await;
         }
         // The members are read again in the background, so that no request waits for them. Former members may be stopped as
         // soon as a change has ended, so a client must notice that soon.
         let due = if view.is_changing() { READ_AGAIN.min(self.members_ttl / 2) } else { self.members_ttl / 2 };
         if age >= Some(due) && self.reading.try_lock().is_ok() {
             let inner = self.clone();
-            spawn(async move { _ = inner.read_members(due).await });
+            self.executor.spawn(async move { _ = inner.read_members_now(due).await });
         }
         Ok(view)
     }
 
     /// Reads the members, unless somebody began to do so less than `age` ago, or after this call. So on a slow network the callers
     /// that wait together share one reading.
-    pub(super) fn read_members(self: &Arc<Self>, age: Duration) -> BoxFuture<'_, Result<Arc<View>>> {
+    ///
+    /// This takes a task of its own. Renewals may wait for the reading, so a blocked caller must not hold it up. And if the caller
+    /// has less time than a dead node takes, the node must count as failed all the same.
+    pub(super) async fn read_members(self: &Arc<Self>, age: Duration) -> Result<Arc<View>> {
+        let (inner, (result_to, result)) = (self.clone(), oneshot::channel());
+        self.executor.spawn(async move { _ = result_to.send(inner.read_members_now(age).await) });
+        result.await.unwrap_or_else(|_| Err(unavailable("the async runtime has ended")))
+    }
+
+    fn read_members_now(self: &Arc<Self>, age: Duration) -> BoxFuture<'_, Result<Arc<View>>> {
         Box::pin(async move {
             let called = self.env.now();
             let _reading = self.reading.lock().await;
@@ -297,7 +304,8 @@ impl Inner {
         let mut present = self.view.write().unwrap_or_else(PoisonError::into_inner);
         if view.membership.epoch >= present.membership.epoch {
             if view.membership.epoch > present.membership.epoch {
-                tracing::info!(members = %view.membership, "the members have changed");
+                let members = view.membership.to_string();
+                env::log(Level::INFO, move || tracing::info!(%members, "the members have changed"));
             }
             *present = Arc::new(view);
         }
@@ -312,7 +320,7 @@ impl Inner {
                 return Ok(number);
             }
             let opener = self.opener.clone().ok_or_else(|| no_opener(name))?;
-            nodes.push(Arc::new(Node::new(name, None, Some(opener), self.listeners.clone())));
+            nodes.push(Arc::new(Node::new(name, None, Some(opener), self.listeners.clone(), self.executor)));
             Ok(nodes.len() - 1)
         };
         let groups = membership.groups.iter().map(|group| group.iter().map(&mut number).collect());

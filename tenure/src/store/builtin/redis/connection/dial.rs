@@ -9,7 +9,7 @@ use tokio_rustls::TlsConnector;
 
 use super::role::Identity;
 use super::socket::{OnPush, Socket, Stream};
-use crate::base::env::Env;
+use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::system;
 use crate::store::builtin::redis::errors;
@@ -21,12 +21,11 @@ use crate::store::shared::net;
 /// # Errors
 ///
 /// If the server cannot be reached, is no Redis, or refuses the login.
-pub(crate) fn connect<'a>(
-    config: &'a Config,
-    env: &'a Env,
-    on_push: OnPush,
-) -> BoxFuture<'a, Result<(Socket, Identity)>> {
-    Box::pin(async move {
+pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<'static, Result<(Socket, Identity)>> {
+    let (config, env) = (config.clone(), env.clone());
+    // A socket belongs to the runtime that has opened it.
+    Box::pin(Executor::Thread.run(async move {
+        let (config, env) = (&config, &env);
         let (limit, user) = (config.connect_timeout, config.login.user.as_deref());
         let password = match &config.login.password {
             Some(password) => Some(env.timeout(limit, password.get()).await.ok_or_else(|| {
@@ -49,7 +48,7 @@ pub(crate) fn connect<'a>(
         env.timeout(limit, connected)
             .await
             .unwrap_or_else(|| Err(errors::unreachable(config, io::ErrorKind::TimedOut.into())))
-    })
+    }))
 }
 
 /// The cause of an error of [`connect`], if a proxy has hung up on the greeting. Otherwise that error.

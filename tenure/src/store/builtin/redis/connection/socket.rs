@@ -20,14 +20,17 @@ use std::time::Duration;
 use redis::{Cmd, PushKind, Value};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot};
+use tracing::Level;
 
 use super::join::{Batch, Part, Tasks};
 use crate::base::env;
-use crate::base::env::{Env, Moment};
+use crate::base::env::{Env, Executor, Moment};
+use crate::base::process::Process;
 
 /// Our side of a connection. Dropping it closes the connection.
 pub(crate) struct Socket {
     shared: Arc<Shared>,
+    process: Process,
     /// The server speaks RESP3. With RESP2, a connection that has subscribed takes no other commands.
     pub(crate) has_pushes: bool,
 }
@@ -96,14 +99,14 @@ impl Socket {
     pub(crate) fn new(env: Env, stream: Box<dyn Stream>, limit: Duration, on_push: OnPush) -> Self {
         let shared = Arc::new(Shared { env, state: Mutex::default(), wake: Notify::new() });
         let task = Task { shared: shared.clone(), on_push };
-        env::spawn(async move {
+        Executor::Thread.spawn(async move {
             if let Err(error) = task.shared.exchange(stream, limit, &task.on_push).await {
-                tracing::debug!(%error, "a connection to Redis has ended");
                 task.shared.state().alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
                 task.shared.close(error.kind());
+                env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Redis has ended"));
             }
         });
-        Self { shared, has_pushes: true }
+        Self { shared, process: Process::default(), has_pushes: true }
     }
 
     /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a reply.
@@ -191,11 +194,14 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        self.close();
+        // After a fork, the connection is the parent's.
+        if !self.process.is_inherited() {
+            self.close();
+        }
     }
 }
 
-/// The task that writes and reads. If its runtime ends, it is dropped, and the connection ends.
+/// The task that writes and reads, on tenure's own thread. The connection ends with it.
 struct Task {
     shared: Arc<Shared>,
     on_push: OnPush,

@@ -19,10 +19,12 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Cmd, ServerError, Value};
 use tokio::task::JoinHandle;
+use tracing::Level;
 
 use super::server::{ServerConnection, Target};
 use crate::base::env;
 use crate::base::env::Env;
+use crate::base::env::Executor;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::keys::{SLOTS, slot_of};
@@ -183,9 +185,9 @@ impl Cluster {
         let mut map = self.map();
         if map.refresh.as_ref().is_none_or(JoinHandle::is_finished) {
             let cluster = self.clone();
-            map.refresh = env::spawn(async move {
+            map.refresh = Executor::Thread.spawn(async move {
                 if let Err(error) = cluster.read_map().await {
-                    tracing::warn!(%error, "the map of the cluster could not be read");
+                    env::log(Level::WARN, move || tracing::warn!(%error, "the map of the cluster could not be read"));
                 }
                 cluster.env.sleep(cluster.env.jitter(REFRESH_PAUSE)).await;
             });

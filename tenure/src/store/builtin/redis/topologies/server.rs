@@ -19,11 +19,13 @@ use futures_util::future::BoxFuture;
 use redis::{Cmd, PushKind, Value};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tracing::Level;
 
 use super::sentinel::Sentinels;
 use crate::base::env;
-use crate::base::env::{Env, Moment};
+use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::Process;
 use crate::record::{Inbox, Micros, Notification, NotificationKind, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
 use crate::store::builtin::redis::connection::delete::Delete;
@@ -62,6 +64,7 @@ pub(crate) struct ServerConnection(Arc<Inner>);
 
 struct Inner {
     env: Env,
+    process: Process,
     config: Config,
     target: Arc<Target>,
     /// The program's connection, which then gets all commands. Ours is only for notifications.
@@ -178,6 +181,7 @@ impl ServerConnection {
 
     /// The session for commands; none if they go to the program's connection.
     async fn own_session(&self) -> Result<Option<Arc<Session>>> {
+        self.0.process.check()?;
         if self.0.user.is_some() { Ok(None) } else { self.session().await.map(Some) }
     }
 
@@ -272,7 +276,8 @@ impl ServerConnection {
 
     /// The present session, if commands would be sent on it at once and in their order.
     pub(crate) fn ready(&self) -> Option<Ready<'_>> {
-        let session = self.0.user.is_none().then(|| self.0.state.borrow().session.clone())??;
+        let is_ours = self.0.user.is_none() && !self.0.process.is_inherited();
+        let session = is_ours.then(|| self.0.state.borrow().session.clone())??;
         Some(Ready { connection: self, session })
     }
 
@@ -413,6 +418,7 @@ impl Inner {
         };
         Self {
             env,
+            process: Process::default(),
             config,
             target: target.into(),
             user: None,
@@ -454,13 +460,14 @@ impl Inner {
     fn watch_for_failover(self: &Arc<Self>, address: Address, ended: &Arc<watch::Sender<bool>>) {
         let (target, mut has_ended) = (self.target.clone(), ended.subscribe());
         let (inner, ended) = (Arc::downgrade(self), Arc::downgrade(ended));
-        env::spawn(async move {
+        Executor::Thread.spawn(async move {
             tokio::select! {
                 () = target.moved(&address) => {}
                 _ = has_ended.wait_for(|ended| *ended) => return,
             }
             if let Some((inner, ended)) = inner.upgrade().zip(ended.upgrade()) {
-                tracing::info!(server = %inner.config.server, from = %address, "the master has moved");
+                let server = inner.config.server.clone();
+                env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
                 inner.lost(&ended);
             }
         });
@@ -518,11 +525,11 @@ impl Inner {
         }
     }
 
-    /// Connects in the background, unless that is under way. If the task's runtime ended, this starts another task.
+    /// Connects in the background, unless that is under way.
     fn reconnect(self: &Arc<Self>) {
         self.state.send_if_modified(|state| {
             if state.session.is_none() && state.connector.as_ref().is_none_or(JoinHandle::is_finished) {
-                state.connector = env::spawn(connect_while_needed(Arc::downgrade(self)));
+                state.connector = Executor::Thread.spawn(connect_while_needed(Arc::downgrade(self)));
             }
             false
         });
@@ -551,12 +558,18 @@ impl Inner {
                 let Some(Value::ServerError(error)) = refusal else { return std::future::pending().await };
                 let error = errors::refused(&server, "subscribing", &error);
                 if is_first {
-                    tracing::warn!(%error, "no notifications of grants: waiters poll instead");
+                    let error = error.clone();
+                    env::log(
+                        Level::WARN,
+                        move || tracing::warn!(%error, "no notifications of grants: waiters poll instead"),
+                    );
                 }
                 Err(error)
             }
         });
-        // It is sent at once, because the present runtime may end soon.
+        // It is sent at once, so that the server has it before this client's next command.
+        let Some(runtime) = Executor::Thread.runtime() else { return };
+        let _entered = runtime.enter();
         env::start(async move {
             tokio::select! {
                 biased;

@@ -1,0 +1,172 @@
+//! tenure's own thread. It has the renewals and the connections of all clients of a process.
+//!
+//! The program may block its runtimes, let them rest, or end them, and this thread goes on. For the same reason, code
+//! of the program must not run here: [`call_program`] and [`log`] move it to other threads.
+//!
+//! The thread starts with the first connection. It sleeps while nothing is due, and does not keep the process from
+//! ending.
+
+use std::cell::Cell;
+use std::future::pending;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tracing::level_filters::LevelFilter;
+use tracing::{Level, Span};
+
+use super::spawn_thread;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::PerProcess;
+
+/// How many host names may be looked up at once. Each lookup blocks a thread, which ends when it has been idle for 10 s.
+const LOOKUPS: usize = 32;
+/// How many lines may wait for a log that is stuck. Further ones are dropped.
+const LINES: usize = 4_096;
+
+thread_local! {
+    static IS_OWN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Where the background work of a store and its clients runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Executor {
+    /// On tenure's own thread.
+    Thread,
+    /// In the runtime of the caller. The program's own connections and stores may need that runtime, or its paused clock.
+    Caller,
+}
+
+impl Executor {
+    /// The runtime; `None` if the caller has none, or the thread cannot start.
+    pub(crate) fn runtime(self) -> Option<Handle> {
+        match self {
+            Self::Thread => runtime().ok().cloned(),
+            Self::Caller => super::runtime(),
+        }
+    }
+
+    /// Spawns a task. `None` without a [runtime](Self::runtime).
+    pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
+        match self {
+            Self::Thread => Some(runtime().ok()?.spawn(future)),
+            Self::Caller => super::spawn(future),
+        }
+    }
+
+    /// Runs `work`. On the thread, it begins at the first poll, and needs no further polls. The sockets and timers that it
+    /// creates belong to the thread.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the work.
+    #[cfg_attr(not(any(feature = "redis", feature = "postgres", feature = "etcd")), allow(dead_code))]
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        if self == Self::Caller || IS_OWN.get() {
+            return work.await;
+        }
+        let (task, result) = with_result(work);
+        runtime()?.spawn(task);
+        result.await
+    }
+}
+
+/// Splits `work` into a task, and a future for its result. The task ends early if that future is dropped.
+pub(crate) fn with_result<T>(
+    work: impl Future<Output = Result<T>>,
+) -> (impl Future<Output = ()>, impl Future<Output = Result<T>>) {
+    let (mut done, result) = oneshot::channel();
+    let task = async move {
+        tokio::select! {
+            biased;
+            () = done.closed() => {}
+            result = work => drop(done.send(result)),
+        }
+    };
+    let ended =
+        |_| Err(Error::new(ErrorKind::NoReply, "a task of tenure has panicked, or its runtime has ended. Try again"));
+    (task, async move { result.await.unwrap_or_else(ended) })
+}
+
+/// Runs a future of the program, such as a password provider. It may block, so it gets a thread of its own if the
+/// caller is on tenure's thread. The tasks that it spawns run in the runtime of [`block_on`](super::block_on).
+pub(crate) async fn call_program<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    if !IS_OWN.get() {
+        return work.await;
+    }
+    let (task, result) = with_result(work);
+    super::blocking().spawn_blocking(|| Handle::current().block_on(task));
+    result.await
+}
+
+fn runtime() -> Result<&'static Handle> {
+    static THREAD: PerProcess<(OnceLock<Handle>, Mutex<()>)> = PerProcess::new();
+    let (handle, starting) = THREAD.get();
+    if let Some(handle) = handle.get() {
+        return Ok(handle);
+    }
+    let _starting = starting.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(handle) = handle.get() {
+        return Ok(handle);
+    }
+    let started = start().map_err(|error| {
+        let message = format!("tenure's thread cannot start: {error}. Raise the limits on threads and open files");
+        Error::with_source(ErrorKind::Unavailable, message, error)
+    })?;
+    Ok(handle.get_or_init(|| started))
+}
+
+fn start() -> std::io::Result<Handle> {
+    let (started, handle) = sync_channel(1);
+    // The thread builds its runtime itself, because tokio panics if async code drops one.
+    spawn_thread("tenure", move || {
+        IS_OWN.set(true);
+        let mut builder = Builder::new_current_thread();
+        match builder.enable_all().max_blocking_threads(LOOKUPS).thread_name("tenure-lookup").build() {
+            Ok(runtime) => {
+                let _ = started.send(Ok(runtime.handle().clone()));
+                runtime.block_on(pending::<()>());
+            }
+            Err(error) => _ = started.send(Err(error)),
+        }
+    })?;
+    handle.recv().map_err(std::io::Error::other)?
+}
+
+type Line = Box<dyn FnOnce() + Send>;
+
+/// The queue of the thread that writes the log lines of tenure's thread; `None` if that thread could not start.
+static LOG: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::new();
+
+/// Calls `write`, which writes one line of that level to the program's log. A log blocks if nobody reads it, so tenure's
+/// thread leaves this to another thread.
+pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
+    if !IS_OWN.get() || level > LevelFilter::current() {
+        return write();
+    }
+    let start = || {
+        let (queue, lines) = sync_channel::<Line>(LINES);
+        spawn_thread("tenure-log", || lines.into_iter().for_each(|write| write())).ok().map(|()| queue)
+    };
+    let span = Span::current();
+    match LOG.get().get_or_init(start) {
+        Some(queue) => _ = queue.try_send(Box::new(move || span.in_scope(write))),
+        None => write(),
+    }
+}
+
+/// Completes when the lines that wait for the log now are written, or at once if the log is stuck.
+pub(crate) async fn until_logged() {
+    if let Some(Some(queue)) = LOG.get().get() {
+        let (done, written) = oneshot::channel();
+        let _ = queue.try_send(Box::new(move || _ = done.send(())));
+        let _ = written.await;
+    }
+}
