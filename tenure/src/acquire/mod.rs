@@ -16,7 +16,6 @@
 //! | other libraries need to find the lock free | `local_queue/pause.rs` |
 //! | the store fails | `outage.rs` |
 //! | a request could overtake a release of the same client | `own_releases.rs` |
-//! | a flood of requests | `request_limit.rs` |
 //! | the client is closed; the release of a lease got no reply | `closing.rs`, `unanswered.rs` |
 
 use std::sync::Arc;
@@ -24,7 +23,6 @@ use std::time::Duration;
 
 use crate::acquire::closing::Closing;
 use crate::acquire::local_queue::LocalQueue;
-use crate::acquire::request_limit::RequestLimit;
 use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -39,7 +37,6 @@ mod own_releases;
 mod patience;
 mod report;
 pub(crate) mod request;
-mod request_limit;
 pub(crate) mod sharing;
 mod store_request;
 mod unanswered;
@@ -55,7 +52,6 @@ pub(crate) struct ClientCore {
     pub(crate) holds: Arc<Holds>,
     pub(crate) queue: Arc<LocalQueue>,
     pub(crate) sharing: Sharing,
-    request_limit: RequestLimit,
     pub(crate) unanswered: UnansweredReleases,
     pub(crate) closing: Closing,
 }
@@ -69,7 +65,6 @@ impl ClientCore {
             holds,
             queue,
             sharing: Sharing::default(),
-            request_limit: RequestLimit::default(),
             unanswered: UnansweredReleases::default(),
             closing: Closing::default(),
         }

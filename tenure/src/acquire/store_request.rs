@@ -25,7 +25,6 @@ use tracing::Span;
 
 use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
-use crate::acquire::request_limit::RequestLimit;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, NEVER};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -34,7 +33,7 @@ use crate::hold::holds::Holds;
 use crate::hold::holds::releasing::{self, PendingRelease};
 use crate::hold::state::{ClockReading, Granted};
 use crate::record::{Outcome, Release, Reply, RequestId};
-use crate::store::Watch;
+use crate::store::{Lane, Watch};
 
 /// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
 const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -121,26 +120,26 @@ impl StoreRequest {
     /// # Cancel safety
     ///
     /// An operation that was sent stays under way.
-    pub(crate) async fn ask(&mut self, limit: &RequestLimit, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
+    pub(crate) async fn ask(&mut self, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
         let env = self.holds.store.env.clone();
         tokio::select! {
             biased;
-            answer = self.send_and_receive(limit, if_busy) => return answer,
+            answer = self.send_and_receive(if_busy) => return answer,
             () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
         let overdue = self.is_sent().then(|| self.holds.store.overdue(self.sent));
         Ok(overdue.flatten().map_or(Answer::TimedOut, Answer::Failed))
     }
 
-    async fn send_and_receive(&mut self, limit: &RequestLimit, if_busy: IfBusy) -> Result<Answer> {
+    async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
         loop {
             if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
                 let (queue_ttl, reply) = (*queue_ttl, reply.await);
                 return self.answer(queue_ttl, reply);
             }
             let (store, request) = (self.holds.store.clone(), self.request.clone());
-            let slot = limit.slot(store.inner.node_of(request.key()), &store.env).await;
-            self.sent = store.env.now();
+            let admitted = store.admit(Lane::Requests, request.key(), 1, request.terms.op_timeout).await;
+            self.sent = admitted.at;
             let mut queue_ttl = Duration::ZERO;
             if if_busy == IfBusy::Queue {
                 // It listens before it asks, because a grant may be notified before the reply arrives.
@@ -153,12 +152,12 @@ impl StoreRequest {
             let releases = if self.is_queued() { None } else { self.holds.first_attempts.answered(request.key()) };
             let reply: BoxFuture<'_, _> = match releases {
                 None => Box::pin(async move {
-                    let _slot = slot;
-                    store.apply(request.key(), &op, request.terms.op_timeout).await
+                    let reply = store.apply(request.key(), &op, request.terms.op_timeout).await;
+                    store.end(admitted, reply)
                 }),
                 Some(releases) => Box::pin(async move {
-                    let _slot = slot;
-                    apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await
+                    let reply = apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await;
+                    store.end(admitted, reply)
                 }),
             };
             self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };

@@ -243,7 +243,7 @@ impl<'a> Acquisition<'a> {
     /// Those after which asking again cannot help.
     async fn ask(&mut self, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
         let (client, give_up_at) = (self.client, give_up_at.max(self.now + Duration::from_millis(1)));
-        let answer = self.ensure_store_request().ask(&client.request_limit, if_busy, give_up_at).await?;
+        let answer = self.ensure_store_request().ask(if_busy, give_up_at).await?;
         self.now = client.store.env.now();
         self.was_busy |= matches!(answer, Answer::Busy { .. });
         self.track_outage(&answer);

@@ -21,13 +21,12 @@ use crate::acquire::request::Request;
 use crate::base::duration::within;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::key::Key;
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
 pub(crate) use crate::client::ticket::Ticket;
 use crate::hold::state::{ClockReading, Granted};
 use crate::hold::terms::{Renewal, TTL, Terms};
-use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Reply, Role};
+use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Role};
 use crate::telemetry::event::EventKind;
 
 /// A lock that is held for a term, also after this value and its process are gone. Another process resumes it with its
@@ -179,7 +178,7 @@ impl Lease {
         let was_sent = self.client.unanswered.add(id, self.client.store.env.now());
         // From now on, the store may have released it.
         let deadline = std::mem::replace(&mut self.deadline, self.client.store.env.now());
-        let reply = self.apply(&key, &op).await;
+        let reply = self.client.store.release(&key, &op, self.op_timeout).await;
         if !reply.as_ref().is_err_and(|error| was_sent || error.is_ambiguous()) {
             self.client.unanswered.remove(id);
             if reply.is_err() {
@@ -213,7 +212,8 @@ impl Lease {
             let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
-        let reply = self.apply(&key, &Op::Renew(Renew { id, ttl, fence: fence.get() })).await?;
+        let reply =
+            self.client.store.apply(&key, &Op::Renew(Renew { id, ttl, fence: fence.get() }), self.op_timeout).await?;
         let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
             self.deadline = sent;
             return Err(self.lost());
@@ -229,10 +229,6 @@ impl Lease {
         self.store_clock = ClockReading::of(&reply, env.now());
         self.ticket.expires = env.wall() + left.as_micros() as Micros;
         Ok(())
-    }
-
-    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.client.store.apply(key, op, self.op_timeout).await
     }
 
     fn lost(&self) -> Error {

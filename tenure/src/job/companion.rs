@@ -54,7 +54,7 @@ pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
 }
 
 pub(super) async fn remove(client: &Client, key: &Key) -> Result<()> {
-    client.client.store.measured(notes(client)?.remove(key), client.options.op_timeout).await
+    client.client.store.note(key, notes(client)?.remove(key), client.options.op_timeout).await
 }
 
 /// Whether a read decides something, or is only shown. The second kind needs no right to write.
@@ -106,7 +106,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
             Purpose::Decide => notes.get(&key),
             Purpose::Show => notes.peek(&key),
         };
-        let note = client.client.store.measured(read, client.options.op_timeout).await?;
+        let note = client.client.store.note(&key, read, client.options.op_timeout).await?;
         let mut this = Self { key, version: 0, data: T::default(), is_damaged: false };
         if let Some(note) = &note {
             this.decode(note);
@@ -133,7 +133,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         let revision = revision.unwrap_or(1);
         let note = Note::new(revision.into(), encode(revision, data))?;
         let raise = notes(client)?.raise(&self.key, &note);
-        let stored = client.client.store.measured(raise, client.options.op_timeout).await?;
+        let stored = client.client.store.note(&self.key, raise, client.options.op_timeout).await?;
         self.decode(&stored);
         Ok(stored == note)
     }

@@ -135,20 +135,20 @@ impl State {
     }
 
     pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
-        let note = client.client.store.measured(notes(client)?.get(key), client.options.op_timeout).await?;
+        let note = client.client.store.note(key, notes(client)?.get(key), client.options.op_timeout).await?;
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
     /// The same for display. It needs no right to write.
     pub(super) async fn peek(client: &Client, key: &Key) -> Result<Option<Self>> {
-        let note = client.client.store.measured(notes(client)?.peek(key), client.options.op_timeout).await?;
+        let note = client.client.store.note(key, notes(client)?.peek(key), client.options.op_timeout).await?;
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
     /// Writes it, unless the store has a later state. Returns what is stored now.
     pub(super) async fn raise(&self, client: &Client, key: &Key) -> Result<Self> {
         let note = self.clone().encode()?;
-        let stored = client.client.store.measured(notes(client)?.raise(key, &note), client.options.op_timeout).await?;
+        let stored = client.client.store.note(key, notes(client)?.raise(key, &note), client.options.op_timeout).await?;
         Self::decode(key, &stored)
     }
 

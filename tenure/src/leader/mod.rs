@@ -35,6 +35,8 @@ pub mod internals {
 impl Client {
     /// The election of that name, to take part in it or to observe it.
     ///
+    /// A leader that hangs stays the leader, because its lock is renewed on another thread.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> tenure::Result<()> {

@@ -14,6 +14,7 @@ use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::base::process::Process;
 use crate::record::{Op, Reply};
+use crate::store::admission::{Admission, Admitted, Lane};
 use crate::store::builtin::properties_of;
 use crate::store::shared::{Properties, Snapshot, Store};
 use crate::telemetry::Telemetry;
@@ -31,6 +32,7 @@ pub(crate) struct ClientStore {
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Health,
+    admission: Admission,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
     members: AtomicU64,
 }
@@ -46,6 +48,7 @@ impl ClientStore {
             env,
             telemetry,
             health: Health::default(),
+            admission: Admission::default(),
             members: AtomicU64::default(),
         }
     }
@@ -54,6 +57,43 @@ impl ClientStore {
     pub(crate) fn executor(&self) -> Executor {
         let properties = self.inner.properties().filter(|_| !self.env.is_simulated());
         properties.map_or(Executor::Caller, |properties| properties.executor)
+    }
+
+    /// Waits until the node of that key has room for an operation, or for several. Their time limit begins afterwards.
+    pub(crate) fn admit(
+        &self,
+        lane: Lane,
+        key: &Key,
+        wanted: usize,
+        limit: Duration,
+    ) -> impl Future<Output = Admitted> + use<'_> {
+        self.admission.admit(lane, self.inner.node_of(key), wanted, limit, &self.env)
+    }
+
+    /// Makes room for the next operations, and returns the result of these.
+    pub(crate) fn end<T>(&self, admitted: Admitted, result: Result<T>) -> Result<T> {
+        admitted.end(result.as_ref().err(), self.properties.node_timeout, self.env.now());
+        result
+    }
+
+    /// Releases a lock when its node has room.
+    pub(crate) async fn release(&self, key: &Key, op: &Op, limit: Duration) -> Result<Reply> {
+        let admitted = self.admit(Lane::Releases, key, 1, limit).await;
+        let reply = self.apply(key, op, limit).await;
+        self.end(admitted, reply)
+    }
+
+    /// Reads or writes a note when its node has room.
+    pub(crate) async fn note<T>(
+        &self,
+        key: &Key,
+        operation: impl Future<Output = Result<T>>,
+        limit: Duration,
+    ) -> Result<T> {
+        self.process.check()?;
+        let admitted = self.admit(Lane::Others, key, 1, limit).await;
+        let result = self.measured(operation, limit).await;
+        self.end(admitted, result)
     }
 
     /// Carries out one operation. Its reply may take as long as `limit`.
@@ -138,7 +178,9 @@ impl ClientStore {
     /// Reads a lock's record. The reply may take as long as `limit`.
     pub(crate) async fn read(&self, key: &Key, limit: Duration) -> Result<Snapshot> {
         self.process.check()?;
-        self.env.timeout(limit, self.inner.read(key)).await.unwrap_or_else(|| Err(unavailable(limit)))
+        let admitted = self.admit(Lane::Others, key, 1, limit).await;
+        let snapshot = self.env.timeout(limit, self.inner.read(key)).await.unwrap_or_else(|| Err(unavailable(limit)));
+        self.end(admitted, snapshot)
     }
 
     /// Lists the names of the locks. As there may be many, the reply may take ten times as long as `limit`.

@@ -20,6 +20,8 @@
 // This layer uses `base/`, `record/` and `telemetry/`. This file only exports names, also the deprecated ones. It must
 // define nothing, because `deprecated/` would then import it in a circle.
 
+// How many operations a client has under way.
+mod admission;
 // The stores of this crate, and the table that finds them by URL.
 pub(crate) mod builtin;
 // A store as one client uses it: with time limits, and measured.
@@ -29,6 +31,7 @@ pub(crate) mod shared;
 // Stores around any other store.
 mod wrappers;
 
+pub(crate) use self::admission::Lane;
 #[cfg(feature = "etcd")]
 pub use self::builtin::etcd::{Etcd, EtcdBuilder};
 pub use self::builtin::memory::Memory;

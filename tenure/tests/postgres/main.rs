@@ -7,6 +7,7 @@
 mod common;
 mod connections;
 mod crowd;
+mod joined;
 mod migration;
 mod standby;
 mod store;

@@ -7,7 +7,8 @@
 //! ending.
 
 use std::cell::Cell;
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::pin::pin;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
@@ -54,6 +55,17 @@ impl Executor {
             Self::Thread => Some(runtime().ok()?.spawn(future)),
             Self::Caller => super::spawn(future),
         }
+    }
+
+    /// Lets the caller poll a future that a task of this executor may have to finish. Its timers then belong to the
+    /// executor's runtime, and not to that of the caller, which may be blocked or have ended by then.
+    pub(crate) async fn bind<F: Future>(self, future: F) -> F::Output {
+        let (runtime, mut future) = ((self == Self::Thread && !IS_OWN.get()).then(runtime), pin!(future));
+        poll_fn(|context| {
+            let _entered = runtime.iter().flatten().next().map(|runtime| runtime.enter());
+            future.as_mut().poll(context)
+        })
+        .await
     }
 
     /// Runs `work`. On the thread, it begins at the first poll, and needs no further polls. The sockets and timers that it

@@ -144,8 +144,8 @@ macro_rules! option_setters {
         /// The longest time for which the lock may be held at all. By default there is no limit.
         ///
         /// After this time the hold is over, even if all renewals succeeded: [`Guard::lost`](crate::Guard::lost) completes with
-        /// [`Loss::MaxHold`](crate::Loss::MaxHold), and the lock is released in the background. This limits the damage of a
-        /// guard that is leaked, or whose holder hangs.
+        /// [`Loss::MaxHold`](crate::Loss::MaxHold), and the lock is released in the background. Without this limit, a
+        /// program that hangs keeps its lock, because renewals do not depend on it. So does a guard that is leaked.
         pub fn max_hold(mut self, limit: Duration) -> Self {
             self.set().max_hold = Some(limit);
             self

@@ -15,6 +15,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::hold::Hold;
 use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Release, Reply, Role};
+use crate::store::Lane;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 
@@ -97,14 +98,20 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
     }
 }
 
+/// Sends releases of one node, as many at a time as the node has room for.
 pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
-    let op = |release: &PendingRelease| (release.terms.key.clone(), Op::Release(release.op.clone()));
-    let ops: Vec<_> = batch.iter().map(op).collect();
     let limit = batch.iter().map(|release| release.terms.op_timeout).max().unwrap_or_default();
-    let mut unanswered = Unanswered { holds, batch };
-    let replies = holds.store.apply_many(&ops, limit).await;
-    for (release, reply) in std::mem::take(&mut unanswered.batch).into_iter().zip(replies) {
-        answered(holds, release, reply);
+    let (store, mut unanswered) = (&holds.store, Unanswered { holds, batch });
+    while let Some(first) = unanswered.batch.first() {
+        let admitted = store.admit(Lane::Releases, &first.terms.key, unanswered.batch.len(), limit).await;
+        let some = &unanswered.batch[..admitted.count(unanswered.batch.len())];
+        let op = |release: &PendingRelease| (release.terms.key.clone(), Op::Release(release.op.clone()));
+        let ops: Vec<_> = some.iter().map(op).collect();
+        let replies = store.apply_many(&ops, limit).await;
+        let _ = store.end(admitted, replies.first().cloned().transpose());
+        for (release, reply) in unanswered.batch.drain(..ops.len()).zip(replies) {
+            answered(holds, release, reply);
+        }
     }
 }
 

@@ -52,10 +52,17 @@ struct Node {
     /// The renewals that are due: first those of holds that are suspect, then by deadline.
     renewals: BTreeMap<(bool, Moment, u64), Arc<SharedHold>>,
     releases: VecDeque<PendingRelease>,
-    /// How many operations are under way, except those that take too long.
-    under_way: usize,
+    /// How many operations of each [`Kind`] are under way, except those that take too long.
+    under_way: [usize; 2],
     /// When an operation ended last.
     heard_at: Moment,
+}
+
+/// Each kind of operation has a window of its own, so that releases never keep renewals from being sent.
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Renewals,
+    Releases,
 }
 
 /// What to send to one node now.
@@ -132,18 +139,18 @@ impl Schedule {
         over
     }
 
-    /// Takes the most urgent operations that are due at each node, until `window` operations are under way there.
+    /// Takes the most urgent operations that are due at each node, until `window` of each kind are under way there.
     /// They count as under way from here on.
     pub(crate) fn next_work(&mut self, window: usize) -> Vec<Work> {
-        self.nodes.retain(|_, node| node.under_way > 0 || !node.is_idle());
+        self.nodes.retain(|_, node| node.under_way != [0; 2] || !node.is_idle());
         let work = self.nodes.iter_mut().map(|(number, node)| node.next_work(*number, window));
         work.filter(|work| !work.renewals.is_empty() || !work.releases.is_empty()).collect()
     }
 
     /// Operations at a node are no longer under way, or have been for too long to count. `ended`: when they ended.
-    pub(crate) fn make_room(&mut self, node: usize, operations: usize, ended: Option<Moment>) {
+    pub(super) fn make_room(&mut self, node: usize, kind: Kind, operations: usize, ended: Option<Moment>) {
         let Some(node) = self.nodes.get_mut(&node) else { return };
-        node.under_way -= operations;
+        node.under_way[kind as usize] -= operations;
         node.heard_at = ended.unwrap_or(node.heard_at);
     }
 
@@ -193,11 +200,12 @@ impl Node {
     }
 
     fn next_work(&mut self, number: usize, window: usize) -> Work {
-        let room = window.saturating_sub(self.under_way);
+        let [for_renewals, for_releases] = self.under_way.map(|count| window.saturating_sub(count));
         let due = std::iter::from_fn(|| self.renewals.pop_first()).map(|(_, hold)| hold);
-        let renewals: Vec<_> = due.filter(|hold| hold.read(State::awaits_renewal)).take(room).collect();
-        let releases: Vec<_> = self.releases.drain(..(room - renewals.len()).min(self.releases.len())).collect();
-        self.under_way += renewals.len() + releases.len();
+        let renewals: Vec<_> = due.filter(|hold| hold.read(State::awaits_renewal)).take(for_renewals).collect();
+        let releases: Vec<_> = self.releases.drain(..for_releases.min(self.releases.len())).collect();
+        self.under_way[Kind::Renewals as usize] += renewals.len();
+        self.under_way[Kind::Releases as usize] += releases.len();
         Work { node: number, renewals, releases }
     }
 }

@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tracing::Instrument;
 
-use super::schedule::Work;
+use super::schedule::{Kind, Work};
 use super::{BATCH, Holds, WINDOW, releasing, renewing};
 use crate::base::env::NEVER;
 use crate::hold::state::Event;
@@ -34,14 +34,14 @@ pub(super) async fn run(holds: Arc<Holds>) {
         let (work, estimate) = (holds.schedule().next_work(WINDOW), store.health.estimate());
         for Work { node, renewals, mut releases } in work {
             for batch in renewing::batches(renewals, estimate, store.env.now()) {
-                let slot = Slot { holds, node, size: batch.len() };
+                let slot = Slot { holds, node, kind: Kind::Renewals, size: batch.len() };
                 let span = span::renewals(batch.iter().map(|hold| hold.span()));
                 let renewal = renewing::send(holds, batch, estimate).instrument(span);
                 under_way.push(Box::pin(slot.run(renewal, estimate.silence)));
             }
             while !releases.is_empty() {
                 let batch: Vec<_> = releases.drain(..releases.len().min(BATCH)).collect();
-                let slot = Slot { holds, node, size: batch.len() };
+                let slot = Slot { holds, node, kind: Kind::Releases, size: batch.len() };
                 let span = span::releases(batch.iter().map(|release| release.after.clone()));
                 under_way.push(Box::pin(slot.run(releasing::send(holds, batch).instrument(span), estimate.silence)));
             }
@@ -61,6 +61,7 @@ pub(super) async fn run(holds: Arc<Holds>) {
 struct Slot<'a> {
     holds: &'a Holds,
     node: usize,
+    kind: Kind,
     size: usize,
 }
 
@@ -77,7 +78,7 @@ impl Slot<'_> {
                 return;
             }
         }
-        holds.schedule().make_room(self.node, std::mem::take(&mut self.size), None);
+        holds.schedule().make_room(self.node, self.kind, std::mem::take(&mut self.size), None);
         holds.wake.notify_one();
         batch.await;
     }
@@ -85,6 +86,6 @@ impl Slot<'_> {
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        self.holds.schedule().make_room(self.node, self.size, Some(self.holds.store.env.now()));
+        self.holds.schedule().make_room(self.node, self.kind, self.size, Some(self.holds.store.env.now()));
     }
 }

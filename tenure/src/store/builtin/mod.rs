@@ -79,6 +79,7 @@ const OF_OTHER_STORES: Properties = Properties {
     max_passes: None,
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
+    node_timeout: None,
     executor: Executor::Caller,
 };
 

@@ -1,5 +1,7 @@
 //! What the client needs to know about a store, beyond its capabilities.
 
+use std::time::Duration;
+
 use crate::base::env::Executor;
 
 /// The facts about a store that its [`Capabilities`](crate::store::Capabilities) lack. Programs build that struct
@@ -18,6 +20,8 @@ pub struct Properties {
     pub(crate) verifies_transactions: bool,
     /// The advice for a user who begins a transaction, if the store has no commits.
     pub(crate) instead_of_commits: &'static str,
+    /// How long the store waits for one of its nodes. A load must not delay the answers for so long.
+    pub(crate) node_timeout: Option<Duration>,
     /// Where the client renews and releases in the background.
     pub(crate) executor: Executor,
 }

@@ -32,6 +32,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
+        node_timeout: None,
         executor: Executor::Caller,
     },
     code: Ok(Code {

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tracing::Level;
 
 use super::connection::database::{Connect, Connections, Database};
-use super::connection::gate::Gate;
 use super::connection::pool::Pool;
+use super::locks::join::Lines;
 use super::locks::legacy::Turns;
 use super::notifications::Listener;
 use super::upkeep::Upkeep;
@@ -70,8 +71,8 @@ impl PostgresBuilder {
         Self { schemas: vec![name.into()], ..self }
     }
 
-    /// The most statements at once, from 1 to 1,000: by default 8. Over the program's own client it is 32, and as many
-    /// again for renewals and releases.
+    /// The most connections in use, from 1 to 1,000: by default 8. Over the program's own client it is the most statements at
+    /// once, 32 by default, and renewals do not count.
     pub fn pool_size(self, pool_size: usize) -> Self {
         Self { pool_size, ..self }
     }
@@ -97,13 +98,11 @@ impl PostgresBuilder {
         }
         let connections = match &self.source {
             Source::Url(options) => Connections::Own(Pool::new(self.complete(options), String::new())),
-            Source::Client(connect) => {
-                Connections::Borrowed(connect.clone(), [self.pool_size; 2].map(Gate::new).into())
-            }
+            Source::Client(connect) => Connections::Borrowed(connect.clone(), Semaphore::new(self.pool_size).into()),
         };
         let mut database = Database::new(connections);
         let (table, others) = schema::find(&database, &self.schemas).await?;
-        database.schema = (!table.is_default(&others)).then(|| table.schema.clone());
+        database.schema = (!table.is_default(&others)).then(|| table.schema.as_str().into());
         if table.may_lock && !table.is_current {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {
@@ -119,6 +118,7 @@ impl PostgresBuilder {
             inbox,
             listener,
             upkeep: Upkeep::new(&table),
+            lines: Lines::new(self.pool_size),
             turns: Turns::new(),
         })))
     }

@@ -9,11 +9,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::{Client, Error as Failure, Transaction};
 
 use super::connection::database::{Connections, Database};
-use super::connection::gate::Priority;
-use super::connection::pool::{Permits, Pool, Pooled};
+use super::connection::pool::{Class, Pool, Pooled};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
 use super::errors::{explain, is_away};
@@ -98,6 +98,7 @@ impl PostgresServer {
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
         let (_permit, mut pooled) = self.take().await?;
+        let before = pooled.session.cancelled_waits();
         let tx = pooled.session.client.transaction().await.map_err(|error| self.explain(error))?;
         // An error drops the connection, with its open transaction.
         let value = match work(&tx).await? {
@@ -110,7 +111,7 @@ impl PostgresServer {
                 value
             }
         };
-        self.finish_write(pooled).map(|()| value)
+        self.finish_write(pooled, before).map(|()| value)
     }
 
     /// Runs statements that change nothing, or whose effect does not matter when the reply is lost.
@@ -121,7 +122,6 @@ impl PostgresServer {
     pub async fn read<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
         let (_permit, pooled) = self.take().await?;
         let value = work(&pooled.session.client).await.map_err(|error| self.explain(error))?;
-        pooled.session.take_unconfirmed();
         self.0.put_back(pooled);
         Ok(value)
     }
@@ -138,8 +138,9 @@ impl PostgresServer {
     /// The statement may have been carried out.
     pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
         let (_permit, pooled) = self.take().await?;
+        let before = pooled.session.cancelled_waits();
         let value = work(&pooled.session.client).await.map_err(|error| self.explain_write(error))?;
-        self.finish_write(pooled).map(|()| value)
+        self.finish_write(pooled, before).map(|()| value)
     }
 
     /// Checks that the server writes to disk before it answers.
@@ -167,12 +168,12 @@ impl PostgresServer {
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
-    async fn take(&self) -> Result<(Permits, Pooled)> {
-        Ok((self.0.permits(Priority::HOLDER).await, self.0.take().await?))
+    async fn take(&self) -> Result<(Option<OwnedSemaphorePermit>, Pooled)> {
+        Ok((self.0.permit().await, self.0.take().await?))
     }
 
-    fn finish_write(&self, pooled: Pooled) -> Result<()> {
-        let is_unconfirmed = pooled.session.take_unconfirmed();
+    fn finish_write(&self, pooled: Pooled, cancelled_waits: u64) -> Result<()> {
+        let is_unconfirmed = pooled.session.cancelled_waits() != cancelled_waits;
         self.0.put_back(pooled);
         if is_unconfirmed { Err(unconfirmed(self.location())) } else { Ok(()) }
     }
@@ -196,7 +197,8 @@ impl PostgresServer {
 #[async_trait]
 impl PostgresClient for PostgresServer {
     async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-        self.0.query(Priority::HOLDER, statement, parameters).await
+        let reserved = self.0.reserve(Class { is_renewal: true, ..Class::SLOW }).await;
+        reserved.map_err(|error| PostgresError::NotSent(error.into()))?.query(statement, parameters, true).await
     }
 }
 

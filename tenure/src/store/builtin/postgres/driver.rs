@@ -31,6 +31,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: true,
         instead_of_commits: "Begin a transaction of the database, and call `guard.verify` in it",
+        node_timeout: None,
         executor: Executor::Thread,
     },
     code: CODE,

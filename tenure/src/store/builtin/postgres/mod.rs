@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 
 use self::commands::PostgresServer;
-use self::connection::gate::Priority;
+use self::connection::pool::Class;
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::base::error::Result;
@@ -79,6 +79,7 @@ struct Inner {
     inbox: Inbox,
     listener: Option<notifications::Listener>,
     upkeep: upkeep::Upkeep,
+    lines: locks::join::Lines,
     turns: locks::legacy::Turns,
 }
 
@@ -184,7 +185,7 @@ impl Store for Postgres {
     }
 
     async fn ping(&self) -> Result<()> {
-        self.0.database.query(Priority::OTHER, "SELECT ''", &[]).await.map(drop)
+        self.0.database.query(Class::QUICK, "SELECT ''", &[]).await.map(drop)
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 
 use super::connection::database::Database;
-use super::connection::gate::Priority;
+use super::connection::pool::Class;
 use super::errors::unexpected;
 use super::locks::row::{encode, from_hex, sorted_keys, to_hex};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -24,11 +24,11 @@ const GET: &str = r"SELECT CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE
 #[async_trait]
 impl NoteStore for Database {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        match &*self.query_one(Priority::OTHER, GET, &[&encode(key)]).await? {
+        match &*self.query_one(Class::QUICK, GET, &[&encode(key)]).await? {
             "" => Ok(None),
             "standby" => {
                 // The standby refuses a write. That ends the connection, and the next one may reach the primary.
-                let _ = self.query(Priority::OTHER, "SELECT name FROM @tenure_note WHERE false FOR UPDATE", &[]).await;
+                let _ = self.query(Class::QUICK, "SELECT name FROM @tenure_note WHERE false FOR UPDATE", &[]).await;
                 let what = "is a standby, whose state of jobs may be old. Connect to the primary";
                 Err(Error::new(ErrorKind::Unavailable, format!("{} {what}", self.location())))
             }
@@ -39,17 +39,17 @@ impl NoteStore for Database {
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         parse(
             &self
-                .write_one(Priority::HOLDER, RAISE, &[&encode(key), &note.version.to_string(), &to_hex(&note.value)])
+                .write_one(Class::QUICK, RAISE, &[&encode(key), &note.version.to_string(), &to_hex(&note.value)])
                 .await?,
         )
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        sorted_keys(&self.query(Priority::OTHER, "SELECT name FROM @tenure_note", &[]).await?)
+        sorted_keys(&self.query(Class::SLOW, "SELECT name FROM @tenure_note", &[]).await?)
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.write(Priority::OTHER, "DELETE FROM @tenure_note WHERE name = $1 RETURNING name", &[&encode(key)])
+        self.write(Class::SLOW, "DELETE FROM @tenure_note WHERE name = $1 RETURNING name", &[&encode(key)])
             .await
             .map(drop)
     }

@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 
 use super::connection::database::Database;
 use super::connection::dial::{Connector, Session};
-use super::connection::gate::Priority;
+use super::connection::pool::Class;
 use super::connection::user_connection::PostgresClient;
 use super::errors::{explain, unexpected};
 use super::url::Options;
@@ -57,7 +57,7 @@ impl Drop for Listener {
 ///
 /// Such a pooler moves a client between the server's processes, or gives one process to two clients.
 async fn session_of_its_own(connector: &Connector, database: &Database) -> Result<Option<Session>> {
-    let [theirs, _, before] = backend(database.query(Priority::OTHER, BACKEND, &[]).await?)?;
+    let [theirs, _, before] = backend(database.query(Class::QUICK, BACKEND, &[]).await?)?;
     let mut session = connector.connect().await?;
     let [ours, began, _] = backend_of(&mut session, connector).await?;
     if ours == theirs {
@@ -66,7 +66,7 @@ async fn session_of_its_own(connector: &Connector, database: &Database) -> Resul
     // An older process is a pooler's, in session mode or not. A busy one may pass a round by chance.
     for round in 0..if began > before { 1 } else { 12 } {
         for _ in 0..2 - round % 2 {
-            if backend(database.query(Priority::OTHER, BACKEND, &[]).await?)?[0] == ours {
+            if backend(database.query(Class::QUICK, BACKEND, &[]).await?)?[0] == ours {
                 return Ok(None);
             }
         }
@@ -123,5 +123,5 @@ async fn listen(connector: Connector, inbox: Inbox, hub: Hub, first: Session) {
 }
 
 pub(super) async fn send(database: &Database, inbox: &str, text: &str) -> Result<()> {
-    database.query(Priority::OTHER, "SELECT pg_notify($1, $2)::text", &[inbox, text]).await.map(drop)
+    database.query(Class::QUICK, "SELECT pg_notify($1, $2)::text", &[inbox, text]).await.map(drop)
 }

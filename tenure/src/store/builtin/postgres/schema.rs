@@ -5,7 +5,7 @@
 use serde::Deserialize;
 
 use super::connection::database::{Database, quoted};
-use super::connection::gate::Priority;
+use super::connection::pool::Class;
 use super::errors::{refused, unexpected};
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -67,7 +67,7 @@ impl LockTable {
 
 /// The table in the first of the named schemas that has one, or in the search path. And all other tables.
 pub(super) async fn find(database: &Database, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
-    let rows = database.query(Priority::OTHER, TABLES, &[]).await?;
+    let rows = database.query(Class::QUICK, TABLES, &[]).await?;
     let tables = rows.iter().map(|row| serde_json::from_str(row).map_err(|_| unexpected(row)));
     let mut others = tables.collect::<Result<Vec<LockTable>>>()?;
     let rank = |table: &LockTable| {

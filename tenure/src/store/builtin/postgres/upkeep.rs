@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::connection::gate::Priority;
+use super::connection::pool::Class;
 use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment};
@@ -72,7 +72,7 @@ pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
 }
 
 async fn check(Inner { database, upkeep, .. }: &Inner) {
-    let has_rule = match schema::find(database, database.schema.as_slice()).await {
+    let has_rule = match schema::find(database, &Vec::from_iter(database.schema.as_deref().map(str::to_owned))).await {
         Ok((table, others)) if others.iter().any(|other| other.schema == upkeep.schema) => {
             let (location, ours, new) = (database.location(), &upkeep.schema, table.schema);
             let what = format!("a new table for locks in the schema {new:?} hides the one in {ours:?}");
@@ -89,9 +89,9 @@ async fn check(Inner { database, upkeep, .. }: &Inner) {
 
 async fn clean(Inner { database, upkeep, .. }: &Inner) {
     let after = upkeep.state().after.clone();
-    let last = database.query_one(Priority::OTHER, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
+    let last = database.query_one(Class::SLOW, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
     if after.is_empty() && upkeep.has_rule().unwrap_or(false) {
-        let _ = database.query(Priority::OTHER, ORPHANS, &[]).await;
+        let _ = database.query(Class::SLOW, ORPHANS, &[]).await;
     }
     let mut state = upkeep.state();
     // Thousands of names may come and go each second.

@@ -47,7 +47,7 @@ impl QuorumBuilder {
             find_replica: None,
             votes: None,
             is_ring,
-            node_timeout: Duration::from_millis(250),
+            node_timeout: super::NODE_TIMEOUT,
             longest_ttl: Duration::from_secs(60),
             retention: Duration::from_secs(60),
             members_ttl: Duration::from_secs(10),

@@ -65,6 +65,9 @@ pub use self::builder::QuorumBuilder;
 pub use self::locks::read::NodeStatus;
 pub use self::members::change::{ChangeStep, Members};
 
+/// The default of the option `node_timeout`.
+const NODE_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// A store over several stores, of which a majority decides (Redlock), or that share the keys (a ring). Clones share it.
 ///
 /// ```
@@ -392,7 +395,7 @@ impl Store for Quorum {
 
     fn properties(&self) -> Option<Properties> {
         let driver = if self.0.is_ring { driver::RING } else { driver::REDLOCK };
-        Some(Properties { executor: self.0.executor, ..driver.properties })
+        Some(Properties { node_timeout: Some(self.0.node_timeout), executor: self.0.executor, ..driver.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::gate::{Gate, Priority};
-use super::pool::Pool;
+use super::pool::{Class, Pool, Reserved, Rows};
 use super::standby;
 use super::user_connection::{PostgresClient, PostgresError, literal};
 use crate::base::env::{Executor, start, with_result};
@@ -16,43 +16,41 @@ use crate::store::builtin::postgres::errors::unexpected;
 /// Clones the program's client.
 pub(crate) type Connect = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
 
-/// How often a statement is sent again after a serialization failure.
-const RETRIES: u32 = 100;
+/// How often a statement is sent again after a serialization failure: any statement, and a joined one. One busy lock
+/// must not delay the others in a joined statement for long.
+const RETRIES: (u32, u32) = (100, 2);
 
+#[derive(Clone)]
 pub(crate) enum Connections {
     Own(Arc<Pool>),
-    /// The program's pool serves in the order of arrival, so only few statements may be in it. Holders have the second gate.
-    Borrowed(Connect, Arc<[Gate; 2]>),
+    /// The program's pool serves in the order of arrival, so only few statements may be in it. Renewals need no permit.
+    Borrowed(Connect, Arc<Semaphore>),
 }
 
+#[derive(Clone)]
 pub(crate) struct Database {
     pub(crate) connections: Connections,
     /// The schema of the tables, unless the session's search path finds them.
-    pub(crate) schema: Option<String>,
-    process: Process,
+    pub(crate) schema: Option<Arc<str>>,
+    pub(crate) process: Process,
+}
+
+/// The right to send one statement. A statement has an `@` before the names of our tables and functions.
+pub(crate) struct Reservation<'a> {
+    database: &'a Database,
+    way: Way<'a>,
+    may_prepare: bool,
+    retries: u32,
+}
+
+enum Way<'a> {
+    Own(Reserved),
+    Borrowed { connect: &'a Connect, _permit: Option<OwnedSemaphorePermit> },
 }
 
 impl Database {
     pub(crate) fn new(connections: Connections) -> Self {
         Self { connections, schema: None, process: Process::default() }
-    }
-
-    pub(crate) fn executor(&self) -> Executor {
-        if let Connections::Own(_) = self.connections { Executor::Thread } else { Executor::Caller }
-    }
-
-    /// Runs work that others wait for in a task, because the caller might never be polled again. Dropping the caller ends it.
-    pub(crate) async fn in_task<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Result<T> {
-        let (task, result) = with_result(work);
-        match self.executor() {
-            Executor::Thread => _ = Executor::Thread.spawn(task),
-            // The caller may drop a guard, and then block the runtime.
-            Executor::Caller => start(task),
-        }
-        result.await
     }
 
     /// The server, as messages name it.
@@ -63,43 +61,79 @@ impl Database {
         }
     }
 
-    /// Runs a statement that returns rows. It has an `@` before the names of our tables and functions.
-    pub(crate) async fn query(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        self.run(priority, &self.complete(statement, false), parameters).await
+    pub(crate) fn executor(&self) -> Executor {
+        if let Connections::Own(_) = self.connections { Executor::Thread } else { Executor::Caller }
     }
 
-    pub(crate) async fn query_one(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<String> {
-        self.query(priority, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
+    /// Runs work that others wait for in a task, because the caller might never be polled again.
+    pub(crate) fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
+        match self.executor() {
+            Executor::Thread => _ = Executor::Thread.spawn(work),
+            // The caller may drop a guard, and then block the runtime.
+            Executor::Caller => start(work),
+        }
+    }
+
+    /// The same with a result. Dropping the future ends the work.
+    pub(crate) async fn in_task<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        self.process.check()?;
+        let (task, result) = with_result(work);
+        self.start(task);
+        result.await
+    }
+
+    /// Waits until a statement can be sent. Call it in a [task](Self::start).
+    pub(crate) fn reserve(&self, class: Class) -> BoxFuture<'_, Result<Reservation<'_>>> {
+        Box::pin(async move {
+            let way = match &self.connections {
+                Connections::Own(pool) => Way::Own(pool.reserve(class).await?),
+                Connections::Borrowed(connect, _) if class.is_renewal => Way::Borrowed { connect, _permit: None },
+                Connections::Borrowed(connect, room) => {
+                    Way::Borrowed { connect, _permit: room.clone().acquire_owned().await.ok() }
+                }
+            };
+            Ok(Reservation { database: self, way, may_prepare: true, retries: RETRIES.0 })
+        })
+    }
+
+    /// Runs a statement that returns rows.
+    pub(crate) async fn query(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        self.run(class, statement, parameters, false).await
+    }
+
+    pub(crate) async fn query_one(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<String> {
+        self.query(class, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
     }
 
     /// Runs a statement whose writes the synchronous standbys must have, unless it turns `synchronous_commit` off.
-    pub(crate) async fn write(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        let rows = self.run(priority, &self.complete(statement, true), parameters).await?;
-        let ask = |position: String| async move { self.query(Priority::HOLDER, standby::LACKING, &[&position]).await };
-        standby::confirm(self.location(), rows, ask).await
+    pub(crate) async fn write_one(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<String> {
+        self.write(class, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
     }
 
-    pub(crate) async fn write_one(&self, priority: Priority, statement: &str, parameters: &[&str]) -> Result<String> {
-        self.write(priority, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
+    pub(crate) async fn write(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        self.run(class, statement, parameters, true).await
     }
 
-    fn run<'a>(
-        &'a self,
-        priority: Priority,
-        statement: &'a str,
-        parameters: &'a [&'a str],
-    ) -> BoxFuture<'a, Result<Vec<String>>> {
-        Box::pin(async move {
-            self.process.check()?;
-            let mut retries = 0..RETRIES;
-            loop {
-                match self.send(priority, statement, parameters).await {
-                    // Somebody else changed the row first. With READ COMMITTED, the statement would have seen the new row.
-                    Err(PostgresError::Refused { code, .. }) if code == "40001" && retries.next().is_some() => {}
-                    rows => return rows.map_err(|error| error.explain(self.location())),
-                }
+    fn run(
+        &self,
+        class: Class,
+        statement: &str,
+        parameters: &[&str],
+        is_write: bool,
+    ) -> BoxFuture<'_, Result<Vec<String>>> {
+        let (database, statement) = (self.clone(), statement.to_owned());
+        let parameters: Vec<String> = parameters.iter().map(ToString::to_string).collect();
+        Box::pin(self.in_task(async move {
+            let (reservation, parameters) = (database.reserve(class).await?, parameters.iter().map(String::as_str));
+            let parameters: Vec<&str> = parameters.collect();
+            match is_write {
+                true => reservation.write(&statement, &parameters).await,
+                false => reservation.query(&statement, &parameters).await,
             }
-        })
+        }))
     }
 
     /// Adds the settings that a statement needs: the search path by which the functions find the tables, and those for standbys. A
@@ -117,24 +151,45 @@ impl Database {
         let settings = settings.join(" AND ");
         format!("WITH result (answer) AS MATERIALIZED ({statement}) SELECT answer{mark} FROM result WHERE {settings}")
     }
+}
 
-    async fn send(
-        &self,
-        priority: Priority,
-        statement: &str,
-        parameters: &[&str],
-    ) -> Result<Vec<String>, PostgresError> {
-        let (mut client, gates) = match &self.connections {
-            Connections::Own(pool) => return pool.query(priority, statement, parameters).await,
-            Connections::Borrowed(connect, gates) => (connect(), gates.clone()),
-        };
-        let (statement, parameters): (_, Vec<_>) =
-            (statement.to_owned(), parameters.iter().map(ToString::to_string).collect());
-        let rows = self.in_task(async move {
-            let _permit = gates[usize::from(priority.is_holder)].enter(priority.lock).await;
-            Ok(client.query(&statement, &parameters.iter().map(String::as_str).collect::<Vec<_>>()).await)
-        });
-        rows.await.unwrap_or_else(|ended| Err(PostgresError::NoReply(ended.into())))
+impl Reservation<'_> {
+    /// The same for a statement that reads the table for locks itself. The server has to plan it each time: a prepared
+    /// one would keep scanning a table that has grown since.
+    pub(crate) fn joined(self) -> Self {
+        Self { may_prepare: false, retries: RETRIES.1, ..self }
+    }
+
+    /// See [`Database::query`].
+    pub(crate) async fn query(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        self.run(&self.database.complete(statement, false), parameters).await
+    }
+
+    /// See [`Database::write_one`].
+    pub(crate) async fn write(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        let (database, class) = (self.database, Class { is_renewal: true, ..Class::QUICK });
+        let rows = self.run(&database.complete(statement, true), parameters).await?;
+        drop(self);
+        let ask = |position: String| async move { database.query(class, standby::LACKING, &[&position]).await };
+        standby::confirm(database.location(), rows, ask).await
+    }
+
+    async fn run(&self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+        let mut retries = 0..self.retries;
+        loop {
+            match self.send(statement, parameters).await {
+                // Somebody else changed the row first. With READ COMMITTED, the statement would have seen the new row.
+                Err(PostgresError::Refused { code, .. }) if code == "40001" && retries.next().is_some() => {}
+                rows => return rows.map_err(|error| error.explain(self.database.location())),
+            }
+        }
+    }
+
+    async fn send(&self, statement: &str, parameters: &[&str]) -> Rows {
+        match &self.way {
+            Way::Own(reserved) => reserved.query(statement, parameters, self.may_prepare).await,
+            Way::Borrowed { connect, .. } => connect().query(statement, parameters).await,
+        }
     }
 }
 

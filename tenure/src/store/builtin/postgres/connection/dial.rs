@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join, poll_fn};
@@ -38,21 +38,24 @@ pub(crate) struct Session {
     pub(crate) notifications: mpsc::UnboundedReceiver<String>,
     /// For the request that cancels a statement.
     pub(crate) tls: MakeRustlsConnect,
-    prepared: HashMap<String, Statement>,
-    is_unconfirmed: Arc<AtomicBool>,
+    prepared: Mutex<HashMap<String, Statement>>,
+    has_lock_timeout: AtomicBool,
+    cancelled_waits: Arc<AtomicU64>,
 }
 
 impl Session {
     async fn open(config: &Config, tls: MakeRustlsConnect) -> Result<Self, Failure> {
         let (client, mut connection) = config.connect(tls.clone()).await?;
         let (heard, notifications) = mpsc::unbounded_channel();
-        let is_unconfirmed = Arc::new(AtomicBool::new(false));
-        let warned = is_unconfirmed.clone();
+        let cancelled_waits = Arc::new(AtomicU64::new(0));
+        let warnings = cancelled_waits.clone();
         let task = Executor::Thread.spawn(async move {
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
                 match message {
                     Ok(AsyncMessage::Notification(message)) => _ = heard.send(message.payload().to_owned()),
-                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => warned.store(true, Relaxed),
+                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
+                        _ = warnings.fetch_add(1, Relaxed)
+                    }
                     Ok(_) => {}
                     Err(error) => {
                         return env::log(
@@ -63,17 +66,27 @@ impl Session {
                 }
             }
         });
-        Ok(Self { client, task, notifications, tls, prepared: HashMap::new(), is_unconfirmed })
+        Ok(Self {
+            client,
+            task,
+            notifications,
+            tls,
+            prepared: Mutex::default(),
+            has_lock_timeout: false.into(),
+            cancelled_waits,
+        })
     }
 
-    /// Whether a commit since the last call has stopped waiting for a synchronous standby. The warning comes before the reply.
-    pub(crate) fn take_unconfirmed(&self) -> bool {
-        self.is_unconfirmed.swap(false, Relaxed)
+    /// How many commits have stopped waiting for a synchronous standby. The warning comes before the commit's reply.
+    pub(crate) fn cancelled_waits(&self) -> u64 {
+        self.cancelled_waits.load(Relaxed)
     }
 
     /// Runs a statement whose parameters are text, and keeps it prepared.
-    pub(super) async fn query_prepared(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
-        if let Some(prepared) = self.prepared.get(statement) {
+    pub(super) async fn query_prepared(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
+        let cache = || self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().get(statement).cloned();
+        if let Some(prepared) = &cached {
             let parameters = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync));
             return self.client.query(prepared, &parameters.collect::<Vec<_>>()).await;
         }
@@ -81,8 +94,22 @@ impl Session {
         let (values, types) = (typed(parameters), vec![Type::TEXT; parameters.len()]);
         let (rows, prepared) =
             join(self.client.query_typed(statement, &values), self.client.prepare_typed(statement, &types)).await;
-        self.prepared.extend(prepared.map(|prepared| (statement.to_owned(), prepared)));
+        cache().extend(prepared.map(|prepared| (statement.to_owned(), prepared)));
         rows
+    }
+
+    /// Runs a statement that names a table, and so waits for it before any function can limit that time.
+    pub(super) async fn query_with_lock_timeout(
+        &self,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<Vec<Row>, Failure> {
+        let limit = async {
+            if !self.has_lock_timeout.swap(true, Relaxed) {
+                let _ = self.client.batch_execute("SET lock_timeout = '3s'").await;
+            }
+        };
+        join(limit, self.client.query_typed(statement, &typed(parameters))).await.1
     }
 
     async fn is(&self, target: Target) -> Result<bool, Failure> {

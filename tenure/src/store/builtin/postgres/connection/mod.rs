@@ -1,15 +1,14 @@
 //! How statements reach the server.
 //!
 //! ```text
-//!   database.rs ──▶ gate.rs ──▶ pool.rs ──▶ dial.rs opens a connection
-//!                           └─▶ user_connection.rs, sqlx.rs: the program's own connections
+//!   database.rs ──▶ pool.rs ──▶ dial.rs opens a connection
+//!               └─▶ user_connection.rs, sqlx.rs: the program's own connections
 //! ```
 //!
 //! `standby.rs` makes sure that the synchronous standbys have a write.
 
 pub(super) mod database;
 pub(super) mod dial;
-pub(super) mod gate;
 pub(super) mod pool;
 #[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
 mod sqlx;

@@ -1,4 +1,12 @@
-//! The connections that this crate opens itself: few, and with room for the holders of locks.
+//! The connections that this crate opens itself. There are few, and statements share them.
+//!
+//! ```text
+//!   closed ──▶ idle ◀──────────────▶ in use ── no reply for some time ──▶ abandoned ──▶ closed
+//!                     reserve, drop    │ ▲
+//!                                      └─┘ further statements are sent behind the earlier ones
+//! ```
+//!
+//! No statement is sent behind one that [may wait](Class::may_wait), nor behind any statement if a pooler is in between.
 
 use std::error::Error as _;
 use std::pin::pin;
@@ -6,14 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio_postgres::error::SqlState;
 
 use super::dial::{Connector, Session};
-use super::gate::{Gate, Priority};
 use super::standby::unconfirmed;
-use super::user_connection::{PostgresClient, PostgresError, first_column};
+use super::user_connection::{PostgresError, first_column, typed};
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::Process;
@@ -21,12 +29,25 @@ use crate::store::builtin::postgres::errors::explain;
 use crate::store::builtin::postgres::url::{Options, SILENCE};
 
 /// A connection that has not replied for so long may be dead.
-const SUSPECT: Duration = Duration::from_millis(500);
-/// How many statements in a second wait for the only connection before a second one opens.
+pub(crate) const SUSPECT: Duration = Duration::from_millis(500);
+/// How many statements in a second find the only connection busy before a second one opens.
 const RARE_WAITS: u32 = 4;
 
-type Rows = Result<Vec<String>, PostgresError>;
-pub(crate) type Permits = [Option<OwnedSemaphorePermit>; 2];
+pub(crate) type Rows = Result<Vec<String>, PostgresError>;
+
+/// How a statement is treated.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Class {
+    /// It renews a hold. One connection is kept for such statements.
+    pub(crate) is_renewal: bool,
+    /// It may wait for a row, or run for long.
+    pub(crate) may_wait: bool,
+}
+
+impl Class {
+    pub(crate) const QUICK: Self = Self { is_renewal: false, may_wait: false };
+    pub(crate) const SLOW: Self = Self { may_wait: true, ..Self::QUICK };
+}
 
 pub(crate) struct Pool {
     pub(crate) connector: Connector,
@@ -35,27 +56,48 @@ pub(crate) struct Pool {
     settings: String,
     /// No connection pooler is between us and the server. It would give prepared statements to other programs.
     is_direct: AtomicBool,
-    /// One for each running statement.
-    running: Gate,
-    /// Other statements than the holders' queue here first. It has one permit less.
-    others: Gate,
-    /// One for each connection, also if it still waits for the reply to a statement that was given up.
+    /// One for each connection that is in use.
+    in_use: Arc<Semaphore>,
+    /// One for each statement that needs a connection to itself, except for renewals. It has one permit less.
+    alone: Arc<Semaphore>,
+    /// One for each connection, also if it is abandoned.
     open: Arc<Semaphore>,
+    /// A connection is being opened in the background, or that has just failed.
+    is_growing: AtomicBool,
     state: Mutex<State>,
-    returned: Notify,
+    /// A connection has become idle, or shared.
+    changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
     /// With the time of their last reply.
     idle: Vec<(Pooled, Moment)>,
-    /// How many statements have waited for the only connection, and since when.
+    /// The connections in use that take further statements.
+    shared: Vec<Weak<InUse>>,
+    /// How many statements have found the only connection busy, and since when.
     waits: (u32, Moment),
 }
 
 pub(crate) struct Pooled {
     pub(crate) session: Session,
     task: Option<AbortHandle>,
+}
+
+/// A connection with statements under way. It returns to the pool after the last one.
+struct InUse {
+    pool: Arc<Pool>,
+    /// It is only `None` while this is dropped.
+    pooled: Option<Pooled>,
+    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    replied_at: Mutex<Moment>,
+    is_broken: AtomicBool,
+}
+
+/// The right to send a statement on a connection.
+pub(crate) struct Reserved {
+    connection: Arc<InUse>,
+    _alone: Option<OwnedSemaphorePermit>,
 }
 
 impl Pool {
@@ -66,11 +108,12 @@ impl Pool {
             process: Process::default(),
             settings,
             is_direct: false.into(),
-            running: Gate::new(size),
-            others: Gate::new((size - 1).max(1)),
+            in_use: Semaphore::new(size).into(),
+            alone: Semaphore::new((size - 1).max(1)).into(),
             open: Semaphore::new(2 * size).into(),
+            is_growing: false.into(),
             state: Mutex::default(),
-            returned: Notify::new(),
+            changed: Notify::new(),
         })
     }
 
@@ -86,12 +129,90 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn permits(&self, priority: Priority) -> Permits {
-        if priority.is_holder {
-            return [self.running.enter(priority.lock).await, None];
+    /// Waits for a connection on which a statement can be sent. An idle one is best, and one that is in use is better
+    /// than waiting.
+    pub(crate) async fn reserve(self: &Arc<Self>, class: Class) -> Result<Reserved> {
+        let is_alone = class.may_wait || !self.is_direct.load(Relaxed);
+        let _alone = if is_alone && !class.is_renewal { self.alone.clone().acquire_owned().await.ok() } else { None };
+        let reserved = |connection| Ok(Reserved { connection, _alone });
+        let (mut granted, mut opening) = (None, None);
+        loop {
+            let changed = self.changed.notified();
+            let permit = granted.take().or_else(|| self.in_use.clone().try_acquire_owned().ok());
+            if let Some(pooled) = permit.as_ref().and_then(|_| self.take_idle()) {
+                return reserved(self.begin_use(pooled, permit, is_alone));
+            }
+            // A statement that may wait would end the sharing, so it prefers a new connection.
+            if (permit.is_none() || !is_alone)
+                && let Some(connection) = self.least_busy(is_alone)
+            {
+                permit.into_iter().for_each(|permit| self.grow(permit));
+                return reserved(connection);
+            }
+            if let Some(permit) = permit {
+                opening.get_or_insert_with(|| Box::pin(self.take_in_task(permit)));
+            }
+            let is_opening = opening.is_some();
+            tokio::select! {
+                biased;
+                Some(opened) = OptionFuture::from(opening.as_mut()) => {
+                    let (pooled, permit) = opened?;
+                    return reserved(self.begin_use(pooled, Some(permit), is_alone));
+                }
+                permit = self.permit(), if !is_opening => granted = permit,
+                () = changed => {}
+            }
         }
-        let other = self.others.enter(priority.lock).await;
-        [self.running.enter(None).await, other]
+    }
+
+    /// Waits until fewer connections are in use than the pool's size.
+    pub(crate) async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.in_use.clone().acquire_owned().await.ok()
+    }
+
+    fn begin_use(self: &Arc<Self>, pooled: Pooled, permit: Option<OwnedSemaphorePermit>, is_alone: bool) -> Arc<InUse> {
+        let (pool, pooled, replied_at) = (self.clone(), Some(pooled), Mutex::default());
+        let connection = Arc::new(InUse { pool, pooled, permit: permit.into(), replied_at, is_broken: false.into() });
+        if !is_alone {
+            self.state().shared.push(Arc::downgrade(&connection));
+            self.changed.notify_waiters();
+        }
+        connection
+    }
+
+    /// The shared connection with the fewest statements. `is_last` ends its sharing.
+    fn least_busy(&self, is_last: bool) -> Option<Arc<InUse>> {
+        let shared = &mut self.state().shared;
+        let live = shared.iter().enumerate().filter(|(_, connection)| connection.strong_count() > 0);
+        let (at, _) = live.min_by_key(|(_, connection)| connection.strong_count())?;
+        if is_last { shared.swap_remove(at).upgrade() } else { shared[at].upgrade() }
+    }
+
+    /// Opens one more connection in the background, for later statements.
+    fn grow(self: &Arc<Self>, permit: OwnedSemaphorePermit) {
+        if self.is_rarely_busy(Env::system().now()) || self.is_growing.swap(true, Relaxed) {
+            return;
+        }
+        let pool = self.clone();
+        Executor::Thread.spawn(async move {
+            let opened = pool.open().await.map(|pooled| pool.put_back(pooled));
+            drop(permit);
+            if opened.is_err() {
+                Env::system().sleep(2 * SUSPECT).await;
+            }
+            pool.is_growing.store(false, Relaxed);
+        });
+    }
+
+    /// Connecting goes on if nobody waits any more. Otherwise impatient callers would never get a connection.
+    async fn take_in_task(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> Result<(Pooled, OwnedSemaphorePermit)> {
+        let (pool, (done, taken)) = (self.clone(), oneshot::channel());
+        Executor::Thread.spawn(async move {
+            if let Err(Ok((pooled, _permit))) = done.send(pool.take().await.map(|pooled| (pooled, permit))) {
+                pool.put_back(pooled);
+            }
+        });
+        taken.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "connecting has panicked. Try again")))
     }
 
     /// An idle connection, or a new one.
@@ -117,7 +238,7 @@ impl Pool {
         env.timeout(2 * SUSPECT, self.next_idle()).await.ok_or(error)
     }
 
-    /// Whether to wait for the only connection. Two statements that meet now and then are no reason for another server process.
+    /// Whether the only connection will do. Two statements that meet now and then are no reason for another server process.
     fn is_rarely_busy(&self, now: Moment) -> bool {
         let size = self.connector.options.pool_size;
         let (waits, since) = &mut self.state().waits;
@@ -125,7 +246,9 @@ impl Pool {
             (*waits, *since) = (0, now);
         }
         *waits += 1;
-        *waits <= RARE_WAITS && self.open.available_permits() + 1 == 2 * size && self.running.available() + 1 < size
+        *waits <= RARE_WAITS
+            && self.open.available_permits() + 1 == 2 * size
+            && self.in_use.available_permits() + 1 < size
     }
 
     fn take_idle(&self) -> Option<Pooled> {
@@ -135,16 +258,17 @@ impl Pool {
 
     async fn next_idle(&self) -> Pooled {
         loop {
+            let changed = self.changed.notified();
             if let Some(pooled) = self.take_idle() {
                 return pooled;
             }
-            self.returned.notified().await;
+            changed.await;
         }
     }
 
     pub(crate) fn put_back(&self, pooled: Pooled) {
         self.state().idle.push((pooled, Env::system().now()));
-        self.returned.notify_one();
+        self.changed.notify_waiters();
     }
 
     async fn open(self: &Arc<Self>) -> Result<Pooled> {
@@ -170,65 +294,67 @@ impl Pool {
         }
         Ok(Pooled { session, task })
     }
+}
 
+impl Reserved {
     /// Runs a statement whose parameters and result are text.
     ///
-    /// A task of its own keeps the connection until the reply has come. So a caller that nobody polls any more keeps none, and
-    /// statements that hang do not open more and more of them.
-    pub(crate) async fn query(self: &Arc<Self>, priority: Priority, statement: &str, parameters: &[&str]) -> Rows {
+    /// A task of its own keeps the connection until the reply has come. So statements that hang do not open more and more
+    /// connections.
+    pub(crate) async fn query(&self, statement: &str, parameters: &[&str], may_prepare: bool) -> Rows {
         let (reply_to, reply) = oneshot::channel();
-        let parameters = parameters.iter().map(ToString::to_string).collect();
-        Executor::Thread.spawn(self.clone().serve(priority, statement.to_owned(), parameters, reply_to));
-        reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the task that sent it has ended".into())))
+        let (statement, parameters) = (statement.to_owned(), parameters.iter().map(ToString::to_string).collect());
+        Executor::Thread.spawn(self.connection.clone().serve(may_prepare, statement, parameters, reply_to));
+        reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the task that sent it has panicked".into())))
+    }
+}
+
+impl InUse {
+    fn pooled(&self) -> &Pooled {
+        self.pooled.as_ref().expect("it has its connection until it is dropped")
     }
 
     async fn serve(
         self: Arc<Self>,
-        priority: Priority,
+        may_prepare: bool,
         statement: String,
         parameters: Vec<String>,
         mut reply_to: oneshot::Sender<Rows>,
     ) {
-        let permits = tokio::select! {
-            biased;
-            () = reply_to.closed() => return,
-            permits = self.permits(priority) => permits,
-        };
-        // Connecting goes on if nobody waits any more. Otherwise impatient callers would never get a connection.
-        let pooled = match self.take().await {
-            Ok(pooled) if reply_to.is_closed() => return self.put_back(pooled),
-            Ok(pooled) => pooled,
-            Err(error) => return drop(reply_to.send(Err(PostgresError::NotSent(error.into())))),
-        };
-        let (env, sent) = (Env::system(), Env::system().now());
-        let (token, tls, task) =
-            (pooled.session.client.cancel_token(), pooled.session.tls.clone(), pooled.task.clone());
-        let mut run = pin!(self.run(pooled, &statement, &parameters));
+        let env = Env::system();
+        let mut run = pin!(self.run(may_prepare, &statement, &parameters));
         let is_given_up = async {
-            env.sleep(SUSPECT).await;
+            let since = self.until_silent().await;
+            self.stop_sharing();
             // A NAT that has forgotten this connection has forgotten the idle ones too. A retry needs a new one.
-            self.state().idle.retain(|(_, replied)| *replied > sent);
+            self.pool.state().idle.retain(|(_, replied)| *replied > since);
             reply_to.closed().await;
         };
         tokio::select! {
             biased;
-            rows = &mut run => return drop((permits, reply_to.send(rows))),
-            () = is_given_up => drop(permits),
+            rows = &mut run => return drop(reply_to.send(rows)),
+            () = is_given_up => drop(self.permit.lock().unwrap_or_else(PoisonError::into_inner).take()),
         }
         if env.timeout(SILENCE, run).await.is_none() {
-            let _ = env.timeout(SILENCE / 2, Box::pin(token.cancel_query(tls))).await;
+            let Pooled { session, task } = self.pooled();
+            self.is_broken.store(true, Relaxed);
+            let token = session.client.cancel_token();
+            let _ = env.timeout(SILENCE / 2, Box::pin(token.cancel_query(session.tls.clone()))).await;
             // If the statement never reached the server, no reply would end the connection.
             task.iter().for_each(AbortHandle::abort);
         }
     }
 
-    async fn run(&self, mut pooled: Pooled, statement: &str, parameters: &[String]) -> Rows {
+    async fn run(&self, may_prepare: bool, statement: &str, parameters: &[String]) -> Rows {
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
-        let (session, is_direct) = (&mut pooled.session, self.is_direct.load(Relaxed));
-        let rows = match is_direct {
-            true => first_column(session.query_prepared(statement, &parameters).await),
-            false => PostgresClient::query(&mut session.client, statement, &parameters).await,
-        };
+        let (session, is_direct) = (&self.pooled().session, self.pool.is_direct.load(Relaxed));
+        let cancelled_waits = session.cancelled_waits();
+        let rows = first_column(match (is_direct, may_prepare) {
+            (true, true) => session.query_prepared(statement, &parameters).await,
+            (true, false) => session.query_with_lock_timeout(statement, &parameters).await,
+            (false, _) => session.client.query_typed(statement, &typed(&parameters)).await,
+        });
+        *self.replied_at() = Env::system().now();
         let is_usable = match &rows {
             // On a stricter level, a statement fails where it should wait for its turn.
             Err(PostgresError::Refused { code, .. }) if code == "40001" && is_direct => {
@@ -239,11 +365,44 @@ impl Pool {
             // After another error it may still be busy.
             rows => rows.is_ok(),
         };
-        let is_unconfirmed = session.take_unconfirmed();
-        if is_usable {
-            self.put_back(pooled);
+        if !is_usable {
+            self.is_broken.store(true, Relaxed);
+            self.stop_sharing();
         }
-        if is_unconfirmed { Err(PostgresError::NoReply(unconfirmed(self.location()).into())) } else { rows }
+        // The warning does not say which statement it is about, so it counts for all that were under way.
+        match session.cancelled_waits() == cancelled_waits {
+            true => rows,
+            false => Err(PostgresError::NoReply(unconfirmed(self.pool.location()).into())),
+        }
+    }
+
+    /// Completes when the connection has not replied to any statement for [`SUSPECT`]. Returns when that time began.
+    async fn until_silent(&self) -> Moment {
+        let (env, mut since) = (Env::system(), Env::system().now());
+        loop {
+            env.sleep_until(since + SUSPECT).await;
+            match *self.replied_at() {
+                replied if replied > since => since = replied,
+                _ => return since,
+            }
+        }
+    }
+
+    fn stop_sharing(&self) {
+        self.pool.state().shared.retain(|connection| !std::ptr::eq(connection.as_ptr(), self));
+    }
+
+    fn replied_at(&self) -> MutexGuard<'_, Moment> {
+        self.replied_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.stop_sharing();
+        if let Some(pooled) = self.pooled.take().filter(|_| !self.is_broken.load(Relaxed)) {
+            self.pool.put_back(pooled);
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Micros, Op, Outcome, Permits, Record, Reply, RequestId};
-use crate::store::builtin::postgres::connection::gate::Priority;
+use crate::store::builtin::postgres::connection::pool::Class;
 use crate::store::builtin::postgres::{Inner, notifications};
 
 /// After a later migration, this statement fails until the store has noticed the migration.
@@ -40,6 +40,10 @@ impl Turns {
     }
 }
 
+pub(super) fn class_of(op: &Op) -> Class {
+    Class { is_renewal: matches!(op, Op::Renew(_)), ..Class::SLOW }
+}
+
 /// Carries out an operation on a row that was read, and on the newer one if it has changed meanwhile.
 pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
     let (database, store, key, op) = (&store.database, store.clone(), key.clone(), op.clone());
@@ -48,8 +52,7 @@ pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answe
         let mut _turn = turn.try_lock().ok();
         if _turn.is_none() {
             _turn = Env::system().timeout(LONGEST_TURN, turn.lock()).await;
-            row =
-                Answer::parse(&store.database.query_one(Priority::of(&key, &op), READ_AGAIN, &[&encode(&key)]).await?)?;
+            row = Answer::parse(&store.database.query_one(class_of(&op), READ_AGAIN, &[&encode(&key)]).await?)?;
         }
         replace(&store, &key, &op, row).await
     });
@@ -95,7 +98,7 @@ async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<R
         let Row { fence, until, holder, data } = Row::of(&record);
         let (version, fence, until) = (row.version.to_string(), fence.to_string(), until.to_string());
         let parameters = [&*encode(key), &version, &fence, &until, &holder, &data, &has_new_holder, &messages];
-        let answer = Answer::parse(&store.database.write_one(Priority::of(key, op), REPLACE, &parameters).await?)?;
+        let answer = Answer::parse(&store.database.write_one(class_of(op), REPLACE, &parameters).await?)?;
         if answer.done {
             return Ok(reply);
         }

@@ -1,14 +1,16 @@
 //! The operations on locks.
 //!
 //! ```text
-//!   apply.rs ──▶ a lone exclusive holder: sql/row.sql ──▶ everything else: sql/rule.sql, in the same statement
-//!                                                     └─▶ legacy.rs, if the database lacks the rule
+//!   apply.rs ──▶ join.rs ──▶ statement.rs ──▶ a lone exclusive holder: sql/row.sql ──▶ everything else: sql/rule.sql
+//!       └─▶ legacy.rs, if the database lacks the rule
 //! ```
 //!
 //! `read.rs` lists and reads locks, `row.rs` decodes a row, and `verify.rs` ties a lock to a transaction of the program.
 
 pub(super) mod apply;
+pub(super) mod join;
 pub(super) mod legacy;
 pub(super) mod read;
 pub(super) mod row;
+mod statement;
 pub(super) mod verify;

@@ -8,7 +8,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Micros, Permits, Record};
 use crate::store::builtin::postgres::Inner;
-use crate::store::builtin::postgres::connection::gate::Priority;
+use crate::store::builtin::postgres::connection::pool::Class;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
 use crate::store::shared::Snapshot;
 
@@ -24,14 +24,14 @@ const NAMES: &str = "SELECT name FROM @tenure_lock WHERE until > (SELECT (extrac
                      OR hashtext(tableoid || name) IN (SELECT classid::int FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2)";
 
 pub(crate) async fn names(store: &Inner) -> Result<Vec<Key>> {
-    sorted_keys(&store.database.query(Priority::OTHER, NAMES, &[]).await?)
+    sorted_keys(&store.database.query(Class::SLOW, NAMES, &[]).await?)
 }
 
 /// One result for each key, in one round trip.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
     let statement = if store.upkeep.has_rule()? { "SELECT @tenure_show($1::json)" } else { ROWS };
     let names = serde_json::Value::from_iter(keys.iter().map(encode)).to_string();
-    let mut rows = store.database.query(Priority::OTHER, statement, &[&names]).await?.into_iter();
+    let mut rows = store.database.query(Class::QUICK, statement, &[&names]).await?.into_iter();
     Ok(keys.iter().map(|key| snapshot(key, &rows.next().unwrap_or_default())).collect())
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::record::{Acquire, Entry, Inbox, Micros, Op, Permits, Record, RequestId};
+use crate::record::{Acquire, Entry, Inbox, Micros, Permits, Record, RequestId};
 use crate::store::builtin::postgres::errors::{damaged, holders_elsewhere, unexpected};
 
 /// The answer of the functions in `sql/row.sql`: whether it is done, and the row as it is now.
@@ -88,15 +88,6 @@ pub(super) fn is_plain(acquire: &Acquire) -> bool {
 /// The column `data` for a lone holder.
 pub(super) fn holder_data(inbox: &Inbox, meta: &[u8]) -> String {
     to_hex(&[inbox.as_bytes(), b"\n", meta].concat())
-}
-
-/// Whether an operation is for the function `tenure_renew_or_release`.
-pub(super) fn is_extension(op: &Op) -> bool {
-    match op {
-        Op::Acquire(_) => false,
-        Op::Renew(_) => true,
-        Op::Release(release) => release.tombstone.is_zero(),
-    }
 }
 
 /// The text form of `bytea`.

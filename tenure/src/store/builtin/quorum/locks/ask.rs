@@ -91,7 +91,7 @@ impl Inner {
                 let _under_way = under_way;
                 (node, inner.ask(node, &key, &op).await)
             };
-            answer.boxed()
+            self.executor.bind(answer).boxed()
         };
         Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None, executor: self.executor }
     }
@@ -106,7 +106,7 @@ impl Inner {
                     join(inner.ask(node, &key, &op), inner.release_earlier_attempts(node, op.id())).await;
                 (node, reply.and_then(|reply| earlier.map(|()| reply)))
             };
-            answer.boxed()
+            self.executor.bind(answer).boxed()
         };
         Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None, executor: self.executor }
     }

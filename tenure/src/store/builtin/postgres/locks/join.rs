@@ -1,0 +1,226 @@
+//! Joins the operations that are ready together into one statement, which takes one round trip and one commit.
+//!
+//! ```text
+//!   renewals ─────────▶ ┐ statements that never wait for a row: ─── `kept` ───▶ the line of that lock: statements
+//!   other operations ─▶ ┘ they skip a lock whose row is kept                    that wait for its row
+//! ```
+//!
+//! Each of these has a *line* of operations. A line sends its next statement at once, unless that would be tiny beside
+//! those under way. So about eight statements of similar size are under way, however far away the server is.
+//!
+//! An operation goes directly to the line of its lock if that exists, or if the store has nothing else to do.
+
+use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+
+use super::statement::{self, KEPT, Operation};
+use crate::base::env::{Env, Moment};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::builtin::postgres::Inner;
+use crate::store::builtin::postgres::connection::pool::{Class, SUSPECT};
+
+/// The most operations in a statement. Their rows stay locked until it ends.
+const MOST: usize = 128;
+/// The next statement of a line needs this share of the operations that are under way.
+const SHARE: usize = 8;
+/// So many operations on one lock get a line of their own. They would delay the other locks in their statement.
+const CROWD: usize = 8;
+/// How long a statement may wait for a row: the `lock_timeout` of the functions in `sql/`.
+const ROW_WAIT: Duration = Duration::from_secs(3);
+
+/// The lines that have operations waiting or under way.
+pub(crate) struct Lines {
+    lines: Mutex<HashMap<Name, Line>>,
+    /// How many statements may wait for one row. Each takes a connection.
+    for_each_lock: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Name {
+    Renewals,
+    Others,
+    Lock(Arc<str>),
+}
+
+#[derive(Default)]
+struct Line {
+    waiting: VecDeque<Waiting>,
+    under_way: Vec<Statement>,
+}
+
+struct Waiting {
+    operation: Operation,
+    reply_to: oneshot::Sender<Result<String>>,
+}
+
+struct Statement {
+    number: u128,
+    begun: Moment,
+    /// Zero while it waits for a connection. Then it takes all operations that have come meanwhile.
+    operations: usize,
+}
+
+impl Lines {
+    pub(crate) fn new(pool_size: usize) -> Self {
+        Self { lines: Mutex::default(), for_each_lock: if pool_size > 2 { 2 } else { 1 } }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Name, Line>> {
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Queues operations, and returns a future for each answer. An operation is not sent if its future is dropped before.
+pub(super) fn send(
+    store: &Arc<Inner>,
+    operations: Vec<Operation>,
+) -> Vec<impl Future<Output = Result<String>> + use<>> {
+    let (mut lines, mut names, mut answers) = (store.lines.lock(), Vec::new(), Vec::new());
+    let is_alone = lines.is_empty() && operations.len() == 1;
+    for operation in operations {
+        let name = match Name::Lock(operation.name.clone()) {
+            own if is_alone || lines.contains_key(&own) => own,
+            _ if operation.is_renewal => Name::Renewals,
+            _ => Name::Others,
+        };
+        let (reply_to, answer) = oneshot::channel();
+        lines.entry(name.clone()).or_default().waiting.push_back(Waiting { operation, reply_to });
+        names.push(name);
+        let ended = |_| Err(Error::new(ErrorKind::NoReply, "the task that sent the statement has ended. Try again"));
+        answers.push(async move { answer.await.unwrap_or_else(ended) });
+    }
+    drop(lines);
+    names.dedup();
+    names.iter().for_each(|name| advance(store, name));
+    answers
+}
+
+/// Begins the next statement of a line if it is due, and removes a line that has nothing left.
+fn advance(store: &Arc<Inner>, name: &Name) {
+    let (mut lines, env) = (store.lines.lock(), Env::system());
+    let Some(line) = lines.get_mut(name) else { return };
+    let now = env.now();
+    // Their connection may be dead, or their runtime may rest.
+    line.under_way.retain(|statement| now - statement.begun < name.patience());
+    if line.waiting.is_empty() && line.under_way.is_empty() {
+        lines.remove(name);
+        return;
+    }
+    let has_room = match name {
+        Name::Lock(_) => line.under_way.len() < store.lines.for_each_lock,
+        _ => line.waiting.len() >= MOST.min(line.under_way.iter().map(|one| one.operations).sum::<usize>() / SHARE),
+    };
+    if line.waiting.is_empty() || !has_room || line.under_way.iter().any(|statement| statement.operations == 0) {
+        return;
+    }
+    let is_renewal = line.waiting.iter().any(|waiting| waiting.operation.is_renewal);
+    let number = env.bits();
+    line.under_way.push(Statement { number, begun: now, operations: 0 });
+    drop(lines);
+    store.database.start(run(Sending { store: store.clone(), name: name.clone(), number }, is_renewal));
+}
+
+/// A statement counts as under way until this is dropped.
+struct Sending {
+    store: Arc<Inner>,
+    name: Name,
+    number: u128,
+}
+
+async fn run(sending: Sending, is_renewal: bool) {
+    let Sending { store, name, .. } = &sending;
+    let mut exchange = pin!(exchange(&sending, is_renewal));
+    if Env::system().timeout(name.patience(), &mut exchange).await.is_none() {
+        sending.end();
+        advance(store, name);
+        exchange.await;
+    }
+    sending.end();
+    advance(store, name);
+}
+
+async fn exchange(sending: &Sending, is_renewal: bool) {
+    let Sending { store, name, .. } = sending;
+    let may_wait = matches!(name, Name::Lock(_));
+    let reserved = store.database.reserve(Class { is_renewal, may_wait }).await;
+    let mut taken = sending.take();
+    if !may_wait {
+        let crowds =
+            taken.chunk_by(|one, next| one.operation.name == next.operation.name).filter(|same| same.len() >= CROWD);
+        let crowded: Vec<_> = crowds.map(|same| same[0].operation.name.clone()).collect();
+        move_to_their_locks(store, taken.extract_if(.., |waiting| crowded.contains(&waiting.operation.name)).collect());
+    }
+    let (operations, mut callers): (Vec<_>, Vec<_>) =
+        taken.into_iter().map(|waiting| (waiting.operation, waiting.reply_to)).unzip();
+    advance(store, name);
+    let reserved = match reserved {
+        Ok(reserved) => reserved,
+        Err(error) => return callers.into_iter().for_each(|caller| _ = caller.send(Err(error.clone()))),
+    };
+    let answers = tokio::select! {
+        biased;
+        _ = join_all(callers.iter_mut().map(oneshot::Sender::closed)) => return,
+        answers = statement::run(store, reserved, &operations, may_wait) => answers,
+    };
+    let (mut answers, mut skipped) = (answers.map(Vec::into_iter), Vec::new());
+    for (operation, reply_to) in operations.into_iter().zip(callers) {
+        let answer = answers.as_mut().map(|answers| answers.next().unwrap_or_default()).map_err(|error| error.clone());
+        // If the server has refused a statement, it has done nothing. One of the locks may be the cause.
+        match !may_wait && answer.as_ref().map_or_else(|error| !error.is_ambiguous(), |answer| answer == KEPT) {
+            true => skipped.push(Waiting { operation, reply_to }),
+            false => _ = reply_to.send(answer),
+        }
+    }
+    move_to_their_locks(store, skipped);
+}
+
+fn move_to_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
+    let mut names: Vec<_> = operations.iter().map(|waiting| Name::Lock(waiting.operation.name.clone())).collect();
+    for (name, waiting) in names.iter().zip(operations) {
+        store.lines.lock().entry(name.clone()).or_default().waiting.push_back(waiting);
+    }
+    names.dedup();
+    names.iter().for_each(|name| advance(store, name));
+}
+
+impl Sending {
+    /// Takes the operations of this statement from the line.
+    fn take(&self) -> Vec<Waiting> {
+        let mut lines = self.store.lines.lock();
+        let Some(line) = lines.get_mut(&self.name) else { return Vec::new() };
+        let wanted = std::iter::from_fn(|| line.waiting.pop_front()).filter(|waiting| !waiting.reply_to.is_closed());
+        let mut taken: Vec<_> = wanted.take(MOST).collect();
+        if let Some(statement) = line.under_way.iter_mut().find(|statement| statement.number == self.number) {
+            statement.operations = taken.len().max(1);
+        }
+        drop(lines);
+        // Every client locks the rows in this order, so no two statements wait for each other. The operations on one
+        // lock keep their order.
+        taken.sort_by(|one, other| one.operation.name.cmp(&other.operation.name));
+        taken
+    }
+
+    fn end(&self) {
+        if let Some(line) = self.store.lines.lock().get_mut(&self.name) {
+            line.under_way.retain(|statement| statement.number != self.number);
+        }
+    }
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+impl Name {
+    /// For how long a statement of this line holds up the next ones at most.
+    fn patience(&self) -> Duration {
+        if let Self::Lock(_) = self { ROW_WAIT } else { SUSPECT }
+    }
+}

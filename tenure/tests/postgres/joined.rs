@@ -1,0 +1,144 @@
+//! Operations that are ready together share a statement, and each gets the answer that it would get alone.
+
+use futures_util::future::{join, join_all};
+use tenure::record::{Outcome, RequestId, Role};
+use tenure::store::Store;
+
+use super::*;
+
+/// A store over each way to the server, and the pooler that one of them needs.
+async fn stores(server: &testkit::Postgres, pool_size: usize) -> (Vec<(&'static str, Postgres)>, testkit::PgBouncer) {
+    let pooler = testkit::PgBouncer::start(server);
+    #[allow(unused_mut, reason = "only a feature adds to it")]
+    let mut stores = vec![
+        ("own", store(&format!("{}?pool_size={pool_size}", server.url())).await),
+        ("pooler", store(&format!("{}?pool_size={pool_size}", pooler.url())).await),
+    ];
+    #[cfg(feature = "sqlx")]
+    {
+        let pool = sqlx_postgres::PgPool::connect_lazy(&server.url()).unwrap();
+        stores.push(("borrowed", Postgres::over(pool).pool_size(pool_size).open().await.unwrap()));
+    }
+    (stores, pooler)
+}
+
+/// The same operation on each of those locks at once.
+async fn on_all(store: &Postgres, names: &[String], op: Op) -> Vec<Outcome> {
+    join_all(names.iter().map(|name| done(store, name, op.clone()))).await
+}
+
+fn names(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|n| format!("{prefix} {n}")).collect()
+}
+
+#[tokio::test]
+async fn a_thousand_operations_take_few_transactions_also_with_one_connection() {
+    let server = server();
+    let (stores, _pooler) = stores(&server, 1).await;
+    let transactions = || server.psql("SELECT txid_current()").parse::<u64>().unwrap();
+    for (way, store) in &stores {
+        let (names, before) = (names(way, 300), transactions());
+        for op in [acquire(1), renew(1)] {
+            assert!(on_all(store, &names, op).await.into_iter().all(is_held), "{way}");
+        }
+        let released = Outcome::NotHeld { was: Role::Holder };
+        assert_eq!(on_all(store, &names, release(1)).await, vec![released; 300], "{way}");
+        assert!(transactions() - before < 150, "{way}: {} transactions", transactions() - before);
+    }
+}
+
+#[tokio::test]
+async fn a_statement_does_not_wait_for_the_reply_to_an_earlier_one() {
+    let server = server();
+    let link = testkit::Link::to(server.port());
+    let store = store(&format!("{}?pool_size=1", server.url_through(link.port()))).await;
+    // The store's upkeep begins with the first lock, and needs the connection for itself.
+    hold(&store, "first", 1).await;
+    let cleaned =
+        "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle' AND query LIKE 'DELETE FROM tenure_request%'";
+    until("the upkeep is over", async || server.psql(cleaned) == "1").await;
+    store.ping().await.unwrap();
+    link.cut(false, true);
+    let pair = |names: [&str; 2]| names.map(|name| (key(name), acquire(1)));
+    let (earlier, later) = (pair(["a", "b"]), pair(["c", "d"]));
+    let second = async {
+        tokio::time::sleep(ms(20)).await;
+        store.apply_many(&later).await
+    };
+    let held = async || server.psql("SELECT count(*) FROM tenure_lock WHERE holder IS NOT NULL") == "5";
+    let arrived = async {
+        tokio::time::sleep(ms(100)).await;
+        until("the server has carried out both", held).await;
+    };
+    tokio::select! {
+        replies = join(store.apply_many(&earlier), second) => panic!("no reply can come: {replies:?}"),
+        () = arrived => {}
+    }
+}
+
+#[tokio::test]
+async fn a_lock_in_trouble_delays_or_fails_only_itself() {
+    let server = server();
+    server.psql("ALTER TABLE tenure_lock ADD CHECK (name NOT LIKE '%refused')");
+    let ((stores, _pooler), admin) = (stores(&server, 2).await, database(&server).await);
+    for (way, store) in &stores {
+        let [kept, verified, damaged, refused] =
+            ["kept", "verified", "damaged", "refused"].map(|end| format!("{way} {end}"));
+        for name in [&kept, &verified, &damaged] {
+            hold(store, name, 1).await;
+        }
+        server.psql(&format!("UPDATE tenure_lock SET holder = NULL, data = 'x' WHERE name = '{damaged}'"));
+        let id = RequestId::new(1);
+        let begin = format!(
+            "BEGIN; SELECT tenure_verify('{verified}', '{id}'); SELECT FROM tenure_lock WHERE name = '{kept}' FOR UPDATE"
+        );
+        admin.batch_execute(&begin).await.unwrap();
+        done(store, &verified, release(1)).await;
+
+        let others = names(way, 20);
+        let in_trouble = [(&verified, acquire(2)), (&damaged, acquire(2)), (&kept, renew(1)), (&kept, acquire(2))];
+        let apply = async |(name, op): &(&String, Op)| store.apply(&key(name), op).await.map(|reply| reply.outcome);
+        let rest = async {
+            for op in [acquire(1), renew(1)] {
+                assert!(on_all(store, &others, op).await.into_iter().all(is_held), "{way}");
+            }
+            admin.batch_execute("COMMIT").await.unwrap();
+        };
+        // If the others waited for the row, these would reach the server's `lock_timeout` first.
+        let ((), replies) = join(rest, join_all(in_trouble.iter().map(apply))).await;
+        let kinds: Vec<_> = replies.into_iter().map(|reply| reply.map(is_held).map_err(|error| error.kind())).collect();
+        assert_eq!(kinds, [Ok(false), Err(ErrorKind::Corrupt), Ok(true), Ok(false)], "{way}");
+
+        let ops = [&others[0], &refused, &others[1]].map(|name| (key(name), acquire(1)));
+        let replies: Vec<_> =
+            store.apply_many(&ops).await.into_iter().map(|reply| reply.map_err(|error| error.is_ambiguous())).collect();
+        assert!(matches!(replies[..], [Ok(_), Err(false), Ok(_)]), "{way}: {replies:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_join_the_same_locks_in_opposite_orders_get_each_lock_once() {
+    for isolation in ["read committed", "serializable"] {
+        let server = server();
+        server.psql(&format!("ALTER DATABASE postgres SET default_transaction_isolation = '{isolation}'"));
+        let (stores, _pooler) = stores(&server, 4).await;
+        for round in 0..10 {
+            // Each name comes twice, so that its row is new in one round and exists in the next.
+            let names = &names(&(round / 2).to_string(), 40);
+            let take = |((_, store), id): (_, u128)| async move {
+                let store: Postgres = store;
+                let mut ops: Vec<_> = names.iter().map(|name| (key(name), acquire(id))).collect();
+                if id % 2 == 0 {
+                    ops.reverse();
+                }
+                let replies = within(store.apply_many(&ops)).await;
+                let held = ops.into_iter().zip(replies).filter(|(_, reply)| is_held(reply.as_ref().unwrap().outcome));
+                held.map(|((key, _), _)| (key, release(id))).collect::<Vec<_>>()
+            };
+            let releases = join_all(stores.iter().cloned().zip(1..).map(take)).await.concat();
+            assert_eq!(releases.len(), names.len(), "{isolation}");
+            assert!(within(stores[0].1.apply_many(&releases)).await.iter().all(Result::is_ok));
+        }
+        assert!(!std::fs::read_to_string(server.dir().join("log")).unwrap().contains("deadlock"), "{isolation}");
+    }
+}
