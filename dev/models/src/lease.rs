@@ -1,12 +1,13 @@
-//! A lease that expires or is released while some node still has it.
+//! A lease that expires, is released, or moves to another majority, while two operations on its ticket overlap.
 //!
-//! **What it models.** Operations on a lease read any of three nodes, one at a time. If a majority has the lease, the other nodes
-//! take it in, unless the time is over for which the majority vouched. Meanwhile the lease expires at any node, or another process
-//! releases it at any majority.
+//! **What it models.** Both operations read any of three nodes, one at a time. If the *writer* finds the lease at a majority, the
+//! other nodes take it in, unless the time is over for which the majority vouched. The *reader* calls the lease lost if a majority
+//! lacks it in two surveys. Meanwhile the lease expires at any node, or another process releases it at any majority. An extension
+//! needs no step: it only decides at which node the lease expires first.
 //!
 //! **What it leaves out.** Other holders, who can only come after the end. Nodes that lose their data, and changes of members.
-//! A request to take the lease in that is delayed for longer than the lease lasts, and a release that reaches only a minority.
-//! Two operations at once: one may call a lease lost that the other one moves to another majority while the first one reads.
+//! A release that reaches only a minority. Two assumptions about time are needed, and `NoTimeLimit` and `ShortCopies` show what
+//! happens without them.
 
 use stateright::{Model, Property};
 
@@ -25,24 +26,38 @@ enum Bug {
     NoTimeLimit,
     /// A release leaves no tombstone.
     NoTombstone,
+    /// The reader takes one survey for a snapshot.
+    OneSurvey,
+    /// A node takes the lease in and lets it expire, both between the reader's two reads of that node.
+    ShortCopies,
+    /// The reader releases what is left of a lease that it has called lost.
+    ReaderReleases,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     nodes: [Node; 3],
-    /// Whether each node had the lease when the present operation read it.
+    /// The nodes at which the writer has found the lease.
+    vouching: [bool; 3],
+    /// Whether each node had the lease in the reader's present survey.
     seen: [Option<bool>; 3],
+    /// During the reader's second survey, the nodes that lacked the lease in the first.
+    lacked: Option<[bool; 3]>,
     has_ended: bool,
     was_called_lost: bool,
     was_taken_in: bool,
+    was_ended_by_reader: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    Begin,
-    Read(usize),
+    WriterReads(usize),
     TakeIn(usize),
+    ReaderBegins,
+    ReaderReads(usize),
+    SecondSurvey,
     CallLost,
+    ReaderReleases(usize),
     Expire(usize),
     ReleaseExcept(usize),
 }
@@ -52,12 +67,33 @@ fn majority(agrees: impl Fn(usize) -> bool) -> bool {
 }
 
 impl State {
+    fn has(&self, node: usize) -> bool {
+        self.nodes[node].holder.is_some()
+    }
+
     fn lasts(&self) -> bool {
-        majority(|node| self.nodes[node].holder.is_some())
+        majority(|node| self.has(node))
+    }
+
+    /// Whether the reader has found that the node lacks the lease, and has yet to read it a second time.
+    fn is_between_reads(&self, node: usize) -> bool {
+        self.lacked.map_or(self.seen[node] == Some(false), |lacked| lacked[node] && self.seen[node].is_none())
     }
 }
 
-struct Lease(Option<Bug>);
+struct Lease(Vec<Bug>);
+
+impl Lease {
+    fn has(&self, bug: Bug) -> bool {
+        self.0.contains(&bug)
+    }
+
+    /// Whether the reader counts that node against the lease.
+    fn denies(&self, state: &State, node: usize) -> bool {
+        let lacks = state.seen[node].map_or(self.has(Bug::SilenceDenies), |has| !has);
+        lacks && state.lacked.is_none_or(|lacked| lacked[node])
+    }
+}
 
 impl Model for Lease {
     type State = State;
@@ -70,44 +106,55 @@ impl Model for Lease {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        let has = |node: usize| state.seen[node] == Some(true);
-        let is_vouched = majority(has) || (self.0 == Some(Bug::OneVouches) && (0..3).any(has));
-        actions.push(Action::Begin);
+        let vouches = |node: usize| state.vouching[node];
+        let is_vouched = majority(vouches) || (self.has(Bug::OneVouches) && (0..3).any(vouches));
+        actions.push(Action::ReaderBegins);
         for node in 0..3 {
-            actions.extend([Action::Read(node), Action::Expire(node), Action::ReleaseExcept(node)]);
-            if is_vouched && state.nodes[node].holder.is_none() {
+            actions.extend([Action::WriterReads(node), Action::ReaderReads(node), Action::ReleaseExcept(node)]);
+            if !state.is_between_reads(node) || self.has(Bug::ShortCopies) {
+                actions.push(Action::Expire(node));
+            }
+            if is_vouched && !state.has(node) {
                 actions.push(Action::TakeIn(node));
             }
+            if state.was_called_lost && self.has(Bug::ReaderReleases) {
+                actions.push(Action::ReaderReleases(node));
+            }
         }
-        if !majority(|node| state.seen[node].unwrap_or(self.0 != Some(Bug::SilenceDenies))) {
-            actions.push(Action::CallLost);
+        if !majority(|node| !self.denies(state, node)) {
+            let is_last = state.lacked.is_some() || self.has(Bug::OneSurvey);
+            actions.push(if is_last { Action::CallLost } else { Action::SecondSurvey });
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = *state;
         match action {
-            Action::Begin => next.seen = [None; 3],
-            Action::Read(node) => _ = next.seen[node].get_or_insert(next.nodes[node].holder.is_some()),
+            Action::WriterReads(node) => next.vouching[node] |= state.has(node),
             Action::TakeIn(node) => {
                 // Fences make no difference here, and would make the states endless.
                 next.nodes[node].fence = 0;
                 next.nodes[node].acquire(LEASE, 1);
                 next.was_taken_in = true;
-                // What the operation has read of this node is outdated.
-                next.seen[node] = None;
+            }
+            Action::ReaderBegins => (next.seen, next.lacked) = ([None; 3], None),
+            Action::ReaderReads(node) => _ = next.seen[node].get_or_insert(state.has(node)),
+            Action::SecondSurvey => {
+                (next.seen, next.lacked) = ([None; 3], Some([0, 1, 2].map(|node| self.denies(state, node))));
             }
             Action::CallLost => next.was_called_lost = true,
+            Action::ReaderReleases(node) => {
+                next.nodes[node].release(LEASE, false);
+                next.was_ended_by_reader |= state.lasts() && !next.lasts();
+            }
             Action::Expire(node) => {
                 next.nodes[node].expire();
-                // The operation knows for how long each node has the lease.
-                if next.seen[node] == Some(true) && self.0 != Some(Bug::NoTimeLimit) {
-                    next.seen[node] = None;
-                }
+                // The writer knows for how long each node has the lease.
+                next.vouching[node] &= self.has(Bug::NoTimeLimit);
             }
             Action::ReleaseExcept(missed) => {
                 for node in (0..3).filter(|node| *node != missed) {
-                    next.nodes[node].release(LEASE, self.0 != Some(Bug::NoTombstone));
+                    next.nodes[node].release(LEASE, !self.has(Bug::NoTombstone));
                 }
             }
         }
@@ -116,6 +163,10 @@ impl Model for Lease {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
+        // The other properties would fail earlier, and hide the worse fault.
+        if self.has(Bug::ReaderReleases) {
+            return vec![Property::always("a read ends no live lease", |_, state: &State| !state.was_ended_by_reader)];
+        }
         vec![
             Property::always("what has ended stays ended", |_, state: &State| !(state.has_ended && state.lasts())),
             Property::always("lost only after its end", |_, state: &State| state.has_ended || !state.was_called_lost),
@@ -125,13 +176,22 @@ impl Model for Lease {
 }
 
 #[test]
-fn a_lease_that_has_ended_stays_ended() {
-    must_hold("lease, 3 nodes", Lease(None));
+fn a_lease_that_has_ended_stays_ended_and_no_other_is_called_lost() {
+    must_hold("lease, 3 nodes", Lease(Vec::new()));
 }
 
 #[test]
 fn every_shortcut_is_found() {
-    for bug in [Bug::OneVouches, Bug::SilenceDenies, Bug::NoTimeLimit, Bug::NoTombstone] {
-        must_fail(&format!("lease, {bug:?}"), Lease(Some(bug)));
+    use Bug::*;
+    for bug in [OneVouches, SilenceDenies, NoTimeLimit, NoTombstone, OneSurvey, ShortCopies] {
+        must_fail(&format!("lease, {bug:?}"), Lease(vec![bug]));
+    }
+}
+
+/// The first case is the rule of version 0.1.2. The others show that a second survey does not make the release safe.
+#[test]
+fn a_reader_that_releases_ends_a_live_lease() {
+    for bug in [Bug::OneSurvey, Bug::NoTimeLimit, Bug::ShortCopies] {
+        must_fail(&format!("lease, ReaderReleases and {bug:?}"), Lease(vec![Bug::ReaderReleases, bug]));
     }
 }

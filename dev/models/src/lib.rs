@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `ballot.rs` | claims, tokens, replies that come late or never |
 //! | `restart.rs` | a node that lost its memory, or came back with an old one |
-//! | `lease.rs` | a lease that has ended, and that one node still has |
+//! | `lease.rs` | a lease that has ended, or that moves to other nodes while it is read |
 //! | `members.rs` | members that change while locks are held |
 //! | `ring.rs` | a key that moves from one store to another |
 //! | `change.rs` | what the last two have in common |
