@@ -35,6 +35,10 @@ pub(crate) enum Fault {
     Late(Duration),
     /// The same, for releases only.
     LateReleases(Duration),
+    /// Anything but an operation is carried out later, and answered.
+    SlowReads(Duration),
+    /// An operation is carried out later, and answered.
+    SlowWrites(Duration),
 }
 
 /// A node. Clones share it.
@@ -240,10 +244,14 @@ impl Link {
         query: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T> {
         self.node.state().asked += 1;
-        let (there, fault) = self.way();
+        let (mut there, fault) = self.way();
         let fault = match (fault, op) {
+            (Fault::SlowReads(time), None) | (Fault::SlowWrites(time), Some(_)) => {
+                there += time;
+                Fault::None
+            }
             (Fault::LateReleases(time), Some(Op::Release(_))) => Fault::Late(time),
-            (Fault::LateReleases(_), _) => Fault::None,
+            (Fault::LateReleases(_) | Fault::SlowReads(_) | Fault::SlowWrites(_), _) => Fault::None,
             (other, _) => other,
         };
         let node = self.node.clone();

@@ -5,9 +5,9 @@ use tenure::{ErrorKind, Lease, Ticket};
 use crate::*;
 
 /// Each kind of lock, with a number of nodes of which one may be down.
-const KINDS: [(&str, usize); 3] = [("mutex", 3), ("reader", 3), ("semaphore", 5)];
+pub(super) const KINDS: [(&str, usize); 3] = [("mutex", 3), ("reader", 3), ("semaphore", 5)];
 
-fn lock_of(client: &Peer, kind: &str) -> Lock {
+pub(super) fn lock_of(client: &Peer, kind: &str) -> Lock {
     let lock = match kind {
         "reader" => client.locks.read("a"),
         "semaphore" => client.locks.semaphore("a", 2),
@@ -38,7 +38,7 @@ fn entries(nodes: &[Node]) -> usize {
 }
 
 /// Only that node hears of an extension.
-fn extend_at(node: &Node) {
+pub(super) fn extend_at(node: &Node) {
     let until = node.now() + LONGEST.as_micros() as u64;
     node.edit("a", |record| {
         record.holders[0].until = until;
@@ -65,6 +65,7 @@ async fn a_lease_that_has_ended_stays_ended_though_one_node_still_has_it() {
                     sleep(secs(6)).await;
                 }
                 assert_eq!(entries(&nodes), 1, "{case}");
+                let (ticket, left_over) = (lease.ticket().clone(), nodes[0].record("a").holders);
                 let error = match operation {
                     "resume" => extend(&nodes, lease.ticket(), secs(5)).await.map(drop),
                     "refresh" => lease.refresh().await,
@@ -73,7 +74,13 @@ async fn a_lease_that_has_ended_stays_ended_though_one_node_still_has_it() {
                 };
                 assert_eq!(error.map_err(|error| error.kind()), Err(ErrorKind::Lost), "{case}");
                 sleep(ms(100)).await;
-                assert_eq!(entries(&nodes), 0, "{case}");
+                if matches!(operation, "resume" | "refresh") {
+                    // Only a release may remove it.
+                    assert_eq!((entries(&nodes), nodes[0].record("a").holders), (1, left_over), "{case}");
+                } else {
+                    assert_eq!(entries(&nodes), 0, "{case}");
+                }
+                assert_eq!(extend(&nodes, &ticket, secs(5)).await.unwrap_err().kind(), ErrorKind::Lost, "{case}");
             }
         }
     }
@@ -82,12 +89,14 @@ async fn a_lease_that_has_ended_stays_ended_though_one_node_still_has_it() {
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_has_ended_does_not_queue_behind_a_later_holder() {
     let nodes = nodes(3);
-    let lease = Peer::of(&nodes, 1).lock("a").lease(secs(1)).await.unwrap();
+    let mut lease = Peer::of(&nodes, 1).lock("a").lease(secs(1)).await.unwrap();
     sleep(ms(100)).await;
     extend_at(&nodes[0]);
     sleep(secs(1)).await;
     let later = try_lock(&Peer::of(&nodes, 2), "a").await;
     assert_eq!(extend(&nodes, lease.ticket(), LONGEST).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert!(nodes[1..].iter().all(|node| node.crowd("a") == (1, 0)), "it is in no queue");
+    assert_eq!(lease.release().await.unwrap_err().kind(), ErrorKind::Lost);
     assert!(nodes.iter().all(|node| node.crowd("a") == (1, 0)), "the later holder has all nodes");
     later.release().await.unwrap();
     assert_eq!(entries(&nodes), 0);

@@ -3,4 +3,5 @@
 mod clocks;
 mod fences;
 pub(crate) mod leases;
+mod overlapping;
 mod owners;

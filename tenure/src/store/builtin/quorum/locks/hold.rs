@@ -13,7 +13,7 @@ use super::votes::{Vote, common_reply};
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Op, Outcome, Permits, Release, Renew, Reply, RequestId, Role};
+use crate::record::{Op, Outcome, Permits, Release, Renew, Reply, RequestId, Role, micros};
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::READ_AGAIN;
 use crate::store::builtin::quorum::node::{Trust, with_reasons};
@@ -93,7 +93,9 @@ impl Inner {
             renewed = majority_hold(&voters, &votes, granted, op.fence);
         }
         if let Some(reply) = renewed {
-            self.held(key, op.id, &reply, voters.nodes(), pending);
+            // The lease may have ended at the first node while the last one answered. A copy must not bring it back.
+            let age = if is_certain { 0 } else { micros(self.env.now() - sent) };
+            self.held(key, op.id, &Reply { now: reply.now + age, ..reply }, voters.nodes(), pending);
             if !is_certain {
                 self.completed(op.id).await;
             }
@@ -139,10 +141,7 @@ impl Inner {
         });
         let earlier = self.send(key, earlier.collect::<Vec<_>>()).collect();
         let (reply, votes) = join(earlier, self.release_at_all(key, op, is_holder, Some(&survey))).await.1?;
-        // It may have expired since, or somebody else may have released it.
-        for (node, seen) in &mut survey.seen {
-            seen.left = seen.left.filter(|_| votes[*node].was().is_none_or(|was| was == Role::Holder));
-        }
+        survey.update(&votes);
         if is_lease && survey.verdict() == Verdict::Unknown {
             let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
             return Err(Error::new(ErrorKind::NoReply, with_reasons(what, &self.doubts(&survey))));

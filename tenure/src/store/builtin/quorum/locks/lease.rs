@@ -6,8 +6,11 @@
 //! | the nodes that have a vote | the lease | the operation |
 //! | --- | --- | --- |
 //! | a majority has it | lasts | goes on, and the other nodes take the lease in |
-//! | so many lack it that the rest is no majority | has ended | removes what is left of it |
+//! | so many lack it that the rest is no majority | has ended, if a second survey agrees | says so, and changes nothing |
 //! | neither | may last | fails, and can be repeated |
+//!
+//! A survey is no snapshot. Each node answers at another moment, and others with the ticket work on the lease meanwhile. So only
+//! a caller who asks for a release removes a lease from a node.
 //!
 //! While the members change, the old ones vouch, because the new ones have not heard of earlier leases.
 
@@ -21,6 +24,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::acquire::SLOW;
 use super::requests::State;
+use super::votes::Vote;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, Outcome, Permits, Renew, Reply, RequestId, Role};
@@ -71,7 +75,7 @@ impl Survey {
             return Verdict::Lasts(Duration::from_micros(left));
         }
         // A node without a vote may have forgotten the lease. That makes no difference if no other node has it either.
-        let is_nowhere = voters.nodes().iter().all(|node| self.seen.get(node).is_some_and(|seen| seen.left.is_none()));
+        let is_nowhere = voters.nodes().iter().all(|node| self.lacks(*node));
         let may_last = voters.agree(|node| voter(node).is_none_or(|seen| seen.left.is_some()));
         if may_last && !is_nowhere { Verdict::Unknown } else { Verdict::Ended }
     }
@@ -83,6 +87,25 @@ impl Survey {
             _ if self.entries().any(|entry| entry.fence == 0) => Role::Waiter,
             _ => Role::None,
         }
+    }
+
+    /// Takes in the answers to a release, which are later than the survey.
+    pub(super) fn update(&mut self, votes: &[Vote]) {
+        let had_ended = self.verdict() == Verdict::Ended;
+        self.seen.retain(|node, seen| {
+            match votes[*node].was() {
+                Some(Role::Holder) => seen.left = seen.left.or(Some(0)),
+                // It has expired since, or somebody else has released it.
+                Some(_) => seen.left = None,
+                // A node that lacked the lease may have taken it in since.
+                None => return had_ended || seen.left.is_some(),
+            }
+            true
+        });
+    }
+
+    fn lacks(&self, node: usize) -> bool {
+        self.seen.get(&node).is_some_and(|seen| seen.left.is_none())
     }
 
     /// The longest time for which any node holds the lock for it.
@@ -121,8 +144,8 @@ impl Inner {
         (left / 20).max(SLOW).min(2 * self.node_timeout)
     }
 
-    /// The members, if a majority vouches for the hold. If it has ended, the reply that says so, and the nodes have nothing left of it.
-    /// `fence` is the one that the caller has.
+    /// The members, if a majority vouches for the hold. If it has ended, the reply that says so. `fence` is the one that the
+    /// caller has.
     pub(super) async fn vouch(
         self: &Arc<Self>,
         key: &Key,
@@ -142,9 +165,14 @@ impl Inner {
                 Ok(Ok(survey.view))
             }
             Verdict::Ended => {
-                self.requests().get(id).into_iter().for_each(|request| request.is_over = true);
-                self.give_up_now(key, id).await;
-                self.requests().remove(id);
+                // What is left of a lease has to expire. A copy that is still under way may give it a majority again, and a
+                // release from here would then end a lease that somebody has just extended.
+                let is_guard = self.requests().get(id).is_some_and(|request| !request.is_lease);
+                if is_guard {
+                    self.requests().get(id).into_iter().for_each(|request| request.is_over = true);
+                    self.give_up_now(key, id).await;
+                    self.requests().remove(id);
+                }
                 let now = self.agreed_clock(survey.seen.values().map(|seen| seen.now));
                 Ok(Err(Reply { outcome: Outcome::NotHeld { was: survey.role() }, now }))
             }
@@ -169,12 +197,29 @@ impl Inner {
     pub(super) async fn vouch_to(self: &Arc<Self>, key: &Key, id: RequestId, lacking: &[usize]) -> Option<Duration> {
         join_all(lacking.iter().map(|node| self.record_at(*node, key))).await.into_iter().find_map(Result::ok)?;
         let asked = self.env.now();
-        let Verdict::Lasts(left) = self.survey(key, id).await.ok()?.verdict() else { return None };
+        let Verdict::Lasts(left) = self.survey_once(key, id).await.ok()?.verdict() else { return None };
         left.checked_sub(self.env.now() - asked)
     }
 
     /// Reads what the nodes have of a request, and notes it for the next operations.
+    ///
+    /// A lease can move while the nodes are read: a node that has answered takes it in, and it expires at a node that answers
+    /// later. Both seem to lack it, although a majority had it all the time. So a node only counts against the lease if it lacks
+    /// it in two surveys, one after the other. Such nodes all lacked it at the moment between the two.
     pub(super) async fn survey(self: &Arc<Self>, key: &Key, id: RequestId) -> Result<Survey> {
+        let first = self.survey_once(key, id).await?;
+        if first.verdict() != Verdict::Ended {
+            return Ok(first);
+        }
+        let mut second = self.survey_once(key, id).await?;
+        if second.verdict() == Verdict::Ended {
+            second.seen.retain(|node, seen| seen.left.is_some() || first.lacks(*node));
+        }
+        Ok(second)
+    }
+
+    /// Reads each node once. That can show that a lease lasts, but not that it has ended.
+    async fn survey_once(self: &Arc<Self>, key: &Key, id: RequestId) -> Result<Survey> {
         let mut view = self.fresh_view().await?;
         loop {
             let survey = self.read_entries(view, key, id).await;
