@@ -100,30 +100,66 @@ impl Etcd {
     fn start_with(members: usize, more: impl Fn(&str) -> Vec<String>) -> Vec<Self> {
         let peers: Vec<String> = (0..members).map(|_| format!("http://127.0.0.1:{}", free_port())).collect();
         let named: Vec<String> = peers.iter().enumerate().map(|(n, peer)| format!("member-{n}={peer}")).collect();
-        let start = |(n, peer): (usize, &String)| {
-            let dir = tempfile::Builder::new().prefix("tenure-etcd-").tempdir_in(in_memory());
-            let (dir, port) = (dir.expect("a temporary folder can be made"), free_port());
-            let (name, client) = (format!("member-{n}"), format!("http://127.0.0.1:{port}"));
-            let options = [
-                ("name", &*name),
-                ("data-dir", &dir.path().join("data").display().to_string()),
-                ("listen-client-urls", &client),
-                ("advertise-client-urls", &client),
-                ("listen-peer-urls", peer),
-                ("initial-advertise-peer-urls", peer),
-                ("initial-cluster", &named.join(",")),
-                ("log-level", "error"),
-                ("bcrypt-cost", "4"),
-            ];
-            let options: Vec<String> =
-                options.iter().map(|(name, value)| format!("--{name}={value}")).chain(more(&client)).collect();
-            let server = launch(&options);
-            let watchman = watch(server.id(), dir.path());
-            Self { dir, port, options, server, watchman }
-        };
+        let start = |(n, peer): (usize, &String)| Self::start_member(n, peer, &named.join(","), &more);
         let members: Vec<Self> = peers.iter().enumerate().map(start).collect();
         members.iter().for_each(Self::wait);
         members
+    }
+
+    fn start_member(n: usize, peer: &str, cluster: &str, more: impl Fn(&str) -> Vec<String>) -> Self {
+        let dir = tempfile::Builder::new().prefix("tenure-etcd-").tempdir_in(in_memory());
+        let (dir, port) = (dir.expect("a temporary folder can be made"), free_port());
+        let (name, client) = (format!("member-{n}"), format!("http://127.0.0.1:{port}"));
+        let options = [
+            ("name", &*name),
+            ("data-dir", &dir.path().join("data").display().to_string()),
+            ("listen-client-urls", &client),
+            ("advertise-client-urls", &client),
+            ("listen-peer-urls", peer),
+            ("initial-advertise-peer-urls", peer),
+            ("initial-cluster", cluster),
+            ("log-level", "error"),
+            ("bcrypt-cost", "4"),
+        ];
+        let options: Vec<String> =
+            options.iter().map(|(name, value)| format!("--{name}={value}")).chain(more(&client)).collect();
+        let server = launch(&options);
+        let watchman = watch(server.id(), dir.path());
+        Self { dir, port, options, server, watchman }
+    }
+
+    /// Adds the member with number `n` to its cluster. `flags` are those of `etcdctl member add`, such as `--learner`.
+    pub fn add_member(&self, n: usize, flags: &[&str]) -> Self {
+        let (name, peer) = (format!("member-{n}"), format!("http://127.0.0.1:{}", free_port()));
+        let mut cluster = None;
+        // etcd refuses a change until its members have been connected for five seconds.
+        eventually("the member is added", || {
+            let output = self.run_etcdctl(&[&["member", "add", &name, "--peer-urls", &peer], flags].concat());
+            let settings = String::from_utf8_lossy(&output.stdout);
+            cluster =
+                settings.lines().find_map(|line| Some(line.strip_prefix("ETCD_INITIAL_CLUSTER=")?.replace('"', "")));
+            cluster.is_some()
+        });
+        let join = |_: &str| vec!["--initial-cluster-state=existing".to_owned()];
+        let member = Self::start_member(n, &peer, &cluster.unwrap_or_default(), join);
+        member.wait();
+        member
+    }
+
+    /// Kills it, and starts it without data as a cluster of its own. If its cluster has grown from it, both have the same id.
+    pub fn restart_alone(&mut self) {
+        self.kill();
+        std::fs::remove_dir_all(self.dir.path().join("data")).expect("it has data");
+        let option = |name| self.options.iter().find_map(|option| option.strip_prefix(name)).expect("it was given");
+        let cluster = format!("--initial-cluster={}={}", option("--name="), option("--initial-advertise-peer-urls="));
+        // The other members must not reach it.
+        self.options.extend([cluster, format!("--listen-peer-urls=http://127.0.0.1:{}", free_port())]);
+        self.restart();
+    }
+
+    /// Another port of it, at which only root may list the members and the alarms, as in etcd 3.5.28 and 3.6.9.
+    pub fn port_with_lists_for_root(&self) -> u16 {
+        crate::root_only::start(self.port)
     }
 
     /// The port on 127.0.0.1.

@@ -113,6 +113,29 @@ impl Redis {
         self.child = child.expect("redis-server starts again on its port");
     }
 
+    /// Kills it, and starts a server without data and with other options on its port. `--sentinel` makes that a Sentinel.
+    pub fn restart_empty(&mut self, options: &[&str]) {
+        self.kill();
+        self.dir = tempfile::Builder::new().prefix("tenure-redis-").tempdir().expect("a temporary folder can be made");
+        self.options = options.iter().map(ToString::to_string).collect();
+        self.restart();
+    }
+
+    /// Lowers `maxclients` until the result is dropped, so that the server turns each new connection away.
+    pub fn refuse_clients(&self) -> Full {
+        let mut full = Full(TcpStream::connect(("127.0.0.1", self.port)).expect("the server is up"));
+        assert_eq!(&full.set_limit(1).expect("the server answers"), b"+OK\r\n");
+        full
+    }
+
+    /// Makes a snapshot fail. The server then refuses all writes, until `save` is turned off.
+    pub fn break_disk(&self) {
+        std::fs::create_dir(self.dir().join("dump.rdb")).expect("there is no snapshot yet");
+        self.command(&["CONFIG", "SET", "save", "3600 1"]);
+        self.command(&["BGSAVE", "SCHEDULE"]);
+        eventually("the snapshot fails", || self.command(&["PING"]).starts_with("-MISCONF"));
+    }
+
     /// One command over a connection of its own; the reply as it came, in RESP2, and nothing for `OK`.
     pub fn command(&self, args: &[&str]) -> String {
         roundtrip(self.port, args).unwrap_or_else(|error| panic!("{args:?} on port {}: {error}", self.port))
@@ -175,6 +198,24 @@ impl Drop for Redis {
     }
 }
 
+/// The one connection that a server with `maxclients 1` has room for.
+#[derive(Debug)]
+pub struct Full(TcpStream);
+
+impl Full {
+    fn set_limit(&mut self, limit: u32) -> std::io::Result<[u8; 5]> {
+        let mut reply = [0; 5];
+        self.0.write_all(format!("CONFIG SET maxclients {limit}\r\n").as_bytes())?;
+        self.0.read_exact(&mut reply).map(|()| reply)
+    }
+}
+
+impl Drop for Full {
+    fn drop(&mut self) {
+        let _ = self.set_limit(500);
+    }
+}
+
 /// Names the locks that have no expiry, if there are any.
 const ETERNAL: &str = "local cursor, found = '0', {}
 repeat
@@ -199,7 +240,11 @@ pub(crate) fn in_memory() -> PathBuf {
 fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static str, PathBuf)]) -> Option<Child> {
     let log = std::fs::File::create(dir.join("log")).expect("the log can be created");
     let socket = dir.join("socket");
+    // A Sentinel needs a file for its state, as the first argument.
+    let state = options.iter().any(|option| option == "--sentinel").then(|| dir.join("sentinel.conf"));
+    state.iter().for_each(|file| std::fs::write(file, "").expect("the folder can be written"));
     let mut child = Command::new(redis_server())
+        .args(state)
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"])
         .arg(dir)
         .arg("--unixsocket")
