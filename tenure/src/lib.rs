@@ -104,6 +104,7 @@ pub use tenure_fence::Fence;
 /// For the other crates of this project. Any version may change it.
 #[cfg(feature = "internals")]
 pub mod internals {
+    pub use crate::base::duration::parse as parse_duration;
     pub use crate::base::env::{Env, Moment, spawn, spawn_thread};
     #[cfg(feature = "etcd")]
     pub use crate::store::builtin::etcd::inspect::EtcdHealth;

@@ -2,33 +2,21 @@
 
 use std::time::Duration;
 
-use jiff::{Span, SpanRelativeTo};
+use tenure::internals::parse_duration;
 
 /// The longest one: a hundred years. Added to the present time, much longer ones do not fit into the system's clocks.
 const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 
 /// `500ms`, `30s`, `5m`, `1h30m`; a number without a unit is seconds, as flock(1) has it.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let help = || "write 500ms, 30s, 5m or 1h30m; a number alone is seconds".to_owned();
-    if has_thousands_comma(text) {
-        return Err("the comma is ambiguous: leave it out, as in 1800s, or write a point, as in 1.8s".to_owned());
-    }
-    let duration = if let Ok(seconds) = text.parse::<f64>() {
-        Duration::try_from_secs_f64(seconds).map_err(|_| help())?
-    } else {
-        let span: Span = text.parse().map_err(|_| help())?;
-        let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| help())?;
-        Duration::try_from(duration).map_err(|_| help())?
+    let duration = match text.parse().map(Duration::try_from_secs_f64) {
+        Ok(Ok(seconds)) => seconds,
+        _ => parse_duration(text).map_err(|help| match help.contains("comma") {
+            true => help.to_owned(),
+            false => format!("{help}; a number alone is seconds"),
+        })?,
     };
     if duration > LONGEST { Err("give at most 36500d".to_owned()) } else { Ok(duration) }
-}
-
-/// Whether a number looks like `1,800`. The parser of spans would take that for 1.8.
-fn has_thousands_comma(text: &str) -> bool {
-    let numbers = text.split(|c: char| !c.is_ascii_digit() && c != ',');
-    numbers
-        .filter_map(|number| number.trim_matches(',').split_once(','))
-        .any(|(whole, rest)| whole.bytes().any(|digit| digit != b'0') && (rest.len() >= 3 || rest.contains(',')))
 }
 
 /// `1d 2h`, `3m 20s`, `4.2s`, `350ms`, `0.42ms`: the two largest units, which is as much as anybody reads.

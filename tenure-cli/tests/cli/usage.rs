@@ -108,3 +108,30 @@ fn an_invalid_duration_gets_a_short_error() {
         assert!(code(output.status) == 64 && said.contains(advice) && said.len() < 500, "{said}");
     }
 }
+
+#[test]
+fn a_time_in_a_url_is_written_as_in_a_flag_but_needs_its_unit() {
+    let is_valid = |url: &str, time: &str| tenure::store::Lazy::new(&format!("{url}={time}")).is_ok();
+    for (url, times) in [
+        ("redlock://127.0.0.1?longest_ttl", &["1h", "1d", "1h30m"][..]),
+        ("ring://127.0.0.1?members_ttl", &["1h"]),
+        ("redis://127.0.0.1?response_timeout", &["1m30s"]),
+        ("redis-cluster://127.0.0.1?connect_timeout", &["1m30s"]),
+        ("sqlite:x?busy_timeout", &["1s500ms"]),
+        #[cfg(feature = "etcd")]
+        ("etcd://127.0.0.1?connect_timeout", &["1h"]),
+        ("postgres://127.0.0.1?idle_timeout", &["1h"]),
+        ("postgres://127.0.0.1?connect_timeout", &["1m"]),
+        ("postgres://127.0.0.1?tcp_user_timeout", &["1m"]),
+        ("postgres://127.0.0.1?keepalives_idle", &["1m"]),
+    ] {
+        for time in [times, &["1.5s", "1500ms", "2sec"]].concat() {
+            assert!(is_valid(url, time), "{url}={time}");
+        }
+        for time in ["-1s", "1,500s", "1mo", "s"] {
+            assert!(!is_valid(url, time), "{url}={time}");
+        }
+        // Many clients count milliseconds. libpq has a unit for each of its options.
+        assert_eq!(is_valid(url, "50"), url.starts_with("postgres"), "{url}");
+    }
+}

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jiff::{Span, SpanRelativeTo};
+
 use crate::base::error::{Result, invalid};
 
 /// Checks that the option `name` is in its range.
@@ -17,16 +19,28 @@ pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Dura
     Ok(())
 }
 
-/// The duration of an option in a store's URL, such as `500ms`, `2s` or `1m`; `None` for anything else.
-pub(crate) fn parse(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let millis = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(millis).map(Duration::from_millis)
+/// A duration with its units, such as `500ms`, `1.5s` or `1h30m`: in a URL, a flag or a schedule.
+///
+/// A number alone is refused. It means seconds in a flag, but other clients' URLs often count milliseconds.
+///
+/// # Errors
+///
+/// What to write instead.
+#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+pub fn parse(text: &str) -> Result<Duration, &'static str> {
+    if has_thousands_comma(text) {
+        return Err("the comma is ambiguous: leave it out, as in 1800s, or write a point, as in 1.8s");
+    }
+    let duration = text.parse::<Span>().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
+    duration.ok().and_then(|duration| duration.try_into().ok()).ok_or("write 500ms, 30s, 5m or 1h30m")
+}
+
+/// Whether a number looks like `1,800`. The parser of spans would take that for 1.8.
+fn has_thousands_comma(text: &str) -> bool {
+    let numbers = text.split(|c: char| !c.is_ascii_digit() && c != ',');
+    numbers
+        .filter_map(|number| number.trim_matches(',').split_once(','))
+        .any(|(whole, rest)| whole.bytes().any(|digit| digit != b'0') && (rest.len() >= 3 || rest.contains(',')))
 }
 
 /// In the largest unit that it is a whole number of, from milliseconds to days: `7d`, `90s`, `10ms`.
@@ -60,12 +74,13 @@ mod tests {
 
     #[test]
     fn a_duration_is_a_number_with_a_unit() {
-        let millis = |text: &str| parse(text).map(|duration| duration.as_millis());
+        let millis = |text: &str| parse(text).ok().map(|duration| duration.as_millis());
         assert_eq!(
             (millis("500ms"), millis("2s"), millis("1m"), millis("0s")),
             (Some(500), Some(2_000), Some(60_000), Some(0))
         );
-        for text in ["", "1", "s", "1h", "-1s", "1.5s", "99999999999999999999s", "9999999999999999999m"] {
+        assert_eq!((millis("1h"), millis("1.5s"), millis("1m30s")), (Some(3_600_000), Some(1_500), Some(90_000)));
+        for text in ["", "1", "s", "1mo", "-1s", "1,500s", "99999999999999999999s", "9999999999999999999m"] {
             assert_eq!(millis(text), None, "{text}");
         }
     }
@@ -75,13 +90,17 @@ mod tests {
         use proptest::test_runner::{Config, RngSeed, TestRunner};
         let config = Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
         let unit = proptest::sample::select(vec![("ms", 1), ("s", 1_000), ("m", 60_000)]);
-        let cases = (0..=u64::MAX, 0..64, unit, "[,. +_-]|[^0-9a-z]", 0..30_usize);
+        let cases = (0..=u64::MAX, 0..64, unit, r"[_-]|[^0-9a-zA-Z,.+\s]", 0..30_usize);
         let checked = TestRunner::new(config).run(&cases, |(bits, shift, (unit, millis), stray, at)| {
             let number: u64 = bits >> shift;
             let mut text = format!("{number}{unit}");
-            assert_eq!(parse(&text), number.checked_mul(millis).map(Duration::from_millis));
+            // Only thousands of years may be refused.
+            match parse(&text) {
+                Ok(read) => assert_eq!(read.as_millis(), u128::from(number) * millis),
+                Err(_) => assert!(u128::from(number) * millis > 1 << 48, "{text}"),
+            }
             text.insert_str(at % (text.len() + 1), &stray);
-            assert_eq!(parse(&text), None);
+            assert!(number == 0 || parse(&text).is_err(), "{text}");
             Ok(())
         });
         checked.unwrap();

@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
-use jiff::{Span, SpanRelativeTo};
-
 use super::fields::{self, EXPRESSION_MAX, FIVE, has_numbers, with_names};
+use crate::base::duration;
 use crate::base::error::{Error, Result, invalid};
 
 const NAMES: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
@@ -88,9 +87,8 @@ fn translate(text: &str) -> Result<When, String> {
 }
 
 fn read_period(text: &str) -> Option<Duration> {
-    // The parser would take 1,800 for 1.8, and 10:30 for a duration.
-    let span: Span = text.parse().ok().filter(|_| !text.contains([',', ':']))?;
-    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
+    // In a schedule, 1,5 looks like a list and 10:30:00 like a time of day.
+    duration::parse(text).ok().filter(|_| !text.contains([',', ':']))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -231,7 +231,7 @@ impl<'a> Options<'a> {
 
     /// An option that is a time within `range`.
     pub(crate) fn duration(&mut self, name: &'static str, range: (Duration, Duration)) -> Result<Option<Duration>> {
-        let time = self.read(name, "a time such as 500ms or 2s", duration::parse)?;
+        let time = self.read(name, "a time such as 500ms or 2s", |text| duration::parse(text).ok())?;
         time.map(|time| duration::within(name, time, range).map(|()| time)).transpose()
     }
 

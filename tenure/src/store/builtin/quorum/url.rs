@@ -150,7 +150,7 @@ fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result
         ("retention", QuorumBuilder::retention),
     ];
     for (name, set) in times {
-        if let Some(time) = options.read(name, "a time such as 500ms, 2s or 1m", duration::parse)? {
+        if let Some(time) = options.read(name, "a time such as 500ms, 2s or 1m", |text| duration::parse(text).ok())? {
             builder = set(builder, time);
         }
     }

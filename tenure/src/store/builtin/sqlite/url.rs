@@ -72,7 +72,7 @@ impl Options {
             return Err(invalid(format!("{url:?} names no file. Use sqlite:path")));
         }
         let usual = Self::new(Path::new(&*path))?;
-        let time = |text: &str| parse(text).filter(|time| *time <= Duration::from_secs(60));
+        let time = |text: &str| parse(text).ok().filter(|time| *time <= Duration::from_secs(60));
         let create = |text: &str| match text {
             "true" | "file" => Some(Create::File),
             "false" | "nothing" => Some(Create::Nothing),

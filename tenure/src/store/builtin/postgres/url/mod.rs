@@ -106,7 +106,7 @@ impl Options {
             text.parse()
                 .ok()
                 .map(Duration::from_secs)
-                .or_else(|| duration::parse(text))
+                .or_else(|| duration::parse(text).ok())
                 .filter(|time| time.as_millis() >= 100)
         };
         let first = if info.get("host").is_some() { &hosts[0].name } else { "localhost" };
@@ -260,14 +260,21 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
         ("prefer", ChannelBinding::Prefer),
         ("require", ChannelBinding::Require),
     ];
-    let seconds = |name, default| info.number(name).map(|n| n.map_or(default, |n| Duration::from_secs(n.into())));
+    // A time with its unit, or a number as libpq reads it. Zero means the default.
+    let time = |name, of_number: fn(u64) -> Duration| match info.get(name).map(duration::parse) {
+        Some(Ok(time)) => Ok(Some(time).filter(|time| !time.is_zero())),
+        _ => info.number(name).map(|number| number.map(|number| of_number(number.into()))),
+    };
+    // The system counts whole seconds for keepalives, and refuses zero.
+    let seconds = |name, default| {
+        time(name, Duration::from_secs).map(|time| time.map_or(default, |time| time.max(Duration::from_secs(1))))
+    };
     // libpq counts milliseconds, and tokio-postgres seconds. No connection would survive the small values as milliseconds.
-    let silence =
-        info.number("tcp_user_timeout")?.map(|n| Duration::from_millis(if n <= 300 { n * 1_000 } else { n }.into()));
+    let silence = time("tcp_user_timeout", |n| Duration::from_millis(if n <= 300 { n * 1_000 } else { n }))?;
     config
         .application_name(info.get("application_name").or(info.get("fallback_application_name")).unwrap_or("tenure"))
         .channel_binding(info.choice("channel_binding", &bindings)?.unwrap_or(ChannelBinding::Prefer))
-        .connect_timeout(seconds("connect_timeout", Duration::from_secs(3))?)
+        .connect_timeout(time("connect_timeout", Duration::from_secs)?.unwrap_or(Duration::from_secs(3)))
         .tcp_user_timeout(silence.unwrap_or(SILENCE))
         .keepalives(info.get("keepalives").is_none() || info.number("keepalives")?.is_some())
         // The connection for notifications is silent for long, and would not notice that the server is gone.
