@@ -157,3 +157,35 @@ async fn a_cluster_works_over_tls_with_notifications_and_failover() {
     })
     .await;
 }
+
+/// Starts a node again as a cluster of its own, which has all slots.
+async fn secede(node: &mut testkit::Redis) {
+    node.restart_empty(&["--cluster-enabled", "yes", "--cluster-port", &testkit::free_port().to_string()]);
+    node.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    until("it serves", async || node.command(&["CLUSTER", "INFO"]).contains("cluster_state:ok")).await;
+}
+
+#[tokio::test]
+async fn a_node_that_comes_back_as_a_separate_cluster_grants_nothing() {
+    let _turn = TURN.lock().await;
+    let mut cluster = tokio::task::spawn_blocking(|| Cluster::start_with_timeout(60_000)).await.unwrap();
+    let (store, master) = (connect(&cluster.url()).await, cluster.master_of(slot("a")));
+    hold(&store, "a", 1).await;
+    secede(&mut cluster.nodes[master]).await;
+    until("the node is refused", async || {
+        let error = store.apply(&key("a"), &try_acquire(2)).await.expect_err("a second holder");
+        assert!(error.is_transient(), "a replica may take over: {error}");
+        error.to_string().contains("separate cluster")
+    })
+    .await;
+    assert_eq!(cluster.nodes[master].command(&["DBSIZE"]), ":0\r\n");
+}
+
+#[tokio::test]
+async fn a_cluster_that_was_created_again_at_the_addresses_of_the_url_is_used() {
+    let mut node = testkit::Redis::start();
+    secede(&mut node).await;
+    let store = connect(&node.url().replace("redis", "redis-cluster")).await;
+    secede(&mut node).await;
+    until("it grants", async || store.apply(&key("a"), &acquire(1)).await.is_ok()).await;
+}

@@ -12,6 +12,7 @@ mod notes;
 mod notifications;
 mod refusals;
 mod replicas;
+mod strays;
 mod user_connection;
 
 /// A short program ends right after it has dropped its guard.

@@ -141,8 +141,12 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof if config.tls.is_none() => {
             ". If it has TLS, use rediss://"
         }
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe if config.tls.is_some() => {
-            ". If it wants a client certificate, give one that it trusts with cert=FILE&key=FILE"
+        // A full server hangs up before the handshake, and so cannot say why.
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof
+            if config.tls.is_some() =>
+        {
+            ". If it has too many clients, raise maxclients. If it wants a client certificate, give one that it trusts with \
+             cert=FILE&key=FILE"
         }
         _ => "",
     };
@@ -178,6 +182,13 @@ pub(super) fn lacks_resp3(answer: &Value, has_password: bool) -> bool {
     error.details().is_some_and(|detail| detail.starts_with("unknown command"))
         || judge(error).0 == ErrorKind::Unsupported
         || (has_password && error.code() == "NOAUTH")
+}
+
+/// Whether the answer says that the server would refuse any other command too.
+pub(super) fn refuses_connection(answer: &Value) -> bool {
+    matches!(answer, Value::ServerError(error) if judge(error).0 == ErrorKind::Unavailable)
+        || has_code(answer, "NOAUTH")
+        || has_code(answer, "DENIED")
 }
 
 pub(super) fn is_wrong_login(error: &Error) -> bool {

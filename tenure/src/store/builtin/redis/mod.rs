@@ -479,7 +479,14 @@ impl Redis {
 
     /// The server's answer about a lock, unless it is an error.
     fn check(&self, key: &Key, value: Value) -> Result<Value> {
-        errors::check(&self.0.server, || format!("lock {key:?}"), value)
+        let Value::ServerError(error) = value else { return Ok(value) };
+        // In a cluster, the operator has to know which node refuses.
+        let master = self.0.servers.master_of(&self.0.keys.encode(key));
+        Err(errors::refused(
+            master.as_deref().map_or(&self.0.server, Transport::server),
+            &format!("lock {key:?}"),
+            &error,
+        ))
     }
 
     fn explain(&self, key: &Key, error: &Error) -> Error {

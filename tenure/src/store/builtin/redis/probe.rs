@@ -3,7 +3,6 @@
 use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
-use super::connection::role::Identity;
 use super::connection::transport::Transport;
 use super::errors::has_code;
 use super::keys::{Keys, SLOTS};
@@ -70,7 +69,7 @@ fn commands_of_locks(key: &str, channel: &str) -> String {
 
 async fn probe_one(server: &ServerConnection, keys: &Keys, of_script: &[String], commands: &str) -> Result<Probed> {
     let (identity, has_pushes) = server.identity().await?;
-    check_identity(server.server(), &identity)?;
+    identity.check(server.server())?;
     let check = |value| errors::check(server.server(), || "connecting".into(), value);
     let is_needed = |line: &&str| has_pushes || !(line.starts_with("PUBLISH") || line.starts_with("SUBSCRIBE"));
     let commands = &commands.split(", ").filter(is_needed).collect::<Vec<_>>();
@@ -141,17 +140,6 @@ impl Transport for AnyRole<'_> {
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         self.0.send(commands).await
     }
-}
-
-fn check_identity(name: &str, Identity { version, mode, .. }: &Identity) -> Result<()> {
-    let problem = match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
-        _ if mode == "sentinel" => {
-            format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name")
-        }
-        Some(..6) => format!("has version {version:?}. Use 6.0 or newer"),
-        _ => return Ok(()),
-    };
-    Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")))
 }
 
 #[cfg(test)]

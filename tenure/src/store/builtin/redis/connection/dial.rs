@@ -61,7 +61,9 @@ pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
     let hangs_up = async {
         let socket =
             Socket::new(env.clone(), stream(config, env).await.ok()?, config.response_timeout, Box::new(|_| {}));
-        socket.send(&[redis::cmd("PING")]).await.ok()?;
+        // A server that turns all clients away also answers, but with another error.
+        let pong = socket.send(&[redis::cmd("PING")]).await.ok()?.pop();
+        pong.filter(|pong| !matches!(pong, Value::ServerError(_)) || errors::has_code(pong, "NOAUTH"))?;
         socket.send(&[Cmd::new().arg(greeting).take()]).await.err().filter(is_hang_up)
     };
     let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref());
@@ -91,7 +93,7 @@ async fn greet(socket: &mut Socket, config: &Config, user: Option<&str>, passwor
             hello.arg("AUTH").arg(user.unwrap_or("default")).arg(password);
         }
         let name = redis::cmd("CLIENT").arg("SETINFO").arg("LIB-NAME").arg("tenure").take();
-        let mut replies = send(socket, config, [Some(hello), select.clone(), Some(name)]).await?;
+        let mut replies = send(socket, config, password, [Some(hello), select.clone(), Some(name)]).await?;
         // An old server does not know `CLIENT SETINFO`, and this user may not be allowed to use it.
         replies.pop();
         if !errors::lacks_resp3(&replies[0], password.is_some()) {
@@ -103,14 +105,25 @@ async fn greet(socket: &mut Socket, config: &Config, user: Option<&str>, passwor
     // Many proxies know no users.
     let auth =
         password.map(|password| redis::cmd("AUTH").arg(user.filter(|user| *user != "default")).arg(password).take());
-    let mut replies = send(socket, config, [auth, select, Some(redis::cmd("INFO"))]).await?;
-    let info = replies.pop_if(|info| !errors::has_code(info, "NOAUTH")).unwrap_or_default();
+    let mut replies = send(socket, config, password, [auth, select, Some(redis::cmd("INFO"))]).await?;
+    // The store works without `INFO`, so only a refusal of the whole connection counts.
+    let info = replies.pop_if(|info| !errors::refuses_connection(info)).unwrap_or_default();
     check(&replies).map(|()| Identity::of(&info))
 }
 
-async fn send(socket: &Socket, config: &Config, commands: [Option<Cmd>; 3]) -> Result<Vec<Value>> {
+async fn send(
+    socket: &Socket,
+    config: &Config,
+    password: Option<&str>,
+    commands: [Option<Cmd>; 3],
+) -> Result<Vec<Value>> {
     let commands: Vec<Cmd> = commands.into_iter().flatten().collect();
-    socket.send(&commands).await.map_err(|error| errors::unreachable(config, socket.alert().unwrap_or(error)))
+    socket.send(&commands).await.map_err(|error| {
+        let refusal = socket.last_words().and_then(|words| errors::greeted(config, password, &words).err());
+        // Unknown words are no reason to give up.
+        let refusal = refusal.filter(|refusal| refusal.kind() != ErrorKind::Unsupported);
+        refusal.unwrap_or_else(|| errors::unreachable(config, socket.alert().unwrap_or(error)))
+    })
 }
 
 async fn stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 
 use crate::base::env::Moment;
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long an answer counts if the server would refuse writes as a replica. Somebody may change that setting.
 const IF_READ_ONLY: Duration = Duration::from_secs(1);
@@ -42,6 +43,29 @@ impl Identity {
             mode: field("mode", &["redis_mode", "server_mode"]),
             is_replica: matches!(&*field("role", &["role"]), "replica" | "slave"),
         }
+    }
+
+    /// Refuses a server that can store no locks. `name` is its address.
+    pub(crate) fn check(&self, name: &str) -> Result<()> {
+        let Self { version, mode, .. } = self;
+        let problem = match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
+            _ if mode == "sentinel" => {
+                format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name")
+            }
+            Some(..6) => format!("has version {version:?}. Use 6.0 or newer"),
+            _ => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")))
+    }
+
+    /// Refuses a server that has joined a cluster since it said `first`. The store has chosen its keys for one without slots.
+    pub(crate) fn check_against(&self, first: &Self, name: &str) -> Result<()> {
+        if (&*first.mode, &*self.mode) != ("standalone", "cluster") {
+            return Ok(());
+        }
+        let message =
+            format!("Redis at {name} has become a node of a cluster. Start this program again with redis-cluster://");
+        Err(Error::new(ErrorKind::Unsupported, message))
     }
 }
 

@@ -57,6 +57,8 @@ struct State {
     ended: Option<io::ErrorKind>,
     /// The error of TLS that ended it, such as a refused certificate.
     alert: Option<rustls::Error>,
+    /// The server's last reply, if no task has got it. A server that turns a client away says why, and hangs up.
+    last_words: Option<Value>,
 }
 
 /// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
@@ -183,6 +185,11 @@ impl Socket {
         self.shared.state().alert.clone().map(io::Error::other)
     }
 
+    /// The last reply before the connection ended, if no task has got it.
+    pub(super) fn last_words(&self) -> Option<Value> {
+        self.shared.state().last_words.clone()
+    }
+
     /// Ends the connection. All tasks that wait for a reply get an error.
     pub(crate) fn close(&self) {
         self.shared.close(io::ErrorKind::ConnectionAborted);
@@ -252,6 +259,9 @@ impl Shared {
     fn close(&self, why: io::ErrorKind) {
         let mut state = self.state();
         state.ended.get_or_insert(why);
+        if let Some(reply) = state.waiting.front_mut().and_then(|waiting| waiting.replies.pop()) {
+            state.last_words = Some(reply);
+        }
         state.waiting.clear();
         state.batch = Batch::default();
         state.writer = None;
@@ -297,6 +307,7 @@ impl Shared {
                     if let Err(error) = self.env.timeout(limit, written).await.ok_or(io::ErrorKind::TimedOut)? {
                         // The server may have said why it hung up.
                         self.env.timeout(limit, reader.read_buf(&mut received)).await.transpose()?;
+                        self.deliver(&received, on_push)?;
                         return Err(error);
                     }
                     unsent.clear();
@@ -337,6 +348,7 @@ impl Shared {
                 continue;
             }
             let Some(waiting) = state.waiting.front_mut() else {
+                state.last_words = Some(value);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply that nobody waits for"));
             };
             let is_last = match waiting.until {

@@ -20,6 +20,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Cmd, ServerError, Value};
 use tokio::task::JoinHandle;
 
+use super::belonging::{KnownCluster, node_ids, without_slots};
 use super::server::{ServerConnection, Target};
 use crate::base::env;
 use crate::base::env::Env;
@@ -42,12 +43,13 @@ pub(crate) struct Cluster {
     config: Config,
     /// The nodes in the URL.
     seeds: Vec<Address>,
+    known: Arc<KnownCluster>,
     connect: Connect,
     map: Mutex<Map>,
 }
 
 /// Makes the connection to a master.
-type Connect = Box<dyn Fn(Config) -> ServerConnection + Send + Sync>;
+type Connect = Box<dyn Fn(Config, Target) -> ServerConnection + Send + Sync>;
 
 #[derive(Default)]
 struct Map {
@@ -85,7 +87,8 @@ struct Range {
 impl Cluster {
     /// Reads the map of the cluster. One node that answers is enough.
     pub(crate) async fn open(config: Config, seeds: Vec<Address>, env: Env, connect: Connect) -> Result<Arc<Self>> {
-        let cluster = Self { env, config, seeds, connect, map: Mutex::default() };
+        let known = KnownCluster::new(env.clone(), seeds.iter().map(|seed| config.at(seed)).collect()).into();
+        let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
         Ok(Arc::new(cluster))
     }
@@ -195,15 +198,16 @@ impl Cluster {
     /// Reads the map from the masters, or from the nodes in the URL if no master answers.
     async fn read_map(&self) -> Result<()> {
         let masters: Vec<Address> = self.map().masters.keys().cloned().collect();
-        let ranges = match self.newest_map(&masters).await {
-            Ok(ranges) => ranges,
+        let NodeMap { ranges, ids, .. } = match self.newest_map(&masters).await {
+            Ok(map) => map,
             Err(_) => self.newest_map(&self.seeds).await?,
         };
+        *self.known.ids() = Some(ids);
         self.adopt(&ranges);
         Ok(())
     }
 
-    async fn newest_map(&self, nodes: &[Address]) -> Result<Vec<Range>> {
+    async fn newest_map<'a>(&self, nodes: &'a [Address]) -> Result<NodeMap<'a>> {
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|address| self.map_of(address)).collect();
         let mut maps: Vec<NodeMap<'_>> = Vec::new();
         let mut failure = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
@@ -220,7 +224,7 @@ impl Cluster {
         }
         check_one_cluster(&maps)?;
         // Of equal maps, the first that arrived.
-        maps.into_iter().rev().max_by_key(|map| map.epoch).map(|map| map.ranges).ok_or(failure)
+        maps.into_iter().rev().max_by_key(|map| map.epoch).ok_or(failure)
     }
 
     async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
@@ -231,15 +235,15 @@ impl Cluster {
         let epoch = info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:")?.trim().parse().ok());
         let slots = ask("SLOTS").await?;
         let ranges = ranges(&slots, &address.host).filter(|ranges| !ranges.is_empty());
-        let problem =
-            || format!("Redis at {address} belongs to a cluster without slots. Run redis-cli --cluster check");
-        let ranges = ranges.ok_or_else(|| Error::new(ErrorKind::Unavailable, problem()))?;
+        let ranges = ranges.ok_or_else(|| without_slots(&address.to_string()))?;
         Ok(NodeMap { address, epoch: epoch.unwrap_or(0), ranges, ids: node_ids(&slots) })
     }
 
     fn adopt(&self, ranges: &[Range]) {
         let masters: Vec<_> = ranges.iter().map(|range| self.master(&range.master)).collect();
-        let connect = |address| ServerConnection::new(self.config.at(address), Target::Server, self.env.clone());
+        let connect = |address| {
+            ServerConnection::new(self.config.at(address), Target::Node(self.known.clone()), self.env.clone())
+        };
         let mut map = self.map();
         map.owners = vec![None; SLOTS.into()];
         for (range, master) in ranges.iter().zip(&masters) {
@@ -258,7 +262,7 @@ impl Cluster {
     /// The master at an address, which may be new.
     fn master(&self, address: &Address) -> Arc<Master> {
         let new = || {
-            let connection = (self.connect)(self.config.at(address));
+            let connection = (self.connect)(self.config.at(address), Target::Node(self.known.clone()));
             Arc::new(Master { address: address.clone(), connection, replicas: Mutex::default() })
         };
         self.map().masters.entry(address.clone()).or_insert_with(new).clone()
@@ -324,12 +328,6 @@ fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
         first.address, other.address
     );
     Err(Error::new(ErrorKind::Invalid, message))
-}
-
-/// The ids of all masters and replicas in the answer to `CLUSTER SLOTS`.
-fn node_ids(answer: &Value) -> BTreeSet<String> {
-    let nodes = answer.as_sequence().into_iter().flatten().filter_map(|range| range.as_sequence()?.get(2..)).flatten();
-    nodes.filter_map(|node| redis::from_redis_value_ref(node.as_sequence()?.get(2)?).ok()).collect()
 }
 
 /// Parses the answer to `CLUSTER SLOTS`. A node that does not know its own host gets the one at which it was asked.

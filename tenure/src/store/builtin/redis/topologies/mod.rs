@@ -1,8 +1,8 @@
 //! The servers of a store: one, the master behind Sentinels, or a cluster.
 //!
 //! `server.rs` stays connected to one server. `sentinel.rs` tells it where the master is, and `cluster.rs` has one such
-//! connection for each node. This file gives all three the same methods. `replica.rs` finds the replica of a single
-//! server for a quorum.
+//! connection for each node, which `belonging.rs` checks. This file gives all three the same methods. `replica.rs` finds the
+//! replica of a single server for a quorum.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,6 +21,7 @@ use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::record::Micros;
 
+mod belonging;
 mod cluster;
 pub(super) mod replica;
 mod sentinel;
@@ -43,7 +44,7 @@ impl Servers {
         connect: impl Fn(Config, Target) -> ServerConnection + Send + Sync + 'static,
     ) -> Result<Self> {
         if let Place::Cluster { seeds } = &config.place {
-            let connect = Box::new(move |config| connect(config, Target::Server));
+            let connect = Box::new(connect);
             return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, connect).await?));
         }
         let sentinels = Sentinels::new(config, env.clone());

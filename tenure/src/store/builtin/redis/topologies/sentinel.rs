@@ -203,7 +203,9 @@ impl Sentinel {
 
 /// A Sentinel has a login of its own.
 fn explain(error: Error) -> Error {
-    if error.kind() != ErrorKind::Denied || error.to_string().contains("certificate") {
+    if error.kind() != ErrorKind::Denied
+        || ["certificate", "protected mode"].iter().any(|cause| error.to_string().contains(cause))
+    {
         return error;
     }
     let message = "it refuses the login. Add sentinel_user and sentinel_password to the URL";

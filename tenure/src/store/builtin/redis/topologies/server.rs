@@ -12,7 +12,7 @@
 //! the command fails as [`NoReply`](ErrorKind::NoReply).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -20,6 +20,7 @@ use redis::{Cmd, PushKind, Value};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::belonging::KnownCluster;
 use super::sentinel::Sentinels;
 use crate::base::env;
 use crate::base::env::{Env, Moment};
@@ -50,6 +51,8 @@ const CONNECT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration
 pub(crate) enum Target {
     /// The one in the configuration.
     Server,
+    /// The one in the configuration, if it belongs to that cluster.
+    Node(Arc<KnownCluster>),
     /// The master that the Sentinels agree on.
     Master(Arc<Sentinels>),
     /// A replica that the Sentinels know, or the master if no replica is fit.
@@ -67,6 +70,8 @@ struct Inner {
     /// The program's connection, which then gets all commands. Ours is only for notifications.
     user: Option<Arc<dyn RedisConnection>>,
     role_of_user: Mutex<Role>,
+    /// What the server of the first session said about itself.
+    first: OnceLock<Identity>,
     hub: Hub,
     /// Where this store's notifications are published.
     channel: Arc<str>,
@@ -417,6 +422,7 @@ impl Inner {
             target: target.into(),
             user: None,
             role_of_user: Mutex::new(Role::Unchecked),
+            first: OnceLock::new(),
             hub: Hub::new(),
             channel: "".into(),
             subscribes: AtomicBool::new(false),
@@ -438,9 +444,14 @@ impl Inner {
         let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
         let asked = self.env.now();
         let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
+        identity.check(&config.server)?;
         let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
         let run = Run::of(&config.server, &answers[1..])?;
+        match &*self.target {
+            Target::Node(cluster) => Box::pin(cluster.check(&config, &socket)).await?,
+            _ => identity.check_against(self.first.get_or_init(|| identity.clone()), &config.server)?,
+        }
         let role = Mutex::new(Role::new(&identity, &answers[0], asked));
         if let Some(address) = address {
             self.target.check_role(&self.config, &address, &identity)?;
@@ -603,7 +614,7 @@ impl Target {
     /// The address of the server to connect to now, if the Sentinels name it.
     async fn address(&self) -> Result<Option<Address>> {
         match self {
-            Self::Server => Ok(None),
+            Self::Server | Self::Node(_) => Ok(None),
             Self::Master(sentinels) => sentinels.master().await.map(Some),
             Self::Replica(sentinels) => sentinels.reader().await.map(Some),
         }
@@ -622,7 +633,7 @@ impl Target {
     /// Completes when the Sentinels no longer name this server.
     async fn moved(&self, from: &Address) {
         match self {
-            Self::Server => std::future::pending().await,
+            Self::Server | Self::Node(_) => std::future::pending().await,
             Self::Master(sentinels) => sentinels.master_moved(from).await,
             Self::Replica(sentinels) => sentinels.reader_moved(from).await,
         }
