@@ -169,6 +169,64 @@ async fn a_server_that_may_have_a_twin_grants_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_first_member_that_is_installed_again_has_the_id_of_its_cluster_and_grants_nothing() {
+    let mut first = testkit::Etcd::start();
+    let others = [1, 2].map(|n| first.add_member(n, &[]));
+    let hosts = [&first, &others[0], &others[1]].map(|member| format!("127.0.0.1:{}", member.port()));
+    let url = format!("etcd://{}?connect_timeout=2s", hosts.join(","));
+    let store = Etcd::connect(&url).await.unwrap();
+    hold(&store, "a", 1).await;
+    first.restart_alone();
+    others.iter().for_each(testkit::Etcd::pause);
+    for _ in 0..3 {
+        let reply = tokio::time::timeout(secs(3), store.apply(&key("a"), &try_acquire(2))).await;
+        assert!(reply.as_ref().map_or(true, |reply| reply.as_ref().is_err_and(|it| it.is_transient())), "{reply:?}");
+    }
+    others.iter().for_each(testkit::Etcd::resume);
+    until("it is back", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|it| is_held(it.outcome))).await;
+
+    // The real members answer first.
+    first.pause();
+    let url = url.replace("=2s", "=30s");
+    let (health, ()) = tokio::join!(tenure::internals::EtcdHealth::of(&url, true), async {
+        tokio::time::sleep(secs(1)).await;
+        first.resume();
+    });
+    assert!(health.as_ref().is_err_and(|error| error.to_string().contains("different clusters")), "{health:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_was_replaced_at_most_addresses_is_used() {
+    let mut members = testkit::Etcd::start_cluster(2);
+    let alias = testkit::Proxy::raw_to(members[0].port());
+    let url = format!("{},127.0.0.1:{},127.0.0.1:{}", members[0].url(), alias.port(), members[1].port());
+    let store = within(Etcd::connect(&url)).await.unwrap();
+    members[1].kill();
+    members[0].restart_alone();
+    until("it grants", async || store.apply(&key("a"), &acquire(1)).await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_is_named_and_passed_over() {
+    let voter = testkit::Etcd::start();
+    let learner = voter.add_member(1, &["--learner"]);
+    refused(&learner.url(), ErrorKind::Unavailable, "etcdctl member promote").await;
+    hold(&Etcd::connect(&format!("{},127.0.0.1:{}", learner.url(), voter.port())).await.unwrap(), "a", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_leader_says_so() {
+    let mut members = testkit::Etcd::start_cluster(2);
+    members[1].kill();
+    until("it has noticed", async || {
+        let error = Etcd::connect(&format!("{}?connect_timeout=2s", members[0].url())).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
+        error.to_string().contains("no leader. Check that a majority")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_learns_of_a_grant_that_came_while_it_did_not_listen() {
     let server = testkit::Etcd::start();
     let (near, proxy) = (Etcd::connect(&server.url()).await.unwrap(), testkit::Proxy::raw_to(server.port()));

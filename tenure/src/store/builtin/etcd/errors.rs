@@ -47,6 +47,11 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unc
         }
         _ if says(&error, "authentication failed") => (ErrorKind::Denied, "Correct the user or the password"),
         _ if says(&error, "space exceeded") => (unclear, MAKE_ROOM),
+        _ if says(&error, "for learner") => (
+            ErrorKind::Unavailable,
+            "It is a learner, which serves no clients. Run `etcdctl member promote`, or name the voting members in the URL",
+        ),
+        _ if says(&error, "corrupt cluster") => (unclear, "Replace the member that `etcdctl alarm list` names"),
         _ if says(&error, "too many operations") => (ErrorKind::Unsupported, "Set its --max-txn-ops to 128 or more"),
         _ if says(&error, "request is too large") => {
             (ErrorKind::Invalid, "Use less metadata, or raise its --max-request-bytes")

@@ -2,8 +2,11 @@
 //!
 //! Separate clusters would each grant the same lock, and an address that does not answer may be such a cluster. So a client only uses
 //! a cluster that accounts for more than half of the URL's addresses: by those that it advertises, or by those that answer.
+//!
+//! A client that connects again has to pass the same test, unless it recognises its cluster. An address or an id alone proves nothing:
+//! a member may come back as a separate, empty cluster, and the first member of a cluster then even has the cluster's id.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::time::Duration;
 
@@ -33,10 +36,12 @@ pub(crate) struct Member {
 }
 
 /// What a member says about itself. etcd computes the ids from its settings, so separate clusters can have the same.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Identity {
     cluster: u64,
     member: u64,
+    /// The ids of all members. `None` if the member has not listed them.
+    members: Option<BTreeSet<u64>>,
     /// How many addresses of the URL the cluster advertises as its own.
     advertised: usize,
 }
@@ -44,7 +49,7 @@ struct Identity {
 /// The cluster that a client has chosen.
 #[derive(Clone)]
 pub(crate) struct Cluster {
-    id: u64,
+    identity: Identity,
     /// The addresses that have answered as its members.
     addresses: HashSet<Address>,
 }
@@ -61,8 +66,8 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Asks all members at once. A client that connects again names the cluster that it had `before`. For a new client, all members
-/// must be of one cluster that answer before it has chosen, or within `patience` after that.
+/// Asks all members at once. All members must be of one cluster that answer before the client has chosen, or within `patience` after
+/// that. But a client that connects again takes the cluster that it had `before` as soon as it recognises it.
 pub(crate) fn connect<'a>(
     config: &'a Config,
     before: Option<&'a Cluster>,
@@ -78,43 +83,69 @@ pub(crate) fn connect<'a>(
         }
         // The members that have answered, by cluster.
         let (mut groups, mut failures) = (Vec::<Vec<Member>>::new(), Vec::new());
+        let known =
+            |groups: &[Vec<Member>]| groups.iter().position(|group| before.is_some_and(|ours| ours.is(config, group)));
         let chosen = loop {
             let chosen = groups.iter().position(|group| may_grant(config, group, before));
             let next = match chosen {
+                _ if known(&groups).is_some() => break known(&groups),
                 None => attempts.next().await,
                 Some(_) if patience.is_zero() => None,
                 Some(_) => env.timeout(patience, attempts.next()).await.flatten(),
             };
-            let Some(next) = next else { break chosen };
+            let Some(next) = next else { break chosen.filter(|_| groups.len() == 1) };
             failures.extend(async { add(config, &mut groups, next?).await }.await.err());
             if let (None, [one, other, ..]) = (before, &groups[..]) {
-                return Err(invalid(format!(
-                    "{} and {} are of different clusters, which would each grant the same lock. Name the members of one cluster",
-                    one[0].name, other[0].name
-                )));
+                return Err(invalid(separate(one, other)));
             }
         };
+        let before = before.filter(|_| known(&groups).is_some());
         let Some(mut group) = chosen.map(|chosen| groups.swap_remove(chosen)) else {
             return Err(none_may_grant(config, &groups, failures));
         };
         let mut addresses = before.map(|before| before.addresses.clone()).unwrap_or_default();
         addresses.extend(group.iter().map(|member| member.address.clone()));
         let member = group.swap_remove(0);
-        Ok(Chosen { cluster: Cluster { id: member.identity.cluster, addresses }, member, failures })
+        Ok(Chosen { cluster: Cluster { identity: member.identity.clone(), addresses }, member, failures })
     })
 }
 
-/// Whether no other cluster of the URL can pass this test, and so grant the same locks.
+impl Cluster {
+    /// Whether these members are of this cluster: they have its id, and either most addresses of the URL or its list of members.
+    fn is(&self, config: &Config, group: &[Member]) -> bool {
+        let (ours, theirs) = (&self.identity, &group[0].identity);
+        let has_same_members = ours.members.is_some() && ours.members == theirs.members;
+        let is_in_place =
+            is_most(config, theirs.advertised) || group.iter().any(|member| self.addresses.contains(&member.address));
+        ours.cluster == theirs.cluster && (is_most(config, group.len()) || (has_same_members && is_in_place))
+    }
+}
+
+fn is_most(config: &Config, addresses: usize) -> bool {
+    2 * addresses > config.members.len()
+}
+
+/// Whether no other cluster of the URL can pass this test, and so grant the same locks. A cluster that was restored from a snapshot
+/// has a new id, and passes when most of its addresses answer.
 fn may_grant(config: &Config, group: &[Member], before: Option<&Cluster>) -> bool {
-    let (is_most, identity) = (|count: usize| 2 * count > config.members.len(), group[0].identity);
-    // A cluster that was restored from a snapshot has a new id, at the addresses that it had.
-    let is_known = before.is_some_and(|before| group.iter().any(|member| before.addresses.contains(&member.address)));
-    is_known
-        || is_most(group.len())
-        || (is_most(identity.advertised) && before.is_none_or(|before| before.id == identity.cluster))
+    let identity = &group[0].identity;
+    is_most(config, group.len())
+        || (is_most(config, identity.advertised)
+            && before.is_none_or(|before| before.identity.cluster == identity.cluster))
+}
+
+fn separate(one: &[Member], other: &[Member]) -> String {
+    format!(
+        "{} and {} are of different clusters, which would each grant the same lock. Name the members of one cluster",
+        one[0].name, other[0].name
+    )
 }
 
 fn none_may_grant(config: &Config, groups: &[Vec<Member>], failures: Vec<Error>) -> Error {
+    // Only a client that connects again gets here with several clusters. It waits, because somebody may stop the wrong one.
+    if let [one, other, ..] = groups {
+        return Error::new(ErrorKind::Unavailable, separate(one, other));
+    }
     let doubt = |group: &Vec<Member>| {
         format!(
             "{} is not used: its cluster has {} of the {} members that the URL names, and another address may be a separate etcd, \
@@ -145,8 +176,9 @@ async fn add(config: &Config, groups: &mut Vec<Vec<Member>>, member: Member) -> 
 
 /// If the ids leave a doubt, one member grants a lease and the other revokes it. That takes no right and changes no key.
 async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result<bool> {
-    let (ours, theirs) = (one.identity, other.identity);
-    if ours.cluster != theirs.cluster || (ours.member != theirs.member && ours.advertised >= config.members.len()) {
+    let (ours, theirs) = (&one.identity, &other.identity);
+    let both_advertise_all = ours.advertised.min(theirs.advertised) >= config.members.len();
+    if ours.cluster != theirs.cluster || (ours.member != theirs.member && both_advertise_all) {
         return Ok(ours.cluster == theirs.cluster);
     }
     let failed = |member: &Member, error| explain(&member.name, &config.prefix, error, ErrorKind::Unavailable);
@@ -183,6 +215,7 @@ async fn login(config: &Config) -> Result<Option<(String, String)>> {
 
 async fn member(config: &Config, address: &Address, login: Option<(String, String)>) -> Result<Member> {
     let (env, name) = (Env::system(), name(address));
+    let deadline = env.now() + config.connect_timeout;
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     let wrong_host = |_| invalid("a host of the etcd URL is invalid: expected host:port,host:port");
     let origin: Uri = format!("{scheme}://{address}").parse().map_err(wrong_host)?;
@@ -200,6 +233,8 @@ async fn member(config: &Config, address: &Address, login: Option<(String, Strin
     let error = loop {
         match greet(etcd_client::Channel::Tonic(channel.clone()), login.clone(), config).await {
             Ok((client, identity)) => return Ok(Member { client, name, address: address.clone(), identity }),
+            // The server's reason says more than a timeout.
+            Err(error) if env.now() + 2 * HEAD_START > deadline => break error,
             // An election takes about a second.
             Err(error) if says(&error, "leader") || needs_login(&error) => env.sleep(HEAD_START).await,
             Err(error) => break error,
@@ -234,7 +269,8 @@ async fn greet(
     let list = if config.members.len() > 1 { client.member_list().await.ok() } else { None };
     let urls: Vec<&String> = list.iter().flat_map(|list| list.members()).flat_map(|one| one.client_urls()).collect();
     let is_advertised = |address: &&Address| urls.iter().any(|url| url.ends_with(&format!("://{address}")));
-    Ok((client, Identity { cluster, member, advertised: config.members.iter().filter(is_advertised).count() }))
+    let members = list.as_ref().map(|list| list.members().iter().map(etcd_client::Member::id).collect());
+    Ok((client, Identity { cluster, member, members, advertised: config.members.iter().filter(is_advertised).count() }))
 }
 
 async fn stream(config: &Config, address: &Address) -> Result<Box<dyn Stream>> {

@@ -47,7 +47,7 @@ impl Target {
     async fn connect(&self) -> Result<Arc<Session>> {
         let known = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         let before = known().clone();
-        let Chosen { member, cluster, .. } = dial::connect(&self.config, Some(&before), Duration::ZERO).await?;
+        let Chosen { member, cluster, .. } = dial::connect(&self.config, Some(&before), HEAD_START).await?;
         *known() = cluster;
         Ok(Session::new(member.client, member.name))
     }
