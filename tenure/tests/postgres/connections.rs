@@ -194,3 +194,75 @@ fn a_dropped_guard_is_released_while_its_task_blocks_the_thread() {
         runtime.block_on(within(runtime.spawn(task))).unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_new_connection_that_leads_to_another_table_is_refused() {
+    let server = server();
+    let url = add_user(&server, "app", "ALL");
+    server.psql(&format!("{}; CREATE SCHEMA other AUTHORIZATION app", Postgres::MIGRATION));
+    let store = store(&url).await;
+    hold(&store, "a", 1).await;
+    Postgres::migrate(&format!("{url}?schema=other")).await.unwrap();
+    let reconnect_with = |path: &str| {
+        server.psql(&format!("ALTER ROLE app SET search_path = {path}"));
+        server.psql(&format!("SELECT pg_terminate_backend(pid) {OURS}"));
+    };
+    reconnect_with("other");
+    until("it is refused", async || {
+        store.apply(&key("a"), &try_acquire(2)).await.expect_err("a second holder").kind() == ErrorKind::Mismatch
+    })
+    .await;
+    reconnect_with("public");
+    until("it is back", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|it| is_held(it.outcome))).await;
+}
+
+#[tokio::test]
+async fn a_refused_login_is_transient_if_waiting_helps() {
+    let server = server();
+    server.psql("CREATE DATABASE closed ALLOW_CONNECTIONS false");
+    assert_refused(&format!("{}?dbname=closed", server.url()), ErrorKind::Unavailable, "ALLOW_CONNECTIONS").await;
+
+    let pooler = testkit::PgBouncer::start_with(&server, "max_client_conn = 1");
+    // The connection that has waited for the pooler's start may still count.
+    let mut only = None;
+    until("its one client is connected", async || {
+        only = tokio_postgres::connect(&pooler.url(), tokio_postgres::NoTls).await.ok();
+        only.is_some()
+    })
+    .await;
+    assert_refused(&pooler.url(), ErrorKind::Unavailable, "accepts no further connection").await;
+}
+
+/// A pooler that answers each login with that error.
+async fn pooler_that_says(code: &str, text: &str) -> String {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("postgres://app@{}/shop?sslmode=disable", listener.local_addr().unwrap());
+    let fields = format!("SFATAL\0C{code}\0M{text}\0\0");
+    let answer = [&b"E"[..], &(fields.len() as u32 + 4).to_be_bytes(), fields.as_bytes()].concat();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let _ = (client.read(&mut [0; 1024]).await, client.write_all(&answer).await);
+        }
+    });
+    url
+}
+
+/// The texts are from the sources of PgBouncer and Supavisor, which have one code for nearly all causes.
+#[tokio::test]
+async fn the_refusals_of_poolers_are_told_apart_by_their_text() {
+    use ErrorKind::{Denied, Unavailable};
+    let cached = "server login has been failing, cached error: password authentication failed (server_login_retry)";
+    for (code, text, kind, words) in [
+        ("XX000", "Max client connections reached", Unavailable, "no further connection"),
+        ("08P01", "client connections exceeded (max_db_client_connections)", Unavailable, "no further connection"),
+        ("08P01", cached, Unavailable, "cannot log in to its server"),
+        ("08P01", "pooler is shutting down", Unavailable, "shutting down"),
+        ("08P01", "no such user", Denied, "refuses this user"),
+        ("08P01", "login rejected", Denied, "auth_hba_file"),
+        ("08P01", "SSL required", Denied, "sslmode"),
+    ] {
+        assert_refused(&pooler_that_says(code, text).await, kind, words).await;
+    }
+}

@@ -102,6 +102,9 @@ impl PostgresBuilder {
         let mut database = Database { connections, schema: None };
         let (table, others) = schema::find(&database, &self.schemas).await?;
         database.schema = (!table.is_default(&others)).then(|| table.schema.clone());
+        if let (None, Connections::Own(pool)) = (&database.schema, &database.connections) {
+            pool.connector.expect_table_in(&table.schema);
+        }
         if table.may_lock && !table.is_current {
             tracing::info!(
                 server = database.location(),

@@ -31,7 +31,7 @@ pub struct LockTable {
     pub has_all_rights: bool,
 }
 
-const TABLES: &str = "
+pub(super) const TABLES: &str = "
     SELECT json_build_object(
         'schema', nspname,
         'position', array_position(current_schemas(false), nspname),
@@ -67,14 +67,30 @@ impl LockTable {
 
 /// The table in the first of the named schemas that has one, or in the search path. And all other tables.
 pub(super) async fn find(database: &Database, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
-    let rows = database.query(Priority::OTHER, TABLES, &[]).await?;
+    choose(database.location(), &database.query(Priority::OTHER, TABLES, &[]).await?, named)
+}
+
+/// The table that the rows of [`TABLES`] lead to now. It fails if that hides the table in the schema `ours`, which the store has opened.
+pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours: &str) -> Result<LockTable> {
+    let (table, others) = choose(location, rows, named)?;
+    if others.iter().all(|other| other.schema != ours) {
+        return Ok(table);
+    }
+    let what = format!("a new table for locks in the schema {:?} hides the one in {ours:?}", table.schema);
+    Err(Error::new(
+        ErrorKind::Mismatch,
+        format!("{location}: {what}. Drop it with its functions, or restart all clients"),
+    ))
+}
+
+fn choose(location: &str, rows: &[String], named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
     let tables = rows.iter().map(|row| serde_json::from_str(row).map_err(|_| unexpected(row)));
     let mut others = tables.collect::<Result<Vec<LockTable>>>()?;
     let rank = |table: &LockTable| {
         if named.is_empty() { table.position } else { named.iter().position(|name| *name == table.schema) }
     };
     others.sort_by_key(|table| rank(table).unwrap_or(usize::MAX));
-    let fail = |kind, what: String| Err(Error::new(kind, format!("{} {what}", database.location())));
+    let fail = |kind, what: String| Err(Error::new(kind, format!("{location} {what}")));
     if others.is_empty() {
         return fail(ErrorKind::Missing, "lacks the table for locks. `tenure migrate` creates it".into());
     }
@@ -103,8 +119,8 @@ pub(super) async fn find(database: &Database, named: &[String]) -> Result<(LockT
         );
     }
     match (table.may_enter, table.may_read) {
-        (false, _) => Err(refused(database.location(), "42501", &format!("permission denied for schema {name}"))),
-        (_, false) => Err(refused(database.location(), "42501", "permission denied for table tenure_lock")),
+        (false, _) => Err(refused(location, "42501", &format!("permission denied for schema {name}"))),
+        (_, false) => Err(refused(location, "42501", "permission denied for table tenure_lock")),
         _ => Ok((table, others)),
     }
 }

@@ -7,7 +7,7 @@ use super::connection::gate::Priority;
 use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment, spawn};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
 
 const EVERY: Duration = Duration::from_secs(10);
 
@@ -72,19 +72,11 @@ pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
 }
 
 async fn check(Inner { database, upkeep, .. }: &Inner) {
-    let has_rule = match schema::find(database, database.schema.as_slice()).await {
-        Ok((table, others)) if others.iter().any(|other| other.schema == upkeep.schema) => {
-            let (location, ours, new) = (database.location(), &upkeep.schema, table.schema);
-            let what = format!("a new table for locks in the schema {new:?} hides the one in {ours:?}");
-            Err(Error::new(
-                ErrorKind::Mismatch,
-                format!("{location}: {what}. Drop it with its functions, or restart all clients"),
-            ))
-        }
-        Err(error) if error.kind() != ErrorKind::Mismatch => return,
-        found => found.map(|(table, _)| table.has_rule()),
-    };
-    upkeep.state().has_rule = has_rule;
+    let Ok(rows) = database.query(Priority::OTHER, schema::TABLES, &[]).await else { return };
+    match schema::find_again(database.location(), &rows, database.schema.as_slice(), &upkeep.schema) {
+        Err(error) if error.kind() != ErrorKind::Mismatch => {}
+        found => upkeep.state().has_rule = found.map(|table| table.has_rule()),
+    }
 }
 
 async fn clean(Inner { database, upkeep, .. }: &Inner) {

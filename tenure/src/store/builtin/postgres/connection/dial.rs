@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join, poll_fn};
@@ -18,11 +18,12 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::standby::is_cancelled_wait;
 use super::task::Driver;
-use super::user_connection::typed;
+use super::user_connection::{first_column, typed};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system::{self, libpq};
 use crate::store::builtin::postgres::errors::explain;
+use crate::store::builtin::postgres::schema;
 use crate::store::builtin::postgres::url::{self, Host, Options, SILENCE, Target, parameters};
 use crate::store::shared::net::dial;
 use crate::store::shared::net::tls::{Tls, Verify};
@@ -96,12 +97,26 @@ pub(crate) struct Connector {
     pub(crate) options: Options,
     /// The host that is tried first: the last one that suited.
     first: AtomicUsize,
+    /// The schema of the store's table, if statements find it by the search path.
+    schema: OnceLock<String>,
 }
 
 impl Connector {
     pub(crate) fn new(options: Options) -> Self {
         let first = if options.starts_at_random { Env::system().bits() as usize % options.hosts.len() } else { 0 };
-        Self { options, first: first.into() }
+        Self { options, first: first.into(), schema: OnceLock::new() }
+    }
+
+    /// From now on, refuses a connection whose search path leads to another table for locks. It would grant the same locks.
+    pub(crate) fn expect_table_in(&self, schema: &str) {
+        self.schema.get_or_init(|| schema.to_owned());
+    }
+
+    async fn check_table(&self, session: &Session, location: &str) -> Result<()> {
+        let Some(ours) = self.schema.get() else { return Ok(()) };
+        let rows = session.client.query_typed(schema::TABLES, &[]).await.map_err(|error| explain(location, error))?;
+        let rows = first_column(Ok(rows)).map_err(|error| error.explain(location))?;
+        schema::find_again(location, &rows, &[], ours).map(drop)
     }
 
     /// The time limit for a host: `connect_timeout` to reach it, and the same to log in.
@@ -150,7 +165,7 @@ impl Connector {
                 async move {
                     let session = self.log_in(host, address, location).await?;
                     if session.is(target).await.map_err(|error| explain(location, error))? {
-                        return Ok(session);
+                        return self.check_table(&session, location).await.map(|()| session);
                     }
                     has_other_kind.store(true, Relaxed);
                     Err(unavailable(
@@ -193,7 +208,10 @@ impl Connector {
                 Err(failure) => failure,
             };
             let of_tls = self.options.tls.explain(location, &failure);
-            let is_refused = failure.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
+            let is_refused = failure.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+                || failure
+                    .as_db_error()
+                    .is_some_and(|answer| matches!(answer.message(), "SSL required" | "login rejected"));
             let is_final = !(is_refused || of_tls.is_some() || failure.to_string().contains("TLS handshake"));
             let error = of_tls.unwrap_or_else(|| self.explain_login(location, failure, *mode, &advice));
             if is_final {
@@ -248,7 +266,7 @@ impl Connector {
     }
 
     fn explain_login(&self, location: &str, failure: Failure, mode: SslMode, password_advice: &str) -> Error {
-        use ErrorKind::{Denied, Invalid, Missing, Unsupported};
+        use ErrorKind::{Denied, Invalid, Missing, Unavailable, Unsupported};
         // The crate and PgBouncer tell their reasons apart only by text.
         let (code, text) = match failure.as_db_error() {
             Some(answer) => (answer.code().code(), answer.message().to_owned()),
@@ -280,7 +298,26 @@ impl Connector {
                 (Denied, "does not let this role log in", "Use another one, or run ALTER ROLE … LOGIN")
             }
             "28000" if has("PAM") || has("LDAP") => (Denied, "refuses this user and password", password_advice),
-            "08P01" if has("authentication failed") => (Denied, "refuses this user and password", password_advice),
+            "55000" => (
+                Unavailable,
+                "accepts no connections to this database now",
+                "Wait, or see ALLOW_CONNECTIONS of ALTER DATABASE",
+            ),
+            // PgBouncer, and Supavisor.
+            "08P01" | "XX000" if has("_client_conn") || text.to_lowercase().contains("max client") => {
+                (Unavailable, "is a pooler that accepts no further connection", "Lower pool_size, or raise its limit")
+            }
+            // The rest of this text is the server's answer to the pooler, and not about our login.
+            "08P01" if has("server_login_retry") => {
+                (Unavailable, "is a pooler that cannot log in to its server", "See its log")
+            }
+            "08P01" if has("authentication failed") || has("no such user") || has("empty password") => {
+                (Denied, "refuses this user and password", password_advice)
+            }
+            "08P01" if has("login rejected") || has("no authentication method") => {
+                (Denied, "does not accept this user from here", "See sslmode, and the pooler's auth_hba_file")
+            }
+            "08P01" if has("SSL required") => (Denied, "accepts no connection without TLS", "Set sslmode=require"),
             "08P01" if has("no such database") => {
                 (Missing, "has no such database", "Correct the URL, or the pooler's settings")
             }
