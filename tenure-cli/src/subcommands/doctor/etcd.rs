@@ -25,6 +25,11 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         findings.warning("member", failure.to_string(), why, &["repair the member, or remove it from the URL"]);
     }
     match health.alarm {
+        None if !health.sees_alarms => {
+            let why = "In etcd 3.5.28 and 3.6.9, only root may. Locks do not need it.";
+            let fix = ["etcdctl --user root alarm list    or update etcd"];
+            findings.note("skipped", "this user may not list the alarms", why, &fix);
+        }
         None => findings.ok("alarm", "there is none"),
         Some(alarm) => {
             let why = "No lock can be taken until the alarm ends.";

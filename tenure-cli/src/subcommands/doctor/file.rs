@@ -12,6 +12,7 @@ use super::finding::Findings;
 
 /// The least free space, in bytes. The write-ahead log grows to 8 MiB.
 const MIN_SPACE: u64 = 64 << 20;
+pub(super) const FIRST_RUN: &str = "The first `tenure run` creates it.";
 const USE_LOCAL_DISK: &str = "use a path on a local disk; for several machines redis:// or redlock://";
 /// Network file systems, by their `statfs` magic.
 #[cfg(target_os = "linux")]
@@ -47,7 +48,7 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     if path.exists() {
         check_file(path, findings);
     } else {
-        findings.note("file", "it does not exist yet", "The first `tenure run` creates it.", &[]);
+        findings.note("file", "it does not exist yet, so no lock was tried", FIRST_RUN, &[]);
     }
 }
 

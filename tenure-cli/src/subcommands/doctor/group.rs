@@ -1,13 +1,14 @@
 //! Checks a quorum or a ring as a whole: its size, its members, and whether it can grant locks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::ErrorKind;
 use tenure::internals::{Node, RedisValue, Server, Session};
-use tenure::store::{Members, NodeStatus, Quorum};
+use tenure::store::{Members, NodeStatus, Quorum, Store};
 
 use super::Seen;
-use super::finding::{Findings, Level};
+use super::finding::{Finding, Findings, Level};
 use crate::shared::duration;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
@@ -68,6 +69,18 @@ pub(super) async fn check_single(session: &Session, server: &Server, findings: &
         let fix = ["name all nodes: redlock://HOST,HOST,HOST; or give these locks their own prefix: ?prefix=NAME"];
         findings.warning("quorum", "this server is a node of a quorum", why, &fix);
     }
+}
+
+/// Whether the stored members are not those of the URL.
+pub(super) fn has_other_members(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| finding.check == "members" && finding.level == Level::Note)
+}
+
+/// Opens a quorum or a ring, and reads its members. Until then it only knows the nodes of the URL.
+pub(super) async fn open(url: &str) -> tenure::Result<Arc<dyn Store>> {
+    let group = Quorum::connect(url).await?;
+    group.members().await?;
+    Ok(Arc::new(group))
 }
 
 fn check_size(nodes: usize, votes: usize, findings: &mut Findings) {

@@ -6,8 +6,9 @@
 //! | `file.rs` | a SQLite file |
 //! | `postgres.rs`, `etcd.rs` | a Postgres database, an etcd cluster |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
+//! | `trial.rs` | whether a lock can be taken, on any store |
 //!
-//! It takes no lock and changes nothing.
+//! It takes no lock but its own, and changes no setting.
 
 mod clocks;
 mod cluster;
@@ -22,14 +23,18 @@ mod names;
 mod postgres;
 mod sentinel;
 mod server;
+mod trial;
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use tenure::Error;
 use tenure::internals::{Layout, Node, Server, Session};
+use tenure::store::Store;
 
-use self::finding::{Findings, Level};
+use self::finding::{Finding, Findings, Level};
 use self::server::{Facts, Role};
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
 use crate::shared::help::help;
@@ -81,6 +86,7 @@ impl<'a> Doctor<'a> {
     /// Checks the whole store, or a `node` of a quorum or ring.
     fn layout<'b>(&'b mut self, layout: &'b Layout, node: Option<&'b Node>, role: Role) -> BoxFuture<'b, ()> {
         async move {
+            let (url, first) = (node.map_or(self.store.url(), Node::url), self.findings.all.len());
             match layout {
                 Layout::Server(server) => {
                     if let Some(session) = self.server(server, role).await {
@@ -94,11 +100,11 @@ impl<'a> Doctor<'a> {
                 Layout::Quorum { nodes, longest_ttl } => {
                     let servers = self.nodes(nodes, Role::QuorumNode(*longest_ttl)).await;
                     let findings = self.findings.at("the quorum");
-                    group::check_quorum(self.store.url(), nodes, *longest_ttl, &servers, findings).await;
+                    group::check_quorum(url, nodes, *longest_ttl, &servers, findings).await;
                 }
                 Layout::Ring(nodes) => {
                     let servers = self.nodes(nodes, Role::Single).await;
-                    group::check_ring(self.store.url(), nodes, &servers, self.findings.at("the ring")).await;
+                    group::check_ring(url, nodes, &servers, self.findings.at("the ring")).await;
                 }
                 Layout::Sentinels { sentinels, master, data } => {
                     let findings = self.findings.at(&format!("the Sentinels of {master}"));
@@ -111,12 +117,10 @@ impl<'a> Doctor<'a> {
                 Layout::Cluster(seeds) => self.cluster(seeds).await,
                 Layout::Postgres(location) => {
                     let findings = self.findings.at(location);
-                    self.is_up = postgres::check(self.store, findings).await;
+                    self.is_up |= postgres::check(url, findings).await;
                 }
                 #[cfg(feature = "etcd")]
-                Layout::Etcd if node.is_none() => {
-                    self.is_up = etcd::check(self.store.url(), self.findings.at("etcd")).await
-                }
+                Layout::Etcd if node.is_none() => self.is_up = etcd::check(url, self.findings.at("etcd")).await,
                 #[cfg(feature = "etcd")]
                 Layout::Etcd => {
                     let why = "etcd is a quorum itself.";
@@ -133,15 +137,55 @@ impl<'a> Doctor<'a> {
                     self.findings.at("the store").error("open", "it was not checked", why, &["try `tenure ls`"]);
                 }
             }
+            // After an error the trial would only repeat it. With the wrong option `names`, it would leave the trace that is reported.
+            let is_obstacle = |finding: &Finding| finding.level == Level::Error || finding.check == "names";
+            if !self.findings.all[first..].iter().any(is_obstacle) {
+                self.try_lock(layout, node, first).await;
+            }
         }
         .boxed()
     }
 
-    /// Opens the store as a client does.
-    async fn open(&self, node: Option<&Node>) -> Result<(), Error> {
+    /// Takes a lock in the whole store, or in a `node`. The findings from `first` on are about it.
+    async fn try_lock(&mut self, layout: &Layout, node: Option<&Node>, first: usize) {
+        let ttl = match layout {
+            // The file's own note says that no lock was tried.
+            Layout::File(path) if !path.exists() => return,
+            // Each node of the URL had its trial. A lock of the whole would store this URL's members in a new quorum.
+            Layout::Quorum { .. } | Layout::Ring(_) if !group::has_other_members(&self.findings.all[first..]) => return,
+            Layout::Quorum { longest_ttl, .. } => trial::LIMIT.min(*longest_ttl),
+            Layout::Ring(_) => Duration::from_secs(1),
+            _ => trial::LIMIT,
+        };
+        // Elsewhere the checks of the rights have passed, so a refusal is an error.
+        let may_be_denied = match layout {
+            Layout::Server(server) | Layout::Sentinels { data: server, .. } => server.has_plain_names(),
+            Layout::Cluster(seeds) => seeds[0].has_plain_names(),
+            #[cfg(feature = "etcd")]
+            Layout::Etcd => true,
+            _ => false,
+        };
+        if let Layout::Cluster(_) = layout {
+            self.findings.at("the cluster");
+        }
+        let store = match layout {
+            Layout::Quorum { .. } | Layout::Ring(_) => {
+                group::open(node.map_or(self.store.url(), Node::url)).await.map(Some)
+            }
+            _ => self.open(node).await,
+        };
+        match store {
+            Ok(Some(store)) => trial::check(&*store, ttl, may_be_denied, &mut self.findings).await,
+            Ok(None) => self.findings.note("lock", "none was tried, because the file is empty", file::FIRST_RUN, &[]),
+            Err(error) => trial::failed(&error, &mut self.findings),
+        }
+    }
+
+    /// Opens the store as a client does. `None` if it is a file that no client has set up.
+    async fn open(&self, node: Option<&Node>) -> Result<Option<Arc<dyn Store>>, Error> {
         match node {
-            Some(node) => node.open().await.map(drop),
-            None => self.store.open_existing().await.map(drop),
+            Some(node) => node.open().await.map(Some),
+            None => Ok(self.store.open_existing().await?.map(|client| client.store().clone())),
         }
     }
 
@@ -175,7 +219,7 @@ impl<'a> Doctor<'a> {
         file::check(path, self.store.is_default(), self.findings.at(&path.display().to_string()));
         if path.exists() {
             match self.open(node).await {
-                Ok(()) => self.findings.ok("open", "it contains locks and can be read"),
+                Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
                 Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
             }
         }

@@ -6,14 +6,13 @@ use tenure::store::PostgresClient;
 use super::finding::Findings;
 use super::server::CANNOT_OPEN;
 use crate::shared::exit::Failure;
-use crate::shared::store::Choice;
 
 /// The oldest version that works.
 const OLDEST: u32 = 120_000;
 
 /// Returns whether the server answers.
-pub(super) async fn check(store: &Choice, findings: &mut Findings) -> bool {
-    let client = match tenure::open(store.url()).await {
+pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
+    let client = match tenure::open(url).await {
         Ok(client) => client,
         Err(error) => {
             let is_up = !error.is_transient();
@@ -22,7 +21,7 @@ pub(super) async fn check(store: &Choice, findings: &mut Findings) -> bool {
             return is_up;
         }
     };
-    let Ok(mut server) = PostgresServer::new(store.url()) else { return true };
+    let Ok(mut server) = PostgresServer::new(url) else { return true };
     tables(&server, findings).await;
     primaries(&server, findings).await;
     standbys(&mut server, findings).await;

@@ -112,8 +112,7 @@ pub(super) fn skipped(
 
 pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
     // Other errors have their own way out.
-    let fix = error
-        .is_transient()
+    let fix = (error.is_transient() && !error.to_string().contains("has too many clients. "))
         .then_some("start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine");
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
     findings.error("connection", error.to_string(), why, fix.as_slice());

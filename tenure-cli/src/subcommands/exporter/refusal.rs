@@ -85,6 +85,8 @@ async fn redis(server: &Server) -> Option<String> {
         "is out of memory. Raise its maxmemory, or delete keys"
     } else if field("min_slaves_good_slaves") == Some("0") {
         "has fewer replicas than min-replicas-to-write. Start them"
+    } else if matches!(session.ask(&["PING"]).await, Ok(RedisValue::Refused(why)) if why.starts_with("MISCONF")) {
+        "cannot write to its disk. See its log"
     } else {
         return None;
     };

@@ -36,3 +36,24 @@ fn the_doctor_finds_a_full_etcd() {
     let (code, findings) = doctor(format!("etcd://reader:reader@127.0.0.1:{}", etcd.port()));
     assert!(code == 78 && findings.contains("NOSPACE") && findings.contains("alarm disarm"), "{code} {findings}");
 }
+
+#[test]
+fn the_doctor_tries_a_lock_if_only_root_may_list_the_alarms() {
+    let etcd = testkit::Etcd::start_small();
+    etcd.add_users();
+    let url = |user: &str| format!("etcd://{user}:{user}@127.0.0.1:{}", etcd.port_with_lists_for_root());
+    let said = super::doctor(&url("app"));
+    said.is_good_but_for(&["skipped"]);
+    said.has("note", "skipped", "alarms");
+    said.is_fine("lock");
+    let said = super::doctor(&url("reader"));
+    said.is_good_but_for(&["skipped", "lock"]);
+    said.has("note", "lock", "cannot try");
+
+    etcd.etcdctl(&["--user=root:root", "auth", "disable"]);
+    etcd.fill();
+    etcd.etcdctl(&["auth", "enable"]);
+    let said = super::doctor(&url("app"));
+    said.has("error", "lock", "alarm disarm");
+    assert_eq!(said.code, 78);
+}

@@ -7,6 +7,7 @@ mod files;
 mod groups;
 mod keys;
 mod servers;
+mod writes;
 
 use crate::support::{code, tenure, text};
 use serde_json::Value;

@@ -312,6 +312,9 @@ fn a_redis_that_answers_but_cannot_grant_is_down() {
         becomes(&exporter, 0.0, setting);
         redis.command(&["CONFIG", "SET", setting, "0"]);
     }
+    becomes(&exporter, 1.0, "it is back");
+    redis.break_disk();
+    becomes(&exporter, 0.0, "it cannot write to its disk");
 }
 
 #[test]

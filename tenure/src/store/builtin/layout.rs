@@ -102,6 +102,11 @@ impl Node {
         &self.name
     }
 
+    /// Its URL, with the password.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
     /// What it is made of.
     pub fn layout(&self) -> &Layout {
         &self.layout

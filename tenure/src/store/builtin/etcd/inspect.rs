@@ -5,7 +5,7 @@ use std::time::Duration;
 use etcd_client::{AlarmAction, AlarmType};
 
 use super::connection::dial;
-use super::errors::{MAKE_ROOM, explain};
+use super::errors::{MAKE_ROOM, explain, says};
 use super::url;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -18,6 +18,8 @@ pub struct EtcdHealth {
     pub failures: Vec<Error>,
     /// Why the cluster grants no locks, if it has raised an alarm.
     pub alarm: Option<Error>,
+    /// Whether this user may list the alarms. In etcd 3.5.28 and 3.6.9, only root may.
+    pub sees_alarms: bool,
 }
 
 impl EtcdHealth {
@@ -38,12 +40,19 @@ impl EtcdHealth {
         let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None);
         let alarms = Env::system().timeout(config.connect_timeout, alarms).await;
         let alarms = alarms.ok_or_else(|| dial::silent(&name, config.connect_timeout))?;
+        if alarms.as_ref().is_err_and(|error| says(error, "permission denied")) {
+            return Ok(Self { failures, alarm: None, sees_alarms: false });
+        }
         let alarms = alarms.map_err(|error| explain(&name, &config.prefix, error, ErrorKind::Unavailable))?;
         let alarm = alarms.alarms().iter().find_map(|alarm| match alarm.alarm() {
             AlarmType::None => None,
             AlarmType::Nospace => Some(format!("{name} has the alarm NOSPACE. {MAKE_ROOM}")),
             AlarmType::Corrupt => Some(format!("{name} has the alarm CORRUPT. Replace the member that it names")),
         });
-        Ok(Self { failures, alarm: alarm.map(|message| Error::new(ErrorKind::Unavailable, message)) })
+        Ok(Self {
+            failures,
+            alarm: alarm.map(|message| Error::new(ErrorKind::Unavailable, message)),
+            sees_alarms: true,
+        })
     }
 }
