@@ -129,6 +129,18 @@ const TWO_PRIMARIES: &Exception = &Exception {
     effect: Effect::NotKept,
     text: "A client of Postgres uses any host of its URL that accepts writes, so two primaries each grant the lock. `tenure doctor` reports such a URL.",
 };
+const NO_CONNECTION_LIMIT: &Exception = &Exception {
+    stores: &[Memory, Sqlite, Etcd],
+    during: None,
+    effect: Effect::NotKept,
+    text: "This is not tested on memory, SQLite and etcd, which have no setting that limits connections.",
+};
+const NO_CLUSTER: &Exception = &Exception {
+    stores: &[Memory, Sqlite, Postgres, Redis, Sentinel, RedisQuorum, PostgresQuorum, Ring],
+    during: None,
+    effect: Effect::NotKept,
+    text: "This is only tested on etcd and Cluster, whose servers know which cluster they belong to.",
+};
 const NO_MEMBERS: &Exception = &Exception {
     stores: &[Memory, Sqlite, Postgres, Redis, Sentinel],
     during: None,
@@ -336,6 +348,10 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A user who may only read lists locks and jobs.", except NO_SERVER, except RING_LISTS_ALL;
             [Once] servers::a_url_of_two_separate_deployments_gives_no_second_holder:
                 "A URL that names two separate deployments is refused, or its clients exclude each other.", except ONE_ADDRESS, except TWO_PRIMARIES;
+            [Once] servers::a_member_that_comes_back_as_a_separate_server_grants_nothing:
+                "A member that comes back as a separate, empty server grants nothing to a client that was connected before.", except NO_CLUSTER;
+            [Once] servers::a_server_at_its_limit_of_connections_is_named_and_waited_for:
+                "A server at its limit of connections is an outage: the error names the cause, and a wait goes on.", except NO_CONNECTION_LIMIT;
             [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
                 "No grant or renewal is acknowledged before a synchronous standby, the `replicas` of the URL or a majority of etcd has it.", except NO_SERVER;
             [Once] servers::a_fence_rises_after_a_break_although_the_clock_of_the_client_is_behind:

@@ -3,11 +3,14 @@
 use std::pin::pin;
 use std::time::SystemTime;
 
+use tenure::store::Lazy;
 use tenure::{Client, ErrorKind, Result};
 
 use crate::copies::Copies;
-use crate::deployment::{Deployment, LOCK_AHEAD};
-use crate::world::{LONG, World, client_at, is_free, ms, patiently};
+use crate::deployment::{Deployment, LOCK_AHEAD, LONGEST_TTL, Servers};
+use crate::incident::Incident;
+use crate::users::User;
+use crate::world::{LONG, World, client_at, ended, is_free, ms, patiently};
 
 pub(crate) async fn a_url_of_two_separate_deployments_gives_no_second_holder(world: &World) -> Result<()> {
     let ([one, other], name) = (Deployment::start_twins(world.deployment.kind), world.name());
@@ -32,6 +35,54 @@ pub(crate) async fn a_url_of_two_separate_deployments_gives_no_second_holder(wor
     }
     assert!(guards.len() <= 1, "two holders: {guards:?}");
     Ok(())
+}
+
+pub(crate) async fn a_member_that_comes_back_as_a_separate_server_grants_nothing(world: &World) -> Result<()> {
+    // For this incident, etcd has three members.
+    let world = World::apart(Deployment::start(world.deployment.kind, Some(Incident::MinorityDown), LONGEST_TTL));
+    let (ours, theirs, name) = world.pair().await;
+    let _guard = ours.lock(&*name).await?;
+    match &mut *world.deployment.servers() {
+        Servers::Etcd(members) => {
+            members[0].restart_alone();
+            members[1..].iter().for_each(testkit::Etcd::pause);
+        }
+        Servers::Cluster(cluster) => {
+            let master = cluster.master_of(cluster.slot(&name));
+            cluster.nodes[master].restart_empty(&[]);
+        }
+        _ => unreachable!("the catalog has an exception"),
+    }
+    for _ in 0..4 {
+        let second = theirs.lock(&*name).op_timeout(ms(1_500)).try_lock().await;
+        assert!(second.as_ref().is_err_and(tenure::Error::is_transient), "{second:?}");
+    }
+    Ok(())
+}
+
+pub(crate) async fn a_server_at_its_limit_of_connections_is_named_and_waited_for(world: &World) -> Result<()> {
+    let (world, url, _) = User::App.join(&World::apart(Deployment::start(world.deployment.kind, None, LONGEST_TTL)));
+    let limit_postgres = |limit: i32| {
+        if let Servers::Postgres(servers) = &*world.deployment.servers() {
+            servers.iter().for_each(|server| _ = server.psql(&format!("ALTER ROLE app CONNECTION LIMIT {limit}")));
+        }
+    };
+    let fill = |nodes: &[testkit::Redis]| nodes.iter().map(testkit::Redis::refuse_clients).collect();
+    limit_postgres(0);
+    let (full, cause) = match &*world.deployment.servers() {
+        Servers::Redis(nodes) => (fill(nodes), "maxclients"),
+        Servers::Sentinel(group) => (fill(&group.nodes), "maxclients"),
+        Servers::Cluster(cluster) => (fill(&cluster.nodes), "maxclients"),
+        _ => (Vec::new(), "too many connections"),
+    };
+    let waiter = tokio::spawn(Client::new(Lazy::new(&url)?).lock(world.name()).into_future());
+    for _ in 0..20 {
+        let error = tenure::store::open(&url).await.expect_err("it is full");
+        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains(cause), "{error:?}");
+    }
+    drop(full);
+    limit_postgres(-1);
+    ended("the waiter gets the lock", waiter).await?.release().await
 }
 
 pub(crate) async fn nothing_is_acknowledged_that_the_required_copies_lack(world: &World) -> Result<()> {
