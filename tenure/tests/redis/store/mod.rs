@@ -12,6 +12,7 @@ mod notes;
 mod notifications;
 mod refusals;
 mod replicas;
+mod strays;
 mod thread;
 mod user_connection;
 

@@ -103,6 +103,9 @@ impl PostgresBuilder {
         let mut database = Database::new(connections);
         let (table, others) = schema::find(&database, &self.schemas).await?;
         database.schema = (!table.is_default(&others)).then(|| table.schema.as_str().into());
+        if let (None, Connections::Own(pool)) = (&database.schema, &database.connections) {
+            pool.connector.expect_table_in(&table.schema);
+        }
         if table.may_lock && !table.is_current {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {

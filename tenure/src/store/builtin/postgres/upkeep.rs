@@ -7,7 +7,7 @@ use super::connection::pool::Class;
 use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
 
 const EVERY: Duration = Duration::from_secs(10);
 
@@ -72,19 +72,12 @@ pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
 }
 
 async fn check(Inner { database, upkeep, .. }: &Inner) {
-    let has_rule = match schema::find(database, &Vec::from_iter(database.schema.as_deref().map(str::to_owned))).await {
-        Ok((table, others)) if others.iter().any(|other| other.schema == upkeep.schema) => {
-            let (location, ours, new) = (database.location(), &upkeep.schema, table.schema);
-            let what = format!("a new table for locks in the schema {new:?} hides the one in {ours:?}");
-            Err(Error::new(
-                ErrorKind::Mismatch,
-                format!("{location}: {what}. Drop it with its functions, or restart all clients"),
-            ))
-        }
-        Err(error) if error.kind() != ErrorKind::Mismatch => return,
-        found => found.map(|(table, _)| table.has_rule()),
-    };
-    upkeep.state().has_rule = has_rule;
+    let Ok(rows) = database.query(Class::QUICK, schema::TABLES, &[]).await else { return };
+    let named = Vec::from_iter(database.schema.as_deref().map(str::to_owned));
+    match schema::find_again(database.location(), &rows, &named, &upkeep.schema) {
+        Err(error) if error.kind() != ErrorKind::Mismatch => {}
+        found => upkeep.state().has_rule = found.map(|table| table.has_rule()),
+    }
 }
 
 async fn clean(Inner { database, upkeep, .. }: &Inner) {
