@@ -144,9 +144,10 @@ impl Admitted {
             // Half of the permits go, which is that of every second answer if each has one.
             let half = if error.is_none() { (permits + window.answers.load(Relaxed) % 2) / 2 } else { permits };
             self.retired = window.resize(self.lane, |size| size.saturating_sub(half));
-        } else if error.is_none() && queued < limit / 8 && window.room.available_permits() < permits {
-            // Even a store that serves one operation after the other would answer so many more in time.
-            let more = (micros(limit / 8) / took.max(1)).clamp(1, 3) as usize;
+        } else if error.is_none() && queued < limit / 16 && window.room.available_permits() < permits {
+            // The margin is wide, because the releases of these requests are still to come. Even a store that serves one
+            // operation after the other would answer so many more in time.
+            let more = (micros(limit / 16) / took.max(1)).clamp(1, 3) as usize;
             window.room.add_permits(window.resize(self.lane, |size| size + more * permits));
         }
     }

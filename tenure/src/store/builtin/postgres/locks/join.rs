@@ -26,6 +26,8 @@ use crate::store::builtin::postgres::connection::pool::{Class, SUSPECT};
 
 /// The most operations in a statement. Their rows stay locked until it ends.
 const MOST: usize = 128;
+/// The same for the line of one lock, whose operations run the whole rule and keep a connection for themselves.
+const MOST_OF_ONE_LOCK: usize = 32;
 /// The next statement of a line needs this share of the operations that are under way.
 const SHARE: usize = 8;
 /// So many operations on one lock get a line of their own. They would delay the other locks in their statement.
@@ -194,7 +196,8 @@ impl Sending {
         let mut lines = self.store.lines.lock();
         let Some(line) = lines.get_mut(&self.name) else { return Vec::new() };
         let wanted = std::iter::from_fn(|| line.waiting.pop_front()).filter(|waiting| !waiting.reply_to.is_closed());
-        let mut taken: Vec<_> = wanted.take(MOST).collect();
+        let most = if let Name::Lock(_) = self.name { MOST_OF_ONE_LOCK } else { MOST };
+        let mut taken: Vec<_> = wanted.take(most).collect();
         if let Some(statement) = line.under_way.iter_mut().find(|statement| statement.number == self.number) {
             statement.operations = taken.len().max(1);
         }
