@@ -138,7 +138,8 @@ impl StoreRequest {
                 return self.answer(queue_ttl, reply);
             }
             let (store, request) = (self.holds.store.clone(), self.request.clone());
-            let admitted = store.admit(Lane::Requests, request.key(), 1, request.terms.op_timeout).await;
+            let lane = if self.is_queued() { Lane::Waiters } else { Lane::Requests };
+            let admitted = store.admit(lane, request.key(), 1, request.terms.op_timeout).await;
             self.sent = admitted.at;
             let mut queue_ttl = Duration::ZERO;
             if if_busy == IfBusy::Queue {

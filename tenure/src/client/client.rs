@@ -301,6 +301,10 @@ impl Client {
     /// ```
     pub fn health(&self) -> Vec<NodeHealth> {
         let store = &self.client.store;
+        // A thread of the parent may have had a mutex locked at the fork.
+        if store.process.is_inherited() {
+            return Vec::new();
+        }
         let (holds, soonest) = self.client.holds.census();
         let now = store.env.now();
         let soonest = soonest.map(|deadline| deadline - now);

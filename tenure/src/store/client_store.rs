@@ -60,14 +60,14 @@ impl ClientStore {
     }
 
     /// Waits until the node of that key has room for an operation, or for several. Their time limit begins afterwards.
-    pub(crate) fn admit(
-        &self,
+    pub(crate) fn admit<'a>(
+        &'a self,
         lane: Lane,
-        key: &Key,
+        key: &'a Key,
         wanted: usize,
         limit: Duration,
-    ) -> impl Future<Output = Admitted> + use<'_> {
-        self.admission.admit(lane, self.inner.node_of(key), wanted, limit, &self.env)
+    ) -> impl Future<Output = Admitted> + use<'a> {
+        self.admission.admit(lane, (self.inner.node_of(key), key), wanted, limit, &self.env)
     }
 
     /// Makes room for the next operations, and returns the result of these.

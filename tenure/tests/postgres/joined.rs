@@ -116,6 +116,59 @@ async fn a_lock_in_trouble_delays_or_fails_only_itself() {
     }
 }
 
+#[tokio::test]
+async fn more_kept_rows_than_connections_delay_no_other_lock() {
+    let server = server();
+    let ((stores, _pooler), admin) = (stores(&server, 4).await, database(&server).await);
+    for (way, store) in &stores {
+        let (kept, others) = (names(&format!("kept {way}"), 12), names(way, 2));
+        on_all(store, &kept, acquire(1)).await;
+        admin.batch_execute("BEGIN; SELECT FROM tenure_lock WHERE name LIKE 'kept%' FOR UPDATE").await.unwrap();
+        let rest = async {
+            let waiting = "SELECT count(*) >= 2 FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
+            until("renewals wait for their rows", async || server.psql(waiting) == "t").await;
+            for op in [acquire(1), renew(1)] {
+                assert!(on_all(store, &others, op).await.into_iter().all(is_held), "{way}");
+            }
+            admin.batch_execute("COMMIT").await.unwrap();
+        };
+        // If the others waited for a connection, these would reach the server's `lock_timeout` first.
+        assert!(join(on_all(store, &kept, renew(1)), rest).await.0.into_iter().all(is_held), "{way}");
+    }
+}
+
+#[tokio::test]
+async fn many_tasks_on_a_kept_row_delay_no_other_lock_of_their_client() {
+    let server = server();
+    let (client, admin) = (client(&server).await, database(&server).await);
+    let _guard = client.lock("kept").await.unwrap();
+    admin.batch_execute("BEGIN; SELECT FROM tenure_lock FOR UPDATE").await.unwrap();
+    let ask = |_| client.lock("kept").local_queue(false).op_timeout(secs(3)).try_lock();
+    let free = async {
+        for name in names("free", 3) {
+            assert!(client.lock(name).try_lock().await.unwrap().is_some());
+        }
+        admin.batch_execute("COMMIT").await.unwrap();
+    };
+    // If the free locks waited for these, these would time out first.
+    let (refused, ()) = join(join_all((0..100).map(ask)), free).await;
+    assert!(refused.into_iter().all(|answer| answer.unwrap().is_none()));
+}
+
+#[tokio::test]
+async fn a_renewal_passes_the_crowd_on_its_own_lock() {
+    let server = server();
+    let store = store(&server.url()).await;
+    hold(&store, "a", 1).await;
+    let finished = std::cell::Cell::new(0);
+    let apply = async |op| {
+        done(&store, "a", op).await;
+        finished.replace(finished.get() + 1)
+    };
+    let places = join_all((2..=2_000).map(release).chain([renew(1)]).map(apply)).await;
+    assert!(places[1_999] < 1_000, "it came after {} operations of the crowd", places[1_999]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_join_the_same_locks_in_opposite_orders_get_each_lock_once() {
     for isolation in ["read committed", "serializable"] {

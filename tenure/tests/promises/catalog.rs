@@ -342,7 +342,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
                 "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_THREAD;
             [Once] program::a_log_that_nobody_reads_costs_no_hold:
-                "A log that blocks because nobody reads it costs no hold.", except NO_THREAD;
+                "Unless its level is `DEBUG` or `TRACE`, a log that blocks because nobody reads it costs no hold.", except NO_THREAD;
             [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
                 "After `fork`, a new client works in the child. An inherited client fails at once, and leaves the parent's locks alone.";
             [Once] program::clients_share_their_threads_which_let_the_process_end:

@@ -98,7 +98,7 @@ fn use_inherited(client: Client, guard: Guard, name: &str) {
         let error = result.expect_err("it is the parent's");
         assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("before a fork"), "{error}");
     };
-    assert!(!guard.is_held());
+    assert!(!guard.is_held() && client.health().is_empty());
     fails(block_on(guard.refresh()));
     fails(block_on(guard.protect(async {})));
     fails(block_on(client.lock(name)).map(drop));

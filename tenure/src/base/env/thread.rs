@@ -1,13 +1,14 @@
 //! tenure's own thread. It has the renewals and the connections of all clients of a process.
 //!
-//! The program may block its runtimes, let them rest, or end them, and this thread goes on. For the same reason, code
-//! of the program must not run here: [`call_program`] and [`log`] move it to other threads.
+//! The program may block its runtimes, let them rest, or end them, and this thread goes on. Nothing here may block, so
+//! [`call_program`] and [`log`] move the program's callbacks and its log to other threads.
 //!
 //! The thread starts with the first connection. It sleeps while nothing is due, and does not keep the process from
 //! ending.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -165,7 +166,9 @@ pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
     }
     let start = || {
         let (queue, lines) = sync_channel::<Line>(LINES);
-        spawn_thread("tenure-log", || lines.into_iter().for_each(|write| write())).ok().map(|()| queue)
+        // A subscriber that panics for one line still gets the next ones.
+        let write_all = || lines.into_iter().for_each(|write| _ = catch_unwind(AssertUnwindSafe(write)));
+        spawn_thread("tenure-log", write_all).ok().map(|()| queue)
     };
     let span = Span::current();
     match LOG.get().get_or_init(start) {

@@ -150,7 +150,8 @@ impl Schedule {
     /// Operations at a node are no longer under way, or have been for too long to count. `ended`: when they ended.
     pub(super) fn make_room(&mut self, node: usize, kind: Kind, operations: usize, ended: Option<Moment>) {
         let Some(node) = self.nodes.get_mut(&node) else { return };
-        node.under_way[kind as usize] -= operations;
+        // A task that was replaced ends its operations after `resume` has forgotten them.
+        node.under_way[kind as usize] = node.under_way[kind as usize].saturating_sub(operations);
         node.heard_at = ended.unwrap_or(node.heard_at);
     }
 
@@ -187,8 +188,9 @@ impl Schedule {
         self.by_request.get(&id.without_attempt()).cloned()
     }
 
-    /// Makes every renewal due that was under way: the runtime that would have seen the replies has ended.
+    /// Makes every renewal due that was under way: the task that would have seen the replies has ended.
     pub(crate) fn resume(&mut self, now: Moment) {
+        self.nodes.values_mut().for_each(|node| node.under_way = [0; 2]);
         let holds: Vec<_> = self.holds.values().cloned().collect();
         holds.iter().for_each(|hold| _ = self.handle(hold, Event::Interrupted, now));
     }

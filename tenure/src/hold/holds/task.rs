@@ -10,13 +10,14 @@
 //! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards
 //! are gone and everything is released. It runs on tenure's own thread, unless the store needs the caller's runtime.
 
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tracing::Instrument;
 
 use super::schedule::{Kind, Work};
@@ -25,8 +26,20 @@ use crate::base::env::NEVER;
 use crate::hold::state::Event;
 use crate::telemetry::span;
 
+/// The pause after a panic, which may come again at once.
+const AFTER_PANIC: Duration = Duration::from_millis(100);
+
+/// A store, a tracing subscriber or a metrics recorder of the program may panic here. The holds are renewed anyway.
 pub(super) async fn run(holds: Arc<Holds>) {
-    let (holds, store) = (&holds, &holds.store);
+    let env = &holds.store.env;
+    while AssertUnwindSafe(send_what_is_due(&holds)).catch_unwind().await.is_err() {
+        env.sleep(AFTER_PANIC).await;
+        holds.schedule().resume(env.now());
+    }
+}
+
+async fn send_what_is_due(holds: &Arc<Holds>) {
+    let store = &holds.store;
     let mut under_way: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
     loop {
         let over = holds.schedule().take_due(store.env.now(), |key| store.inner.node_of(key));

@@ -153,6 +153,22 @@ async fn a_flood_of_requests_does_not_delay_a_holder() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_store_that_has_moved_far_away_still_serves_many_tasks_at_once() {
+    let (client, store) = client();
+    client.lock("near").await.unwrap().release().await.unwrap();
+    store.delay(ms(600));
+    let burst = async || {
+        let begun = Instant::now();
+        let lock = async |n: u32| client.lock(n.to_string()).await.unwrap().release().await.unwrap();
+        join_all((0..400).map(lock)).await;
+        begun.elapsed()
+    };
+    burst().await;
+    let took = burst().await;
+    assert!(took <= 5 * ms(600), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn requests_that_nobody_polls_do_not_block_other_locks() {
     let (client, store) = client();
     store.delay(ms(1));
@@ -161,6 +177,20 @@ async fn requests_that_nobody_polls_do_not_block_other_locks() {
         assert!(futures_util::poll!(wait).is_pending());
     }
     assert!(client.lock("a").timeout(ms(300)).await.is_ok());
+    assert!(client.lock("b").timeout(ms(5)).await.is_ok(), "only the first one waits for them");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_keeps_its_place_while_its_client_is_flooded() {
+    let (ours, theirs, store) = two_clients();
+    let guard = theirs.lock("a").await.unwrap();
+    let waiter = tokio::spawn(ours.lock("a").into_future());
+    sleep(ms(100)).await;
+    store.delay(ms(300));
+    let _flood: Vec<_> = (0..20_000).map(|n| tokio::spawn(ours.lock(n.to_string()).into_future())).collect();
+    sleep(ms(100)).await;
+    guard.release().await.unwrap();
+    assert!(tokio::time::timeout(ms(1_000), waiter).await.expect("it confirms its grant at once").unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]

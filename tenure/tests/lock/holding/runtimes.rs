@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use crate::common::{Chaos, Fault, client, crowd, ms, run_ready};
 use tenure::internals::Env;
-use tenure::{Client, Guard, Loss, block_on};
+use tenure::record::{Op, Reply, RequestId};
+use tenure::store::{Capabilities, Memory, Snapshot, Store, Watch};
+use tenure::{Client, Guard, Key, Loss, block_on};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -239,4 +241,44 @@ fn a_guard_may_be_dropped_while_its_runtime_ends() {
         timeout(ms(5_000), locks.close()).await.expect("it is released, and so close ends");
         assert_eq!(crowd(&store, "a").await, (0, 0));
     });
+}
+
+/// A store that panics in its first renewal.
+#[derive(Debug)]
+struct Panicking(Memory, AtomicBool);
+
+#[async_trait::async_trait]
+impl Store for Panicking {
+    async fn apply(&self, key: &Key, op: &Op) -> tenure::Result<Reply> {
+        if matches!(op, Op::Renew(_)) && !self.1.swap(true, Relaxed) {
+            std::panic::resume_unwind(Box::new("the test wants it"));
+        }
+        self.0.apply(key, op).await
+    }
+
+    async fn read(&self, key: &Key) -> tenure::Result<Snapshot> {
+        self.0.read(key).await
+    }
+
+    async fn scan(&self) -> tenure::Result<Vec<Key>> {
+        self.0.scan().await
+    }
+
+    fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        self.0.watch(key, id)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_a_renewal_costs_no_hold() {
+    let env = Env::simulated(7);
+    let store = Arc::new(Panicking(Memory::with_env(env.clone()), false.into()));
+    let client = Client::builder(store.clone()).env(env).ttl(ms(3_000)).build().unwrap();
+    let guards = [client.lock("a").await.unwrap(), client.lock("b").await.unwrap()];
+    sleep(ms(10_000)).await;
+    assert!(store.1.load(Relaxed) && guards.iter().all(Guard::is_held));
 }

@@ -330,8 +330,11 @@ fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
 /// A time limit by our name, or by that of redis-py, which counts seconds.
 fn timeout(options: &mut Options<'_>, name: &'static str, in_seconds: &'static str) -> Result<Option<Duration>> {
     let ours = options.duration(name, TIMEOUTS)?;
-    let seconds = |text: &str| Duration::try_from_secs_f64(text.parse().ok()?).ok();
-    let theirs = options.read(in_seconds, "a number of seconds", seconds)?;
+    let seconds = |text: &str| match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => crate::base::duration::parse(text).ok(),
+    };
+    let theirs = options.read(in_seconds, "a number of seconds, or a time such as 500ms", seconds)?;
     theirs.map(|time| within(in_seconds, time, TIMEOUTS)).transpose()?;
     Ok(ours.or(theirs))
 }
@@ -410,6 +413,7 @@ mod tests {
         assert!(message("redis://localhost?prefix=a*b").contains("a*b"));
         assert!(message("redis://localhost?prefix=").contains("1 to 64"));
         assert!(message("redis://localhost?response_timeout=soon").contains("\"soon\""));
+        assert!(message("redis://localhost?socket_timeout=2h").contains("1ms to 1h"));
         assert!(message("redis://localhost?connect_timeout=0s").contains("1ms to 1h"));
         assert!(message("redis://localhost/one").contains("database"));
         assert!(message("redis://localhost/65536").contains("database"));

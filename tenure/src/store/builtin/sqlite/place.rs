@@ -45,6 +45,11 @@ pub fn create(path: &Path) -> Result<()> {
     let file = match new_file(path) {
         Ok(file) => file,
         Err(error) if error.kind() == AlreadyExists && path.is_file() => return Ok(()),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => {
+            let file = path.to_string_lossy();
+            let message = format!("{} cannot be opened: {error}. Raise `ulimit -n`, or share a client", short(&file));
+            return Err(Error::with_source(ErrorKind::Unavailable, message, error));
+        }
         Err(error) => {
             let (kind, why) = match error.kind() {
                 NotFound => (ErrorKind::Missing, format!("there is no folder {}", folder.display())),

@@ -8,7 +8,8 @@
 //! Each of these has a *line* of operations. A line sends its next statement at once, unless that would be tiny beside
 //! those under way. So about eight statements of similar size are under way, however far away the server is.
 //!
-//! An operation goes directly to the line of its lock if that exists, or if the store has nothing else to do.
+//! An operation goes directly to the line of its lock if the store has nothing else to do. Except for a renewal, it also
+//! does if that line exists.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
@@ -16,10 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::oneshot;
+use tokio::runtime;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::statement::{self, KEPT, Operation};
-use crate::base::env::{Env, Moment};
+use crate::base::env::{self, Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::connection::pool::{Class, SUSPECT};
@@ -40,10 +42,19 @@ pub(crate) struct Lines {
     lines: Mutex<HashMap<Name, Line>>,
     /// How many statements may wait for one row. Each takes a connection.
     for_each_lock: usize,
+    /// One for each statement that may wait. They leave one connection for renewals, and one for other locks.
+    for_all_locks: Semaphore,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Name {
+struct Name {
+    kind: Kind,
+    /// Over the program's connection, each runtime has its own lines, because any of them may be blocked.
+    runtime: Option<runtime::Id>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Kind {
     Renewals,
     Others,
     Lock(Arc<str>),
@@ -69,7 +80,8 @@ struct Statement {
 
 impl Lines {
     pub(crate) fn new(pool_size: usize) -> Self {
-        Self { lines: Mutex::default(), for_each_lock: if pool_size > 2 { 2 } else { 1 } }
+        let for_all_locks = Semaphore::new(pool_size.saturating_sub(2).max(1));
+        Self { lines: Mutex::default(), for_each_lock: if pool_size > 4 { 2 } else { 1 }, for_all_locks }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Name, Line>> {
@@ -85,10 +97,11 @@ pub(super) fn send(
     let (mut lines, mut names, mut answers) = (store.lines.lock(), Vec::new(), Vec::new());
     let is_alone = lines.is_empty() && operations.len() == 1;
     for operation in operations {
-        let name = match Name::Lock(operation.name.clone()) {
-            own if is_alone || lines.contains_key(&own) => own,
-            _ if operation.is_renewal => Name::Renewals,
-            _ => Name::Others,
+        let name = match Name::new(store, Kind::Lock(operation.name.clone())) {
+            own if is_alone => own,
+            own if operation.is_renewal => Name { kind: Kind::Renewals, ..own },
+            own if lines.contains_key(&own) => own,
+            own => Name { kind: Kind::Others, ..own },
         };
         let (reply_to, answer) = oneshot::channel();
         lines.entry(name.clone()).or_default().waiting.push_back(Waiting { operation, reply_to });
@@ -113,8 +126,8 @@ fn advance(store: &Arc<Inner>, name: &Name) {
         lines.remove(name);
         return;
     }
-    let has_room = match name {
-        Name::Lock(_) => line.under_way.len() < store.lines.for_each_lock,
+    let has_room = match name.kind {
+        Kind::Lock(_) => line.under_way.len() < store.lines.for_each_lock,
         _ => line.waiting.len() >= MOST.min(line.under_way.iter().map(|one| one.operations).sum::<usize>() / SHARE),
     };
     if line.waiting.is_empty() || !has_room || line.under_way.iter().any(|statement| statement.operations == 0) {
@@ -148,7 +161,8 @@ async fn run(sending: Sending, is_renewal: bool) {
 
 async fn exchange(sending: &Sending, is_renewal: bool) {
     let Sending { store, name, .. } = sending;
-    let may_wait = matches!(name, Name::Lock(_));
+    let may_wait = matches!(name.kind, Kind::Lock(_));
+    let _waiting = if may_wait { store.lines.for_all_locks.acquire().await.ok() } else { None };
     let reserved = store.database.reserve(Class { is_renewal, may_wait }).await;
     let mut taken = sending.take();
     if !may_wait {
@@ -181,10 +195,15 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
     move_to_their_locks(store, skipped);
 }
 
+/// In the line of a lock, renewals go first.
 fn move_to_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
-    let mut names: Vec<_> = operations.iter().map(|waiting| Name::Lock(waiting.operation.name.clone())).collect();
+    let mut names: Vec<_> =
+        operations.iter().map(|waiting| Name::new(store, Kind::Lock(waiting.operation.name.clone()))).collect();
     for (name, waiting) in names.iter().zip(operations) {
-        store.lines.lock().entry(name.clone()).or_default().waiting.push_back(waiting);
+        let mut lines = store.lines.lock();
+        let line = &mut lines.entry(name.clone()).or_default().waiting;
+        let behind = line.partition_point(|earlier| earlier.operation.is_renewal || !waiting.operation.is_renewal);
+        line.insert(behind, waiting);
     }
     names.dedup();
     names.iter().for_each(|name| advance(store, name));
@@ -196,7 +215,7 @@ impl Sending {
         let mut lines = self.store.lines.lock();
         let Some(line) = lines.get_mut(&self.name) else { return Vec::new() };
         let wanted = std::iter::from_fn(|| line.waiting.pop_front()).filter(|waiting| !waiting.reply_to.is_closed());
-        let most = if let Name::Lock(_) = self.name { MOST_OF_ONE_LOCK } else { MOST };
+        let most = if let Kind::Lock(_) = self.name.kind { MOST_OF_ONE_LOCK } else { MOST };
         let mut taken: Vec<_> = wanted.take(most).collect();
         if let Some(statement) = line.under_way.iter_mut().find(|statement| statement.number == self.number) {
             statement.operations = taken.len().max(1);
@@ -222,8 +241,12 @@ impl Drop for Sending {
 }
 
 impl Name {
+    fn new(store: &Inner, kind: Kind) -> Self {
+        Self { kind, runtime: (store.database.executor() == Executor::Caller).then(env::runtime_id).flatten() }
+    }
+
     /// For how long a statement of this line holds up the next ones at most.
     fn patience(&self) -> Duration {
-        if let Self::Lock(_) = self { ROW_WAIT } else { SUSPECT }
+        if let Kind::Lock(_) = self.kind { ROW_WAIT } else { SUSPECT }
     }
 }
