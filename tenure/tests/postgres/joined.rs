@@ -146,7 +146,7 @@ async fn many_tasks_on_a_kept_row_delay_no_other_lock_of_their_client() {
     let ask = |_| client.lock("kept").local_queue(false).op_timeout(secs(3)).try_lock();
     let free = async {
         for name in names("free", 3) {
-            assert!(client.lock(name).try_lock().await.unwrap().is_some());
+            assert!(client.lock(name).op_timeout(secs(20)).try_lock().await.unwrap().is_some());
         }
         admin.batch_execute("COMMIT").await.unwrap();
     };

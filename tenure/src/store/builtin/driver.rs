@@ -34,6 +34,3 @@ pub(super) struct Code {
 }
 
 type Opening<'a> = BoxFuture<'a, Result<Arc<dyn Store>>>;
-
-/// The advice that suits any store without commits.
-pub(super) const CHECK_THE_FENCE: &str = "Check the fence where the data is (see tenure-fence)";

@@ -18,11 +18,11 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 
-use self::driver::{CHECK_THE_FENCE, Code, Driver};
+use self::driver::{Code, Driver};
 use super::shared::scheme::Scheme;
 #[cfg(any(feature = "etcd", feature = "internals", feature = "postgres", feature = "redis", feature = "sqlite"))]
 use super::shared::url::Url;
-use super::shared::{Properties, Store, WallClock};
+use super::shared::{CHECK_THE_FENCE, Properties, Store, WallClock};
 use super::wrappers::Lazy;
 use crate::base::env::Executor;
 use crate::base::error::{Error, Result, invalid};
@@ -53,6 +53,7 @@ pub(crate) mod redis;
 #[cfg(not(feature = "redis"))]
 mod redis {
     pub(super) mod driver;
+    mod properties;
 }
 #[cfg(all(feature = "sqlite", unix))]
 pub(crate) mod sqlite;

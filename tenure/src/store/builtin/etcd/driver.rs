@@ -1,11 +1,11 @@
 //! The driver of etcd.
 
 use crate::base::env::Executor;
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver};
+use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "etcd", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
-use crate::store::shared::{Properties, WallClock};
+use crate::store::shared::{CHECK_THE_FENCE, Properties, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "etcd",

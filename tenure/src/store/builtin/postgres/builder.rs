@@ -13,7 +13,7 @@ use super::locks::legacy::Turns;
 use super::notifications::Listener;
 use super::upkeep::Upkeep;
 use super::url::{MAX_POOL_SIZE, Options};
-use super::{Inner, Postgres, schema};
+use super::{Inner, Postgres};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Result, invalid};
 use crate::store::shared::{Hub, Password};
@@ -101,7 +101,7 @@ impl PostgresBuilder {
             Source::Client(connect) => Connections::Borrowed(connect.clone(), Semaphore::new(self.pool_size).into()),
         };
         let mut database = Database::new(connections);
-        let (table, others) = schema::find(&database, &self.schemas).await?;
+        let (table, others) = database.find_table(&self.schemas).await?;
         database.schema = (!table.is_default(&others)).then(|| table.schema.as_str().into());
         if let (None, Connections::Own(pool)) = (&database.schema, &database.connections) {
             pool.connector.expect_table_in(&table.schema);

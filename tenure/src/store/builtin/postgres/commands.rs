@@ -17,7 +17,6 @@ use super::connection::pool::{Class, Pool, Pooled};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
 use super::errors::{explain, is_away};
-use super::schema;
 use super::schema::{LockTable, set_search_path};
 use super::url::Options;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -71,7 +70,7 @@ impl PostgresServer {
     /// It only reads.
     pub async fn lock_tables(&self) -> Result<(LockTable, Vec<LockTable>)> {
         let database = Database::new(Connections::Own(self.0.clone()));
-        schema::find(&database, &self.0.connector.options.schemas).await
+        database.find_table(&self.0.connector.options.schemas).await
     }
 
     /// Creates the tables for locks, and makes sure that clients of this URL find them.

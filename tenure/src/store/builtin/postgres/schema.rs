@@ -4,8 +4,6 @@
 
 use serde::Deserialize;
 
-use super::connection::database::{Database, quoted};
-use super::connection::pool::Class;
 use super::errors::{refused, unexpected};
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -65,11 +63,6 @@ impl LockTable {
     }
 }
 
-/// The table in the first of the named schemas that has one, or in the search path. And all other tables.
-pub(super) async fn find(database: &Database, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
-    choose(database.location(), &database.query(Class::QUICK, TABLES, &[]).await?, named)
-}
-
 /// The table that the rows of [`TABLES`] lead to now. It fails if that hides the table in the schema `ours`, which the store has opened.
 pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours: &str) -> Result<LockTable> {
     let (table, others) = choose(location, rows, named)?;
@@ -83,7 +76,9 @@ pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours
     ))
 }
 
-fn choose(location: &str, rows: &[String], named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
+/// Of the rows of [`TABLES`], the table in the first of the named schemas that has one, or in the search path. And all
+/// other tables.
+pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
     let tables = rows.iter().map(|row| serde_json::from_str(row).map_err(|_| unexpected(row)));
     let mut others = tables.collect::<Result<Vec<LockTable>>>()?;
     let rank = |table: &LockTable| {
@@ -129,4 +124,9 @@ fn choose(location: &str, rows: &[String], named: &[String]) -> Result<(LockTabl
 pub(super) fn set_search_path(scope: &str, schemas: &[String]) -> String {
     let path: Vec<_> = schemas.iter().map(|name| quoted(name)).collect();
     if path.is_empty() { String::new() } else { format!("SET {scope} search_path = {};", path.join(", ")) }
+}
+
+/// A name as an identifier in SQL.
+pub(crate) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -1,11 +1,10 @@
 //! The driver of Redis and Valkey: one server, a socket, Sentinels, or a cluster.
 
-use crate::base::env::Executor;
-use crate::store::builtin::driver::{CHECK_THE_FENCE, Code, Driver};
+use super::properties::PROPERTIES;
+use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "redis", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
-use crate::store::shared::{Properties, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "redis",
@@ -39,15 +38,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
             replicas: Replicas::ByOption,
         },
     ],
-    properties: Properties {
-        has_queue: true,
-        wall_clock: WallClock::Common,
-        max_passes: None,
-        verifies_transactions: false,
-        instead_of_commits: CHECK_THE_FENCE,
-        node_timeout: None,
-        executor: Executor::Thread,
-    },
+    properties: PROPERTIES,
     code: CODE,
 };
 

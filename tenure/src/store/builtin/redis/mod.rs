@@ -38,6 +38,7 @@ mod keys;
 pub(crate) mod locks;
 mod notes;
 mod probe;
+mod properties;
 mod scripts;
 mod topologies;
 mod url;
@@ -613,7 +614,7 @@ impl Store for Redis {
     }
 
     fn properties(&self) -> Option<Properties> {
-        Some(Properties { executor: self.0.executor, ..driver::DRIVER.properties })
+        Some(Properties { executor: self.0.executor, ..properties::PROPERTIES })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -12,6 +12,7 @@ use crate::base::env::{Executor, start, with_result};
 use crate::base::error::Result;
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::unexpected;
+use crate::store::builtin::postgres::schema::{self, LockTable, quoted};
 
 /// Clones the program's client.
 pub(crate) type Connect = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
@@ -97,6 +98,11 @@ impl Database {
             };
             Ok(Reservation { database: self, way, may_prepare: true, retries: RETRIES.0 })
         })
+    }
+
+    /// The table for locks that [`schema::choose`] picks, and all others.
+    pub(crate) async fn find_table(&self, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
+        schema::choose(self.location(), &self.query(Class::QUICK, schema::TABLES, &[]).await?, named)
     }
 
     /// Runs a statement that returns rows.
@@ -191,9 +197,4 @@ impl Reservation<'_> {
             Way::Borrowed { connect, .. } => connect().query(statement, parameters).await,
         }
     }
-}
-
-/// A name as an identifier in SQL.
-pub(crate) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
