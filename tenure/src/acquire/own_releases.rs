@@ -1,6 +1,7 @@
 //! A special case: a task drops its guard and asks for the lock again, while the release is still on its way.
 
 use crate::acquire::request::Request;
+use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::record::{Op, Outcome, Reply};
 use crate::store::ClientStore;
@@ -11,12 +12,15 @@ use crate::store::ClientStore;
 /// releases only if the answer would end the acquisition. But an owner that may enter the lock again waits first: it
 /// would get the fence of its old hold. Releases get a third of the `op_timeout`, so that all of this fits into that
 /// time.
+///
+/// It moves `sent` to the time at which it sends the operation whose reply it returns, because a hold counts from then.
 pub(super) async fn apply_behind(
     releases: impl Future<Output = ()>,
     store: &ClientStore,
     request: &Request,
     op: &Op,
     waits: bool,
+    sent: &mut Moment,
 ) -> Result<Reply> {
     let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
     let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
@@ -24,7 +28,8 @@ pub(super) async fn apply_behind(
     // A quorum has no queue of its own. There, what a refused attempt leaves at a slow node could refuse the next one.
     if request.may_reenter || (ends_if_busy && !store.properties.has_queue) {
         env.timeout(limit / 3, releases).await;
-        return store.apply(key, op, end - env.now()).await;
+        *sent = env.now();
+        return store.apply(key, op, end - *sent).await;
     }
     let first = store.apply(key, op, limit).await?;
     let is_final = match first.outcome {
@@ -34,9 +39,13 @@ pub(super) async fn apply_behind(
     if !is_final || env.now() >= wait_until || env.timeout(wait_until - env.now(), releases).await.is_none() {
         return Ok(first);
     }
-    match store.apply(key, op, end - env.now()).await {
+    let sent_again = env.now();
+    match store.apply(key, op, end - sent_again).await {
         // The store has done nothing, so the first answer stands.
         Err(error) if !error.is_ambiguous() => Ok(first),
-        second => second,
+        second => {
+            *sent = sent_again;
+            second
+        }
     }
 }

@@ -63,7 +63,7 @@ pub(crate) struct StoreRequest {
 enum State {
     Due,
     Sent {
-        reply: BoxFuture<'static, Result<Reply>>,
+        reply: BoxFuture<'static, (Moment, Result<Reply>)>,
         queue_ttl: Duration,
         /// The timers in `reply` work only while this runtime does.
         runtime: Option<runtime::Id>,
@@ -134,7 +134,8 @@ impl StoreRequest {
     async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
         loop {
             if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
-                let (queue_ttl, reply) = (*queue_ttl, reply.await);
+                let (queue_ttl, (sent, reply)) = (*queue_ttl, reply.await);
+                self.sent = sent;
                 return self.answer(queue_ttl, reply);
             }
             let (store, request) = (self.holds.store.clone(), self.request.clone());
@@ -154,11 +155,12 @@ impl StoreRequest {
             let reply: BoxFuture<'_, _> = match releases {
                 None => Box::pin(async move {
                     let reply = store.apply(request.key(), &op, request.terms.op_timeout).await;
-                    store.end(admitted, reply)
+                    (admitted.at, store.end(admitted, reply))
                 }),
                 Some(releases) => Box::pin(async move {
-                    let reply = apply_behind(releases, &store, &request, &op, if_busy == IfBusy::Queue).await;
-                    store.end(admitted, reply)
+                    let (mut sent, waits) = (admitted.at, if_busy == IfBusy::Queue);
+                    let reply = apply_behind(releases, &store, &request, &op, waits, &mut sent).await;
+                    (sent, store.end(admitted, reply))
                 }),
             };
             self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
