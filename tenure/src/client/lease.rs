@@ -77,8 +77,8 @@ impl Lease {
         Ok(lease)
     }
 
-    /// If the future is dropped, `held` releases the lock.
-    pub(crate) async fn new(held: HeldLock, request: &Request) -> Self {
+    /// It fails if the term has passed meanwhile. Then, and if the future is dropped, `held` releases the lock.
+    pub(crate) async fn new(held: HeldLock, request: &Request) -> Result<Self> {
         let client = held.client.clone();
         let (store, Terms { key, ttl: term, op_timeout, .. }) = (&client.store, &*request.terms);
         // A lease whose grant came late must not end during this wait. Timers count whole milliseconds.
@@ -88,6 +88,10 @@ impl Lease {
             hand_over.now_or_never();
         } else {
             store.env.timeout(spare.min(*op_timeout), hand_over).await;
+        }
+        if held.hold.remaining(store.env.now()).is_zero() {
+            let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
+            return Err(Error::new(ErrorKind::NoReply, message));
         }
         let hold = held.into_hold();
         let (deadline, store_clock) = (hold.shared.deadline(), hold.shared.store_clock());
@@ -103,7 +107,7 @@ impl Lease {
             tombstone: hold.shared.ambiguous,
         };
         let (since, op_timeout) = (hold.since, *op_timeout);
-        Self { client, op_timeout, ticket, since, deadline, store_clock }
+        Ok(Self { client, op_timeout, ticket, since, deadline, store_clock })
     }
 
     /// The lock's name.

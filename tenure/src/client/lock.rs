@@ -150,8 +150,13 @@ impl Lock {
         Wait::new(async move |timeout| {
             let lock = lock?;
             let env = &lock.client.store.env;
-            let held = lock.wait(timeout.map_or(NEVER, |timeout| env.now() + timeout)).await?;
-            Ok(Lease::new(held, &lock.request).await)
+            let give_up_at = timeout.map_or(NEVER, |timeout| env.now() + timeout);
+            loop {
+                let lease = Lease::new(lock.wait(give_up_at).await?, &lock.request).await;
+                if lease.is_ok() || env.now() >= give_up_at {
+                    return lease;
+                }
+            }
         })
     }
 
@@ -167,7 +172,7 @@ impl Lock {
     pub async fn try_lease(&self, term: Duration) -> Result<Option<Lease>> {
         let lock = self.for_lease(term)?;
         let Some(held) = lock.try_once().await? else { return Ok(None) };
-        Ok(Some(Lease::new(held, &lock.request).await))
+        Lease::new(held, &lock.request).await.map(Some)
     }
 
     /// The same lock, held for a term without renewals. It has an owner, because the ticket contains its name.
