@@ -33,7 +33,7 @@ CROWDED = ["tenure", "bare", "rslock", "redsync", "rueidislock"]
 # What they measure is in docs/benchmarks.md. Durations are in seconds, except hold, away and ttl: they are in milliseconds.
 SCENARIOS = {
     "A": {"peers": FREE, "tasks": 1, "seconds": 2},
-    "G": {"peers": RUST, "tasks": 1, "seconds": 2, "awake": 1},
+    "G": {"peers": [*RUST, "redislock"], "tasks": 1, "seconds": 2, "awake": 1},
     "B": {"peers": FREE, "tasks": 128, "seconds": 2},
     "C": {"peers": CROWDED, "tasks": 32, "seconds": 2, "shared": 1},
     "D": {"peers": CROWDED, "tasks": 1, "seconds": 3, "shared": 1, "hold": 1, "processes": 8},

@@ -1,0 +1,174 @@
+//! Free locks in a second on each store, near and 20 ms away, with 1, 128 and 1,000 tasks. Each lock has a new name.
+//!
+//! The peers are the cheapest locks of each server: `SET NX` and a script that deletes the key, an `INSERT` and a `DELETE` that are
+//! pipelined over eight connections, and etcd's own mutex. Postgres and etcd write to a disk.
+//!
+//! It also overloads each store from 40 ms away. `cargo bench --bench rates -- postgres` measures one store.
+
+#![allow(clippy::disallowed_methods, reason = "benchmarks live in real time")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use tenure::Client;
+use testkit::Link;
+use testkit::bench::{Limit, figure, median};
+use tokio::time::sleep;
+
+const ROUNDS: usize = 3;
+const WARM_UP: Duration = Duration::from_millis(700);
+const MEASURED: Duration = Duration::from_millis(1_500);
+/// So many tasks saturate each store from 40 ms away.
+const SATURATING: usize = 1_000;
+
+/// Takes and releases the lock with that number. It panics if that fails.
+type Locker = Arc<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
+
+#[tokio::main]
+async fn main() {
+    let named: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    let is_wanted = |store: &str| named.is_empty() || named.iter().any(|name| name == store);
+    if is_wanted("postgres") {
+        let server = testkit::Postgres::start_on_disk();
+        server.psql(tenure::store::Postgres::MIGRATION);
+        server.psql("CREATE TABLE bare (name text PRIMARY KEY, until timestamptz)");
+        let limit = |is_near, tasks| if is_near && tasks > 1 { 1.0 } else { 0.8 };
+        compare("Postgres", server.port(), |port| server.url_through(port), bare_postgres, limit).await;
+    }
+    if is_wanted("etcd") {
+        let server = testkit::Etcd::start();
+        compare("etcd", server.port(), |port| format!("etcd://127.0.0.1:{port}"), etcd_mutex, |_, _| 0.25).await;
+    }
+    if is_wanted("redis") {
+        let server = testkit::Redis::start();
+        compare("Redis", server.port(), |port| format!("redis://127.0.0.1:{port}"), bare_redis, |_, _| 0.5).await;
+    }
+}
+
+async fn compare(
+    store: &str,
+    port: u16,
+    url: impl Fn(u16) -> String,
+    peer: impl AsyncFn(&str) -> Locker,
+    limit: impl Fn(bool, usize) -> f64,
+) {
+    let link = Link::to(port);
+    link.delay(Duration::from_millis(10));
+    for (place, url) in [("near", url(port)), ("20 ms away", url(link.port()))] {
+        let sides = [with_tenure(&url).await, peer(&url).await];
+        for tasks in [1, 128, 1_000] {
+            let [ours, theirs] = in_turns([(&sides[0], tasks), (&sides[1], tasks)]).await;
+            let name = format!("free locks on {store}, {place}, {tasks} tasks, against its cheapest lock");
+            report(&name, &ours, &theirs, limit(place == "near", tasks));
+        }
+    }
+    link.delay(Duration::from_millis(20));
+    let ours = with_tenure(&url(link.port())).await;
+    let [flooded, saturated] = in_turns([(&ours, 10 * SATURATING), (&ours, SATURATING)]).await;
+    report(&format!("free locks on {store}, 40 ms away, 10,000 tasks against 1,000"), &flooded, &saturated, 0.8);
+}
+
+async fn in_turns(sides: [(&Locker, usize); 2]) -> [Vec<f64>; 2] {
+    let mut rates = [Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        for ((locker, tasks), rates) in sides.iter().zip(&mut rates) {
+            rates.push(rate(locker, *tasks).await);
+        }
+    }
+    rates
+}
+
+fn report(name: &str, ours: &[f64], theirs: &[f64], limit: f64) {
+    let ratio = median(ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs));
+    let [ours, theirs] = [ours, theirs].map(|rates| median(rates.iter().copied()));
+    figure(name, ratio, Limit::AtLeast(limit), &format!("{ours:.0} against {theirs:.0} in a second"));
+}
+
+/// The locks in a second that so many tasks get. Each task finishes its last lock, so that nothing is left for the next run.
+async fn rate(locker: &Locker, tasks: usize) -> f64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let (done, goes_on) = (Arc::new(AtomicU64::new(0)), Arc::new(()));
+    let task = |_| {
+        let (locker, done, goes_on) = (locker.clone(), done.clone(), Arc::downgrade(&goes_on));
+        tokio::spawn(async move {
+            while goes_on.strong_count() > 0 {
+                locker(NEXT.fetch_add(1, Relaxed)).await;
+                done.fetch_add(1, Relaxed);
+            }
+        })
+    };
+    let running: Vec<_> = (0..tasks).map(task).collect();
+    // Tasks that begin together stay in step at first, so the time counts from the first lock that ends.
+    while done.load(Relaxed) == 0 {
+        sleep(Duration::from_millis(10)).await;
+    }
+    sleep(WARM_UP).await;
+    let (begun, before) = (std::time::Instant::now(), done.load(Relaxed));
+    sleep(MEASURED).await;
+    let rate = (done.load(Relaxed) - before) as f64 / begun.elapsed().as_secs_f64();
+    drop(goes_on);
+    join_all(running).await.into_iter().for_each(|ended| ended.expect("no lock fails"));
+    rate
+}
+
+async fn with_tenure(url: &str) -> Locker {
+    let client: Client = tenure::open(url).await.expect("it is up");
+    Arc::new(move |number| {
+        let ran = client.lock(number.to_string()).try_run(async |_| Ok::<_, tenure::Error>(()));
+        ran.map(|ran| ran.expect("the store answers").expect("the lock is free")).boxed()
+    })
+}
+
+async fn bare_postgres(url: &str) -> Locker {
+    let mut sessions = Vec::new();
+    for _ in 0..8 {
+        let (session, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await.expect("it is up");
+        tokio::spawn(connection);
+        let insert = session.prepare("INSERT INTO bare VALUES ($1, now() + '30 s') ON CONFLICT DO NOTHING").await;
+        let delete = session.prepare("DELETE FROM bare WHERE name = $1").await;
+        sessions.push(Arc::new((session, [insert, delete].map(|statement| statement.expect("it is SQL")))));
+    }
+    Arc::new(move |number| {
+        let session = sessions[number as usize % sessions.len()].clone();
+        Box::pin(async move {
+            for statement in &session.1 {
+                assert_eq!(session.0.execute(statement, &[&number.to_string()]).await.expect("it is up"), 1);
+            }
+        })
+    })
+}
+
+/// All locks share one lease, as those of one session do.
+async fn etcd_mutex(url: &str) -> Locker {
+    let mut client = etcd_client::Client::connect([url.trim_start_matches("etcd://")], None).await.expect("it is up");
+    let lease = client.lease_grant(3_600, None).await.expect("it is up").id();
+    Arc::new(move |number| {
+        let mut locks = client.lock_client();
+        Box::pin(async move {
+            let held = locks.lock(number.to_string(), Some(etcd_client::LockOptions::new().with_lease(lease))).await;
+            locks.unlock(held.expect("it is granted").key()).await.expect("it is held");
+        })
+    })
+}
+
+async fn bare_redis(url: &str) -> Locker {
+    let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
+    let client = redis::Client::open(url).expect("it is a URL");
+    let mut connection = client.get_multiplexed_async_connection_with_config(&config).await.expect("it is up");
+    let release = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end";
+    let script: String =
+        redis::cmd("SCRIPT").arg("LOAD").arg(release).query_async(&mut connection).await.expect("it is Lua");
+    Arc::new(move |number| {
+        let mut connection = connection.clone();
+        let take = redis::cmd("SET").arg(number).arg("holder").arg("NX").arg("PX").arg(30_000).take();
+        let release = redis::cmd("EVALSHA").arg(&script).arg(1).arg(number).arg("holder").take();
+        Box::pin(async move {
+            for command in [take, release] {
+                assert!(command.query_async::<bool>(&mut connection).await.expect("it is up"));
+            }
+        })
+    })
+}
