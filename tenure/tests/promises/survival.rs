@@ -23,20 +23,19 @@ const NAMES: usize = 8;
 pub(crate) async fn check(kind: Kind, incident: Incident) {
     let world = World::apart(Deployment::start(kind, Some(incident), TTL));
     let holder = client(&world).await;
-    let (mut guards, mut tickets) = (Vec::new(), Vec::new());
-    for n in 0..NAMES {
-        let lock = |name| if n % 4 == 0 { holder.read(name) } else { holder.lock(name) };
-        guards.push(lock(world.name()).await.unwrap());
-        tickets.push(lock(world.name()).build().unwrap().lease(TTL).await.unwrap().ticket().clone());
-    }
+    let lock = |n: usize| if n.is_multiple_of(4) { holder.read(world.name()) } else { holder.lock(world.name()) };
+    let guards = join_all((0..NAMES).map(async |n| lock(n).await.unwrap())).await;
     let jobs = [world.name(), world.name(), world.name()];
     for job in &jobs {
         assert!(matches!(run(&holder, job).await, Outcome::Succeeded));
     }
 
     report_trouble(&holder);
-    let held: Vec<_> = guards.iter().map(Guard::name).chain(tickets.iter().map(Ticket::name)).collect();
     let (contender, step, is_over) = (client(&world).await, client(&world).await, Cell::new(false));
+    // These come last, because nothing extends them before the incident begins.
+    let lease = async |n| lock(n).build().unwrap().lease(TTL).await.unwrap().ticket().clone();
+    let tickets = join_all((0..NAMES).map(lease)).await;
+    let held: Vec<_> = guards.iter().map(Guard::name).chain(tickets.iter().map(Ticket::name)).collect();
     let happening = async {
         world.blocking(move |deployment| incident.happen(deployment)).await;
         // After this time, each hold that was not renewed since the incident has expired.
