@@ -51,16 +51,18 @@ pub(crate) async fn check(kind: Kind, incident: Incident) {
     );
 
     let newcomer = client(&world).await;
+    // These come first, because nothing extends them any more.
+    let end = async |ticket: &Ticket| {
+        let mut lease = patiently(async || newcomer.resume(ticket.clone()).await).await.unwrap();
+        patiently(async || lease.release().await).await.unwrap();
+        comes_next(&newcomer, ticket.name(), ticket.fence()).await;
+    };
+    join_all(tickets.iter().map(end)).await;
     for guard in guards {
         let (name, fence) = (guard.name().to_owned(), guard.fence());
         patiently(async || guard.refresh().await).await.unwrap();
         guard.release().await.unwrap();
         comes_next(&newcomer, &name, fence).await;
-    }
-    for ticket in tickets {
-        let mut lease = patiently(async || newcomer.resume(ticket.clone()).await).await.unwrap();
-        patiently(async || lease.release().await).await.unwrap();
-        comes_next(&newcomer, ticket.name(), ticket.fence()).await;
     }
     jobs_go_on(&world, incident, &jobs).await;
 }

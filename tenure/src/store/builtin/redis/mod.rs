@@ -539,7 +539,13 @@ impl Store for Redis {
         // The release of a dropped guard comes this way. Its program may end or block before it could send a second command.
         match (ops, &self.0.servers) {
             ([(key, op)], _) => vec![self.apply_one(key, op, false).await],
-            (_, Servers::Cluster(_)) => join_all(ops.iter().map(|(key, op)| self.apply_one(key, op, false))).await,
+            (_, Servers::Cluster(_)) => {
+                // On the thread of the sockets, none of them writes before all operations are ready to be joined.
+                let (store, all) = (self.clone(), ops.to_vec());
+                let replies =
+                    async move { Ok(join_all(all.iter().map(|(key, op)| store.apply_one(key, op, false))).await) };
+                self.0.executor.run(replies).await.unwrap_or_else(|error| vec![Err(error); ops.len()])
+            }
             _ => self.apply_in_one_write(ops).await,
         }
     }
