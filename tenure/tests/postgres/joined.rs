@@ -141,9 +141,9 @@ async fn more_kept_rows_than_connections_delay_no_other_lock() {
 async fn many_tasks_on_a_kept_row_delay_no_other_lock_of_their_client() {
     let server = server();
     let (client, admin) = (client(&server).await, database(&server).await);
-    let _guard = client.lock("kept").await.unwrap();
+    let _guard = client.semaphore("kept", 1_000).await.unwrap();
     admin.batch_execute("BEGIN; SELECT FROM tenure_lock FOR UPDATE").await.unwrap();
-    let ask = |_| client.lock("kept").local_queue(false).op_timeout(secs(3)).try_lock();
+    let ask = |_| client.semaphore("kept", 1_000).local_queue(false).op_timeout(secs(3)).try_lock();
     let free = async {
         for name in names("free", 3) {
             assert!(client.lock(name).op_timeout(secs(20)).try_lock().await.unwrap().is_some());
@@ -151,8 +151,8 @@ async fn many_tasks_on_a_kept_row_delay_no_other_lock_of_their_client() {
         admin.batch_execute("COMMIT").await.unwrap();
     };
     // If the free locks waited for these, these would time out first.
-    let (refused, ()) = join(join_all((0..100).map(ask)), free).await;
-    assert!(refused.into_iter().all(|answer| answer.unwrap().is_none()));
+    let (granted, ()) = join(join_all((0..100).map(ask)), free).await;
+    assert!(granted.into_iter().all(|answer| answer.unwrap().is_some()));
 }
 
 #[tokio::test]

@@ -171,6 +171,8 @@ fn a_failure_stays_on_the_page_with_its_output_after_a_success() {
     assert_eq!(run_job(&store, "report", "true"), 0);
     assert_eq!(ui.call(&retry).0, 409, "a page that shows the old run allows no further attempt");
     eventually("both runs are shown", || ui.job("report")["strip"][1][0] == "succeeded");
+    // The job's state and its history are read at different moments.
+    eventually("the job is no longer troubled", || ui.picture("")["totals"]["troubled"] == 0);
     let (job, overview) = (ui.job("report"), ui.picture(""));
     assert_eq!([&job["strip"][0][0], &job["last_failure"]["cause"]], ["failed", "exit code 3"]);
     assert_eq!((&job["retry_pending"], &overview["totals"]["troubled"]), (&json!(false), &json!(0)));
