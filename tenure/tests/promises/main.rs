@@ -74,9 +74,12 @@ fn main() -> ExitCode {
     let is_crowd = |trial: &Trial| trial.name().contains("hundreds_of_holders") || trial.name().contains("a_crowd_of");
     let (crowds, others): (Vec<_>, Vec<_>) = trials.into_iter().partition(is_crowd);
     // These lose their holds if other checks stall the machine for some seconds.
-    let (survivals, others) = others.into_iter().partition(|trial: &Trial| trial.name().contains("_survives_"));
+    let (survivals, others): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|trial| trial.name().contains("_survives_"));
+    // These make hundreds of requests in a row, and each waits for tenure's one thread, which all checks share.
+    let (slots, others) = others.into_iter().partition(|trial: &Trial| trial.name().contains("each_slot_of_a_job"));
     let in_parallel = arguments.test_threads;
-    let ends = [(others, in_parallel), (survivals, in_parallel), (crowds, Some(2))]
+    let ends = [(others, in_parallel), (slots, Some(3)), (survivals, in_parallel), (crowds, Some(2))]
         .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
     if ends.iter().any(Conclusion::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
