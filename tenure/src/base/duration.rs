@@ -25,7 +25,7 @@ pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Dura
 ///
 /// # Errors
 ///
-/// What to write instead.
+/// The advice for a text that is no duration.
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn parse(text: &str) -> Result<Duration, &'static str> {
     if has_thousands_comma(text) {

@@ -56,7 +56,7 @@ pub(super) struct State {
     broken_by: Option<Box<str>>,
 }
 
-/// Who has a hold. Only a hold that a task has is renewed. Otherwise it is released, unless a task accepts it in time.
+/// The user of a hold. A hold is only renewed while a task uses it. An unused one is released unless a task accepts it in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum User {
     Task,

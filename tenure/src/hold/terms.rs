@@ -9,7 +9,7 @@ use crate::record::Permits;
 /// The shortest and the longest ttl.
 pub(crate) const TTL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(7 * 24 * 3600));
 
-/// What is held of one lock, for how long, and how it is renewed.
+/// The options of a hold: its lock, its permits, its ttl, and how it is renewed.
 #[derive(Clone, Debug)]
 pub(crate) struct Terms {
     pub(crate) key: Key,

@@ -15,7 +15,7 @@ use crate::base::key::Key;
 use crate::record::{Inbox, Notification, Op, Record, Reply};
 use crate::store::shared::{Hub, Snapshot};
 
-/// What a store works with on the file's thread.
+/// The state of a store on the file's thread.
 pub(super) struct Worker {
     pub(super) file: File,
     pub(super) clock: Clock,
