@@ -35,6 +35,8 @@ SCENARIOS = {
     "A": {"peers": FREE, "tasks": 1, "seconds": 2},
     "G": {"peers": [*RUST, "redislock"], "tasks": 1, "seconds": 2, "awake": 1},
     "B": {"peers": FREE, "tasks": 128, "seconds": 2},
+    # The two are close, so they get three times the rounds.
+    "H": {"peers": ["tenure", "rslock"], "tasks": 128, "seconds": 2, "times": 3},
     "C": {"peers": CROWDED, "tasks": 32, "seconds": 2, "shared": 1},
     "D": {"peers": CROWDED, "tasks": 1, "seconds": 3, "shared": 1, "hold": 1, "processes": 8},
     "F": {"peers": WAITING, "tasks": 1, "seconds": 3, "shared": 1, "hold": 10, "away": 10, "processes": 2},
@@ -242,7 +244,8 @@ def save(results: dict) -> None:
 
 def measure(chosen, rounds):
     # Each round has an order of its own, so that no library is always measured after the same one.
-    plan = [(name, peer) for _ in range(rounds) for name, peers in chosen.items() for peer in random.sample(peers, len(peers))]
+    turns = [name for _ in range(rounds) for name in chosen for _ in range(SCENARIOS[name].get("times", 1))]
+    plan = [(name, peer) for name in turns for peer in random.sample(chosen[name], len(chosen[name]))]
     runs = {name: {peer: [] for peer in peers} for name, peers in chosen.items()}
     redis = Redis()
     try:

@@ -13,14 +13,15 @@ from libraries import HERE, LIBRARIES
 PAGE = HERE / "../../../docs/benchmarks.md"
 
 # The number that each scenario is about.
-HEADLINES = {"A": "rate", "G": "rate", "B": "rate", "F": "hand_off_p50_us", "D": "rate", "C": "rate", "E": "late_p50_ms"}
+HEADLINES = {"A": "rate", "G": "rate", "B": "rate", "H": "rate", "F": "hand_off_p50_us", "D": "rate", "C": "rate", "E": "late_p50_ms"}
 # For all other numbers, less is better.
 MORE_IS_BETTER = {"rate", "least_to_most"}
 # The rows of the first table: a title, the scenario, its number, and the peers.
 RATIOS = [
-    ("uncontended locks, 128 tasks", "B", "rate", ["bare", "rslock", "redislock", "redsync", "redisson"]),
+    ("uncontended locks, 128 tasks", "B", "rate", ["bare", "redislock", "redsync", "redisson"]),
+    ("", "H", "rate", ["rslock"]),
     ("an uncontended lock, 1 task", "A", "rate", ["bare", "rslock", "redislock", "redsync", "redisson"]),
-    ("the same, if the processors never sleep", "G", "rate", ["rslock"]),
+    ("the same, if the processors never sleep", "G", "rate", ["rslock", "redislock"]),
     ("hand-off between two processes", "F", "hand_off_p50_us", ["rueidislock", "redisson", "redsync"]),
     ("8 processes always want one lock", "D", "rate", ["redsync"]),
     ("the same: how soon 99 % of the waits end", "D", "wait_p99_us", ["redsync"]),

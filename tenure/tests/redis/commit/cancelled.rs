@@ -39,6 +39,8 @@ async fn a_cancelled_resolve_can_be_repeated() {
         let guard = lock(&client, "a").await;
         for was_committed in [false, true] {
             for k in 0.. {
+                // The last round may have left a reply to lose, or a connection that is just being made.
+                until("the client is connected", async || client.info("a").await.is_ok()).await;
                 let key = format!("data {was_committed} {k}");
                 let mut tx = begin(&guard);
                 tx.set(&*key, "1");

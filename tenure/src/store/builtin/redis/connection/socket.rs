@@ -56,6 +56,8 @@ struct State {
     under_way: usize,
     /// Since when the server is silent although a reply is due.
     silent_since: Moment,
+    /// No further request is accepted.
+    is_closed: bool,
     /// Why the connection has ended.
     ended: Option<io::ErrorKind>,
     /// The error of TLS that ended it, such as a refused certificate.
@@ -103,8 +105,10 @@ impl Socket {
         let task = Task { shared: shared.clone(), on_push };
         Executor::Thread.spawn(async move {
             if let Err(error) = task.shared.exchange(stream, limit, &task.on_push).await {
-                task.shared.state().alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
-                task.shared.close(error.kind());
+                let mut state = task.shared.state();
+                state.alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
+                state.ended.get_or_insert(error.kind());
+                drop(state);
                 env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Redis has ended"));
             }
         });
@@ -165,7 +169,7 @@ impl Socket {
         let (task, replies) = oneshot::channel();
         {
             let mut state = self.shared.state();
-            if state.ended.is_some() {
+            if state.is_closed {
                 return Err(io::ErrorKind::NotConnected.into());
             }
             if state.under_way == 0 {
@@ -195,7 +199,7 @@ impl Socket {
 
     /// Ends the connection. All tasks that wait for a reply get an error.
     pub(crate) fn close(&self) {
-        self.shared.close(io::ErrorKind::ConnectionAborted);
+        self.shared.close();
     }
 }
 
@@ -216,8 +220,9 @@ struct Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        self.shared.close(io::ErrorKind::ConnectionAborted);
+        // The owner learns of the end first. Otherwise it would give this socket to tasks that could wait for the next one.
         (self.on_push)(None);
+        self.shared.close();
     }
 }
 
@@ -262,9 +267,10 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn close(&self, why: io::ErrorKind) {
+    fn close(&self) {
         let mut state = self.state();
-        state.ended.get_or_insert(why);
+        state.is_closed = true;
+        state.ended.get_or_insert(io::ErrorKind::ConnectionAborted);
         if let Some(reply) = state.waiting.front_mut().and_then(|waiting| waiting.replies.pop()) {
             state.last_words = Some(reply);
         }
@@ -322,7 +328,7 @@ impl Shared {
                         is_watching = true;
                     }
                     let mut state = self.state();
-                    if state.ended.is_some() {
+                    if state.is_closed {
                         return Ok(());
                     }
                     (state.writer, state.is_watched) = (Some(writer), true);
@@ -417,6 +423,19 @@ fn number(line: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_owner_learns_of_the_end_before_a_request_is_refused() {
+        let (ours, theirs) = tokio::io::duplex(64);
+        let ((ended, mut ends), shared) = (tokio::sync::mpsc::unbounded_channel(), Arc::new(Mutex::new(None)));
+        let seen: Arc<Mutex<Option<Arc<Shared>>>> = shared.clone();
+        let on_push = move |_| ended.send(seen.lock().unwrap().take().unwrap().state().is_closed).unwrap();
+        let socket = Socket::new(Env::steady(), Box::new(ours), Duration::from_secs(60), Box::new(on_push));
+        *shared.lock().unwrap() = Some(socket.shared.clone());
+        drop(theirs);
+        assert_eq!(ends.recv().await, Some(false));
+        assert!(socket.send(&[redis::cmd("PING")]).await.is_err());
+    }
 
     #[test]
     fn replies_are_complete_at_their_last_byte() {
