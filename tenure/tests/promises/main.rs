@@ -79,7 +79,9 @@ fn main() -> ExitCode {
     // These make hundreds of requests in a row, and each waits for tenure's one thread, which all checks share.
     let (slots, others) = others.into_iter().partition(|trial: &Trial| trial.name().contains("each_slot_of_a_job"));
     let in_parallel = arguments.test_threads;
-    let ends = [(others, in_parallel), (slots, Some(3)), (survivals, in_parallel), (crowds, Some(2))]
+    // Ten of the long survivals, with their groups of etcd and Postgres, take all of two processors.
+    let of_survivals = if arguments.ignored || arguments.include_ignored { Some(4) } else { in_parallel };
+    let ends = [(others, in_parallel), (slots, Some(3)), (survivals, of_survivals), (crowds, Some(2))]
         .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
     if ends.iter().any(Conclusion::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::job::{Outcome, Skip};
-use tenure::{Client, EventKind, Fence, Guard, Ticket};
+use tenure::{Client, Fence, Guard, Ticket};
 use tokio::time::sleep;
 
 use crate::checks::jobs::rare_job;
 use crate::deployment::{Deployment, Kind};
 use crate::incident::Incident;
-use crate::world::{World, eventually, ms, patiently, soon};
+use crate::world::{World, eventually, ms, patiently, report_trouble, soon};
 
 /// A change of members waits for as long as this.
 const TTL: Duration = Duration::from_secs(12);
@@ -30,7 +30,12 @@ pub(crate) async fn check(kind: Kind, incident: Incident) {
         assert!(matches!(run(&holder, job).await, Outcome::Succeeded));
     }
 
-    report_trouble(&holder);
+    let mut events = holder.events();
+    tokio::spawn(async move {
+        while let Some(event) = events.recv().await {
+            report_trouble(&event);
+        }
+    });
     let (contender, step, is_over) = (client(&world).await, client(&world).await, Cell::new(false));
     // These come last, because nothing extends them before the incident begins.
     let lease = async |n| lock(n).build().unwrap().lease(TTL).await.unwrap().ticket().clone();
@@ -69,18 +74,6 @@ pub(crate) async fn check(kind: Kind, incident: Incident) {
 
 async fn client(world: &World) -> Client {
     world.builder().await.ttl(TTL).queue_ttl(ms(3_000)).op_timeout(ms(3_000)).build().unwrap()
-}
-
-/// Prints what explains a hold that was lost.
-fn report_trouble(client: &Client) {
-    let mut events = client.events();
-    tokio::spawn(async move {
-        while let Some(event) = events.recv().await {
-            if matches!(event.kind, EventKind::Suspect { .. } | EventKind::Lost { .. }) {
-                eprintln!("{event}");
-            }
-        }
-    });
 }
 
 async fn run(client: &Client, job: &str) -> Outcome {

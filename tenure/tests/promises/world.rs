@@ -182,3 +182,10 @@ pub(crate) async fn is_free(client: &Client, name: &str) -> Result<bool> {
 pub(crate) fn kind_of<T: std::fmt::Debug>(result: Result<T>) -> tenure::ErrorKind {
     result.expect_err("it must fail").kind()
 }
+
+/// Prints the events that explain a lost hold.
+pub(crate) fn report_trouble(event: &tenure::Event) {
+    if matches!(event.kind, tenure::EventKind::Suspect { .. } | tenure::EventKind::Lost { .. }) {
+        eprintln!("{event}");
+    }
+}

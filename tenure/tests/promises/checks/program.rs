@@ -10,7 +10,7 @@ use tokio::runtime::Builder;
 use tokio::sync::{Barrier, oneshot};
 
 use crate::child;
-use crate::world::{World, eventually, is_free, ms, soon};
+use crate::world::{World, eventually, is_free, ms, report_trouble, soon};
 
 /// A busy machine renews a hold with this ttl in time.
 pub(crate) const TTL: Duration = Duration::from_secs(5);
@@ -84,7 +84,7 @@ pub(crate) async fn a_hold_does_not_depend_on_the_runtime_that_opened_its_client
     let program = start(world, move |world| {
         let runtimes = [(); 2].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
         let open = async || -> Result<Client> {
-            let client = world.builder().await.ttl(TTL).build()?;
+            let client = world.builder().await.ttl(TTL).on_event(report_trouble).build()?;
             client.lock(world.name()).await?.release().await.map(|()| client)
         };
         let (first, second) = (runtimes[0].block_on(open())?, runtimes[1].block_on(open())?);
@@ -100,7 +100,8 @@ pub(crate) async fn a_hold_does_not_depend_on_the_runtime_that_opened_its_client
     });
     soon("the program blocks", is_ready).await.unwrap();
     world.until_expired(Instant::now() + TTL).await;
-    assert!(!is_free(&theirs, &names[0]).await? && !is_free(&theirs, &names[1]).await?);
+    assert!(!is_free(&theirs, &names[0]).await?, "the runtime of its client rests");
+    assert!(!is_free(&theirs, &names[1]).await?, "the runtime of its client has ended");
     drop(resume);
     assert!(program.await?);
     Ok(())
