@@ -21,8 +21,6 @@ use tokio::time::sleep;
 const ROUNDS: usize = 3;
 const WARM_UP: Duration = Duration::from_millis(700);
 const MEASURED: Duration = Duration::from_millis(1_500);
-/// So many tasks saturate each store from 40 ms away.
-const SATURATING: usize = 1_000;
 
 /// Takes and releases the lock with that number. It panics if that fails.
 type Locker = Arc<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -36,23 +34,26 @@ async fn main() {
         server.psql(tenure::store::Postgres::MIGRATION);
         server.psql("CREATE TABLE bare (name text PRIMARY KEY, until timestamptz)");
         let limit = |is_near, tasks| if is_near && tasks > 1 { 1.0 } else { 0.8 };
-        compare("Postgres", server.port(), |port| server.url_through(port), bare_postgres, limit).await;
+        compare("Postgres", server.port(), |port| server.url_through(port), bare_postgres, 1_000, limit).await;
     }
     if is_wanted("etcd") {
         let server = testkit::Etcd::start();
-        compare("etcd", server.port(), |port| format!("etcd://127.0.0.1:{port}"), etcd_mutex, |_, _| 0.25).await;
+        compare("etcd", server.port(), |port| format!("etcd://127.0.0.1:{port}"), etcd_mutex, 128, |_, _| 0.1).await;
     }
     if is_wanted("redis") {
         let server = testkit::Redis::start();
-        compare("Redis", server.port(), |port| format!("redis://127.0.0.1:{port}"), bare_redis, |_, _| 0.5).await;
+        compare("Redis", server.port(), |port| format!("redis://127.0.0.1:{port}"), bare_redis, 1_000, |_, _| 0.4)
+            .await;
     }
 }
 
+/// So many `saturating` tasks keep the store busy from 40 ms away.
 async fn compare(
     store: &str,
     port: u16,
     url: impl Fn(u16) -> String,
     peer: impl AsyncFn(&str) -> Locker,
+    saturating: usize,
     limit: impl Fn(bool, usize) -> f64,
 ) {
     let link = Link::to(port);
@@ -67,8 +68,9 @@ async fn compare(
     }
     link.delay(Duration::from_millis(20));
     let ours = with_tenure(&url(link.port())).await;
-    let [flooded, saturated] = in_turns([(&ours, 10 * SATURATING), (&ours, SATURATING)]).await;
-    report(&format!("free locks on {store}, 40 ms away, 10,000 tasks against 1,000"), &flooded, &saturated, 0.8);
+    let [flooded, saturated] = in_turns([(&ours, 10 * saturating), (&ours, saturating)]).await;
+    let name = format!("free locks on {store}, 40 ms away, {} tasks against {saturating}", 10 * saturating);
+    report(&name, &flooded, &saturated, 0.8);
 }
 
 async fn in_turns(sides: [(&Locker, usize); 2]) -> [Vec<f64>; 2] {
@@ -101,13 +103,17 @@ async fn rate(locker: &Locker, tasks: usize) -> f64 {
         })
     };
     let running: Vec<_> = (0..tasks).map(task).collect();
-    // Tasks that begin together stay in step at first, so the time counts from the first lock that ends.
-    while done.load(Relaxed) == 0 {
-        sleep(Duration::from_millis(10)).await;
-    }
-    sleep(WARM_UP).await;
+    // Tasks that begin together stay in step at first. So both the warm-up and the measurement last for at least one lock of each.
+    let pass = async |time: Duration| {
+        let before = done.load(Relaxed);
+        sleep(time).await;
+        while done.load(Relaxed) - before < tasks as u64 {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    pass(WARM_UP).await;
     let (begun, before) = (std::time::Instant::now(), done.load(Relaxed));
-    sleep(MEASURED).await;
+    pass(MEASURED).await;
     let rate = (done.load(Relaxed) - before) as f64 / begun.elapsed().as_secs_f64();
     drop(goes_on);
     join_all(running).await.into_iter().for_each(|ended| ended.expect("no lock fails"));

@@ -21,6 +21,7 @@ from workers import Redis, Worker
 
 RESULTS = HERE / "results.json"
 TICK = os.sysconf("SC_CLK_TCK")
+PROCESSORS = sorted(os.sched_getaffinity(0))
 
 FREE = list(LIBRARIES)
 # `library:N` polls every N ms instead of using the library's default. redislock does not wait by default.
@@ -34,6 +35,7 @@ CROWDED = ["tenure", "bare", "rslock", "redsync", "rueidislock"]
 SCENARIOS = {
     "A": {"peers": FREE, "tasks": 1, "seconds": 2},
     "G": {"peers": [*RUST, "redislock"], "tasks": 1, "seconds": 2, "awake": 1},
+    "P": {"peers": ["tenure", "bare", "redislock"], "tasks": 1, "seconds": 2, "processors": 1},
     "B": {"peers": FREE, "tasks": 128, "seconds": 2},
     # The two are close, so they get three times the rounds.
     "H": {"peers": ["tenure", "rslock"], "tasks": 128, "seconds": 2, "times": 3},
@@ -181,6 +183,9 @@ def undisturbed(redis: Redis, peer: str, scenario: dict) -> dict:
     for _ in range(TRIES):
         wait_until_idle(5)
         redis.command("FLUSHALL")
+        # The workers inherit our processors.
+        for pid in (0, redis.process.pid):
+            os.sched_setaffinity(pid, PROCESSORS[: scenario.get("processors")])
         try:
             result = (load if "seconds" in scenario else crash)(redis, peer, scenario)
         except (RuntimeError, json.JSONDecodeError) as error:

@@ -13,7 +13,7 @@ from libraries import HERE, LIBRARIES
 PAGE = HERE / "../../../docs/benchmarks.md"
 
 # The number that each scenario is about.
-HEADLINES = {"A": "rate", "G": "rate", "B": "rate", "H": "rate", "F": "hand_off_p50_us", "D": "rate", "C": "rate", "E": "late_p50_ms"}
+HEADLINES = {"A": "rate", "G": "rate", "P": "rate", "B": "rate", "H": "rate", "F": "hand_off_p50_us", "D": "rate", "C": "rate", "E": "late_p50_ms"}
 # For all other numbers, less is better.
 MORE_IS_BETTER = {"rate", "least_to_most"}
 # The rows of the first table: a title, the scenario, its number, and the peers.
@@ -22,6 +22,7 @@ RATIOS = [
     ("", "H", "rate", ["rslock"]),
     ("an uncontended lock, 1 task", "A", "rate", ["bare", "rslock", "redislock", "redsync", "redisson"]),
     ("the same, if the processors never sleep", "G", "rate", ["rslock", "redislock"]),
+    ("the same, if client and server share one processor", "P", "rate", ["bare", "redislock"]),
     ("hand-off between two processes", "F", "hand_off_p50_us", ["rueidislock", "redisson", "redsync"]),
     ("8 processes always want one lock", "D", "rate", ["redsync"]),
     ("the same: how soon 99 % of the waits end", "D", "wait_p99_us", ["redsync"]),
@@ -79,13 +80,16 @@ def ratios(results: dict) -> Iterator[str]:
                 title = ""
     yield ""
     measured: dict[str, list[dict]] = {}
-    for one in (results[scenario] for scenario in HEADLINES if scenario in results):
+    letters: dict[str, list[str]] = {}
+    for scenario, one in ((scenario, results[scenario]) for scenario in HEADLINES if scenario in results):
         rounds = min(map(len, one["runs"].values()))
-        runs = measured.setdefault(f"Measured in {rounds} rounds on {one['date']}: {one['machine']}.", [])
+        sentence = f"with tenure {one['versions']['tenure']} in {rounds} rounds on {one['date']}: {one['machine']}."
+        letters.setdefault(sentence, []).append(scenario)
+        runs = measured.setdefault(sentence, [])
         runs.extend(run for of_peer in one["runs"].values() for run in of_peer)
     for sentence, runs in measured.items():
         failed = sum("failed" in run for run in runs)
-        yield sentence + (f" Of {len(runs)} runs, {failed} failed or were disturbed, and do not count." if failed else "")
+        yield f"* [Scenarios](#method) {', '.join(letters[sentence])}: {sentence}" + (f" Of {len(runs)} runs, {failed} failed or were disturbed, and do not count." if failed else "")
 
 
 def table(results: dict, columns: list[tuple[str, str, str]]) -> Iterator[str]:
@@ -100,7 +104,7 @@ def table(results: dict, columns: list[tuple[str, str, str]]) -> Iterator[str]:
 
 def versions(results: dict) -> Iterator[str]:
     yield "| | language | version | how it waits by default |\n| --- | --- | --- | --- |"
-    known = {library: version for one in results.values() for library, version in one["versions"].items()}
+    known = {library: version for one in reversed(results.values()) for library, version in one["versions"].items()}
     for name, (language, _, waits) in LIBRARIES.items():
         if name in known:
             yield f"| {name} | {language} | {known[name]} | {waits} |"
