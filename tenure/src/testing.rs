@@ -26,5 +26,7 @@ pub fn builder() -> ClientBuilder {
     let env = Env::steady();
     let mut builder = Client::builder(Arc::new(Memory::on(env.clone())));
     builder.env = env;
+    // Otherwise idle jobs would poll the store, and a simulated month would take long.
+    builder.note_watch = Some(Arc::new(crate::store::NoteWatch::shared_by_all()));
     builder
 }

@@ -18,8 +18,7 @@ use crate::client::lease::{Lease, Ticket};
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::{Options, option_setters};
 use crate::record::{Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
-use crate::store::ClientStore;
-use crate::store::Store;
+use crate::store::{ClientStore, NoteWatch, Store};
 use crate::telemetry::event::{Callback, Event, Events};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::{Export, Telemetry};
@@ -67,7 +66,8 @@ impl Client {
 
     /// A client with other options. They are the defaults of its locks.
     pub fn builder(store: Arc<dyn Store>) -> ClientBuilder {
-        ClientBuilder { store, options: Arc::default(), env: Env::system(), on_event: None, export: Export::default() }
+        let (options, on_event, export, note_watch) = Default::default();
+        ClientBuilder { store, options, env: Env::system(), on_event, export, note_watch }
     }
 
     /// A lock that has one holder at a time.
@@ -356,6 +356,8 @@ pub struct ClientBuilder {
     pub(crate) env: Env,
     pub(crate) on_event: Option<Callback>,
     export: Export,
+    /// `None` gives each client its own.
+    pub(crate) note_watch: Option<Arc<NoteWatch>>,
 }
 
 impl ClientBuilder {
@@ -436,11 +438,12 @@ impl ClientBuilder {
     /// [`ErrorKind::Invalid`] for an invalid option. The message says which one, and what is valid.
     /// [`ErrorKind::Unavailable`] if the operating system refuses to start the thread of [`on_event`](Self::on_event).
     pub fn build(self) -> Result<Client> {
-        let Self { store, options, env, on_event, export } = self;
+        let Self { store, options, env, on_event, export, note_watch } = self;
         options.validate()?;
         let telemetry = Arc::new(Telemetry::new(on_event, export)?);
-        let client = ClientCore::new(ClientStore::new(store, env, telemetry));
-        Ok(Client { client: client.into(), options, owner: None })
+        let mut store = ClientStore::new(store, env, telemetry);
+        store.note_watch = note_watch.unwrap_or(store.note_watch);
+        Ok(Client { client: ClientCore::new(store).into(), options, owner: None })
     }
 }
 

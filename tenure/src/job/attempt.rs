@@ -32,27 +32,27 @@ pub struct Attempt<'a> {
 impl Attempt<'_> {
     /// The first one is 1.
     pub fn number(&self) -> u32 {
-        self.run.attempt
+        self.run.shown().1
     }
 
     /// The number of the last attempt that the slot may get without a further retry.
     #[cfg(feature = "internals")]
     pub fn last_number(&self) -> u32 {
-        self.run.attempts
+        self.run.shown().2
     }
 
-    /// The attempt before this one, if it recorded no end. Only one attempt follows it, so only one caller learns of it here.
+    /// The attempt before this one, if it recorded no end and no other machine has reported that.
     pub fn interrupted(&self) -> Option<RunInfo> {
         self.interrupted.clone().map(|run| RunInfo::new(run, true))
     }
 
     /// Its slot. For a retry after a change of the schedule, that is a slot of the earlier schedule.
     pub fn slot(&self) -> SystemTime {
-        time(self.run.slot())
+        time(self.run.shown().0)
     }
 
     /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. The end of
-    /// `output` is kept with a failure.
+    /// `output` is kept with a failure. If the job was forgotten during the run, it records nothing.
     ///
     /// # Errors
     ///
@@ -67,23 +67,24 @@ impl Attempt<'_> {
         let run = Record { ended, exit_code, error, ..run };
         let record = || async {
             // Another machine may have stored a new schedule during the run.
-            let stored = State::read(client, key).await?;
-            let was_forgotten = stored.is_none();
-            let stored = stored.filter(|stored| stored.version() > state.version());
-            let mut new = State { run: Some(run.clone()), previous_failure: None, ..stored.unwrap_or(state.clone()) };
+            let Some(stored) = State::read(client, key).await? else { return Ok(None) };
+            let is_new = stored.version() < state.version();
+            let latest = if is_new { state.clone() } else { stored };
+            let mut new = State { run: Some(run.clone()), previous_failure: None, ..latest };
             if run.has_succeeded() {
                 (new.success, new.retry) = (ended, false);
             }
             // A repetition after a lost reply must not overwrite a retry that came in between.
-            State { revision: 0, ..new }.raise(client, key).await.map(|_| was_forgotten)
+            State { revision: 0, ..new }.raise(client, key).await.map(|_| Some(is_new))
         };
         // The store accepted the attempt's beginning, so a denial may be a password in rotation.
         let passing = |error: Error| match error.kind() {
             ErrorKind::Denied => Error::with_source(ErrorKind::Unavailable, error.to_string(), error),
             _ => error,
         };
-        if repeat(client, RECORD, || record().map_err(passing)).await? {
-            // The job was forgotten during the run. Writing the pages that we read before would restore its history.
+        let Some(is_new) = repeat(client, RECORD, || record().map_err(passing)).await? else { return Ok(()) };
+        if is_new {
+            // The job was forgotten and scheduled again. Writing the pages that we read before would restore its history.
             history = Pages::default();
         }
         history.add(client, key, &run, output).await;

@@ -1,4 +1,4 @@
-//! A job's further notes: its pause, its latest failure, and the pages of its history.
+//! A job's further notes: its pause, its history, its alerts and its source.
 //!
 //! Their version counts their writes, so a write only succeeds if nobody has written since the note was read. Clients of 5b34e3f
 //! list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
-use super::state::notes;
-use crate::base::error::Result;
+use super::state::{MAX_TEXT, ROUNDS, State, contended, notes};
+use crate::base::error::{Error, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::Micros;
@@ -26,19 +26,32 @@ pub(super) enum Part {
     Pause,
     Failure,
     Page(usize),
+    Gaps,
+    Alerts,
+    Source,
+    /// The one note that all jobs share.
+    Changes,
 }
 
 impl Part {
     /// `tenure-job:NAME:HASH:pause`. Only the hash identifies the job, because a whole name may not fit.
     pub(super) fn key(self, job: &Key) -> Key {
-        let (name, hash) = (job.as_str(), SipHasher13::new().hash(job.as_str().as_bytes()).as_u128());
+        let (name, hash) = (job.as_str(), hash(job));
         let part = match self {
             Self::Pause => "pause".to_owned(),
             Self::Failure => "failure".to_owned(),
             Self::Page(number) => format!("runs{number}"),
+            Self::Gaps => "gaps".to_owned(),
+            Self::Alerts => "alerts".to_owned(),
+            Self::Source => "source".to_owned(),
+            Self::Changes => "changes".to_owned(),
         };
         Key::new(format!("{PREFIX}{name:.48}:{hash:032x}:{part}")).expect("48 characters have at most 192 bytes")
     }
+}
+
+pub(super) fn hash(job: &Key) -> u128 {
+    SipHasher13::new().hash(job.as_str().as_bytes()).as_u128()
 }
 
 /// Whether the name has the form of a companion's, with any part.
@@ -48,13 +61,34 @@ pub(super) fn is_companion(key: &Key) -> bool {
 }
 
 pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
-    let keys = [Part::Pause, Part::Failure].into_iter().chain((0..PAGES).map(Part::Page)).map(|part| part.key(job));
-    let keys: Vec<Key> = keys.collect();
+    let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Alerts, Part::Source];
+    let keys: Vec<Key> = parts.into_iter().chain((0..PAGES).map(Part::Page)).map(|part| part.key(job)).collect();
     try_join_all(keys.iter().map(|key| remove(client, key))).await.map(drop)
 }
 
 pub(super) async fn remove(client: &Client, key: &Key) -> Result<()> {
     client.client.store.note(key, notes(client)?.remove(key), client.options.op_timeout).await
+}
+
+/// The result of a request for a companion, or `None` if only its server is down. In a ring or a cluster, a companion may be on
+/// another server than its job, and that server must not stop the job.
+pub(super) async fn unless_its_server_is_down<T, F>(
+    client: &Client,
+    job: &Key,
+    ask: impl Fn() -> F,
+) -> Result<Option<T>>
+where
+    F: Future<Output = Result<T>>,
+{
+    for _ in 0..2 {
+        let answer = ask().await;
+        if !answer.as_ref().is_err_and(Error::is_transient) {
+            return answer.map(Some);
+        }
+        // This fails if the whole store is down.
+        State::peek(client, job).await?;
+    }
+    Ok(None)
 }
 
 /// Whether a read decides something, or is only shown. The second kind needs no right to write.
@@ -99,6 +133,16 @@ pub(super) fn fits(data: &impl Serialize, spare: usize) -> bool {
     encode(u32::MAX, data).len() + spare <= Note::MAX
 }
 
+/// The data with the longest texts that fit into a companion. `shortened` gets the most characters of a text.
+pub(super) fn fit<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
+    (1..=MAX_TEXT).rev().step_by(4).map(&shortened).find(|data| fits(data, spare)).unwrap_or_else(|| shortened(0))
+}
+
+/// `None` if the note is damaged.
+pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
+    serde_json::from_slice(&note.value).ok().map(|read: Read<T>| read.data)
+}
+
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: Purpose) -> Result<Self> {
         let (key, notes) = (part.key(job), notes(client)?);
@@ -119,8 +163,24 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     }
 
     fn decode(&mut self, note: &Note) {
-        let data = serde_json::from_slice(&note.value).ok().map(|read: Read<T>| read.data);
+        let data = data_of::<T>(note);
         (self.version, self.is_damaged, self.data) = (note.version, data.is_none(), data.unwrap_or_default());
+    }
+
+    /// The note that [`update`](Self::update) has written.
+    pub(super) fn note(&self) -> Result<Note> {
+        Note::new(self.version, encode(self.version as u32, &self.data))
+    }
+
+    /// Writes what `change` makes of the data, unless that is `None`. If another write comes first, it calls `change` again.
+    pub(super) async fn update(&mut self, client: &Client, job: &Key, change: impl Fn(&T) -> Option<T>) -> Result<()> {
+        for _ in 0..ROUNDS {
+            let Some(new) = change(&self.data) else { return Ok(()) };
+            if self.replace(client, &new).await? {
+                return Ok(());
+            }
+        }
+        Err(contended(job))
     }
 
     /// Writes the data, and returns `false` if another write came first. Afterwards `self` has what is stored.

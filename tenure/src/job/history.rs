@@ -8,7 +8,8 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::companion::{Companion, PAGES, Part, Purpose, fits};
+use super::companion::{Companion, PAGES, Part, Purpose, fit, fits};
+use super::gaps::{self, Gap};
 use super::info::{RunInfo, observe};
 use super::state::{MAX_TEXT, ROUNDS, Record, contended, shorten};
 use crate::base::error::Result;
@@ -31,6 +32,8 @@ pub struct History {
     pub runs: Vec<RunInfo>,
     /// The latest attempt that failed or was interrupted, however old it is.
     pub last_failure: Option<RunInfo>,
+    /// The slots that did not run, the newest first. Beyond about ten gaps, the oldest ones are joined into one.
+    pub gaps: Vec<Gap>,
 }
 
 /// A [`Record`] in few bytes: slot, attempt, attempts, fence, pid, start after the slot, duration, exit code, host and error.
@@ -140,11 +143,6 @@ impl Pages {
     }
 }
 
-/// The data with the longest texts that fit into a companion. `shortened` gets the most characters of a text.
-fn fit<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
-    (1..=MAX_TEXT).rev().step_by(4).map(&shortened).find(|data| fits(data, spare)).unwrap_or_else(|| shortened(0))
-}
-
 /// Stores the attempt as the latest failure, with as much of the end of its output as fits.
 async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
     let entry = fit(|most| Entry::of(run, most), SPARE);
@@ -155,13 +153,8 @@ async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&
     });
     let (has_output, failure) = (output.is_some(), Some((entry, output)));
     let mut stored = Companion::<Failure>::read(client, key, Part::Failure, Purpose::Decide).await?;
-    for _ in 0..ROUNDS {
-        let stays = |(entry, _): &(Entry, _)| entry.id() > run.id() || (entry.covers(run) && !has_output);
-        if stored.data.as_ref().is_some_and(stays) || stored.replace(client, &failure).await? {
-            return Ok(());
-        }
-    }
-    Err(contended(key))
+    let stays = |(entry, _): &(Entry, _)| entry.id() > run.id() || (entry.covers(run) && !has_output);
+    stored.update(client, key, |stored| (!stored.as_ref().is_some_and(stays)).then(|| failure.clone())).await
 }
 
 impl History {
@@ -169,6 +162,7 @@ impl History {
         let Some((state, is_interrupted)) = observe(client, key).await? else { return Ok(None) };
         let pages = Pages::read(client, key, Purpose::Show).await?;
         let failure = Companion::<Failure>::read(client, key, Part::Failure, Purpose::Show).await?;
+        let gaps = gaps::read(client, key, state.run.as_ref()).await?;
         let latest = state.run.map(|run| RunInfo::new(run, is_interrupted));
         let failure = failure.data.map(|(entry, output)| RunInfo { output, ..RunInfo::new(entry.record(), true) });
         let id = |run: &RunInfo| (run.fence, run.attempt);
@@ -184,6 +178,6 @@ impl History {
 
         let failures = runs.iter().filter(|run| run.cause().is_some()).chain(&older);
         let last_failure = failures.max_by_key(|run| id(run)).cloned();
-        Ok(Some(Self { runs, last_failure }))
+        Ok(Some(Self { runs, last_failure, gaps }))
     }
 }

@@ -6,19 +6,23 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_fence::Fence;
 
-use super::clock::{Clock, MAX_SKEW};
+use super::clock::Clock;
 use super::companion::{Part, Purpose, is_companion};
+use super::holder;
 use super::pause::{Pause, PauseInfo};
+use super::source::Source;
 use super::state::{INTERRUPTED, Record, State, is_unreadable, notes};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::time;
-use crate::record::{Micros, RequestId};
 use crate::store::WallClock;
 
 /// How many jobs are read at the same time for a list.
 const READS: usize = 64;
+
+/// Says whether a job may have that companion.
+type MayHave<'a> = &'a (dyn Fn(&Key, Part) -> bool + Sync);
 
 /// The state of a job. All times are on the store's clock, if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +49,8 @@ pub struct JobInfo {
     pub retry_pending: bool,
     /// While an attempt runs: why the attempt before it failed, if it did.
     pub previous_failure: Option<String>,
+    /// The line of the crontab, if `tenure cron` keeps the job.
+    pub source: Option<Source>,
     /// The time at which this was read.
     pub read_at: SystemTime,
     /// Why the state could not be read. Only the name means something then.
@@ -55,8 +61,10 @@ pub struct JobInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RunInfo {
-    /// The scheduled time.
+    /// The scheduled time, or the start of a triggered run.
     pub slot: SystemTime,
+    /// Whether a [trigger](super::Job::trigger) has started it, outside the schedule.
+    pub triggered: bool,
     /// The number of the attempt, from 1.
     pub attempt: u32,
     /// How many attempts its machine allows.
@@ -118,28 +126,32 @@ impl JobInfo {
         let silent = || Error::new(ErrorKind::Unavailable, format!("the store did not list its jobs within {limit:?}"));
         let keys = client.client.store.env.timeout(limit, notes(client)?.list()).await.ok_or_else(silent)??;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
-        // Most jobs were never paused, so they need only one read.
-        let pauses: BTreeSet<Key> = companions.into_iter().filter(|key| key.as_str().ends_with(":pause")).collect();
-        Self::read_all(client, jobs, &|job| !pauses.is_empty() && pauses.contains(&Part::Pause.key(job))).await
+        // Only the companions that exist are read.
+        let is_shown = |key: &Key| [":pause", ":source"].iter().any(|part| key.as_str().ends_with(part));
+        let shown: BTreeSet<Key> = companions.into_iter().filter(is_shown).collect();
+        Self::read_all(client, jobs, &|job, part| !shown.is_empty() && shown.contains(&part.key(job))).await
     }
 
     /// Leaves out names that have no state.
-    pub(super) async fn read_all(
-        client: &Client,
-        keys: Vec<Key>,
-        may_be_paused: &(dyn Fn(&Key) -> bool + Sync),
-    ) -> Result<Vec<Self>> {
+    pub(super) async fn read_all(client: &Client, keys: Vec<Key>, may_have: MayHave<'_>) -> Result<Vec<Self>> {
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
         let common = &match client.client.store.properties.wall_clock {
             WallClock::PerNode => None,
             WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
         };
-        let read = |key| Self::read(client, may_be_paused(&key), key, common.as_ref());
+        let read = |key| {
+            Self::read(client, [Part::Pause, Part::Source].map(|part| may_have(&key, part)), key, common.as_ref())
+        };
         let infos = stream::iter(keys).map(read).buffered(READS);
         infos.try_filter_map(|info| std::future::ready(Ok(info))).try_collect().await
     }
 
-    async fn read(client: &Client, may_be_paused: bool, key: Key, clock: Option<&Clock>) -> Result<Option<Self>> {
+    async fn read(
+        client: &Client,
+        [may_be_paused, may_have_source]: [bool; 2],
+        key: Key,
+        clock: Option<&Clock>,
+    ) -> Result<Option<Self>> {
         let now = match clock {
             Some(clock) => clock.now(),
             None => clock_of(client, &key).await?.now(),
@@ -156,19 +168,18 @@ impl JobInfo {
             Err(error) if is_unreadable(&error) => (Default::default(), Some(error.to_string())),
             Err(error) => return Err(error),
         };
-        let (paused, skew) = (pause.at(now), MAX_SKEW.as_micros() as Micros);
-        let blocked = state.run.as_ref().is_some_and(|run| run.slot() > now + skew);
-        // After a pause, the machines need time to notice its end.
-        let overdue = state.timetable.overdue.max(pause.until.map_or(0, |end| end.saturating_add(skew)));
+        let (blocked, overdue) = (state.is_blocked(now), unreadable.is_none() && pause.leaves_overdue(&state, now));
+        let source = if may_have_source { Source::read(client, &key).await } else { None };
         Ok(Some(Self {
             name: key.as_str().to_owned(),
             schedule: state.timetable.schedule,
             last_run: state.run.map(|run| RunInfo::new(run, is_interrupted)),
             last_success: state.success.map(time),
             next_slot: unreadable.is_none().then(|| time(state.timetable.next)),
-            overdue: unreadable.is_none() && paused.is_none() && (blocked || now > overdue),
+            overdue,
             blocked,
-            paused,
+            paused: pause.at(now),
+            source,
             retry_pending: state.retry,
             previous_failure: state.previous_failure.filter(|_| !is_interrupted),
             read_at: time(now),
@@ -204,11 +215,7 @@ pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Res
 
 /// Whether the attempt has no end, and holds the job's lock.
 pub(super) async fn is_running(client: &Client, key: &Key, run: &Record) -> Result<bool> {
-    if run.ended.is_some() {
-        return Ok(false);
-    }
-    let request = RequestId::parse(&run.request).map(RequestId::without_attempt);
-    Ok(client.info(key.as_str()).await?.holders.iter().any(|holder| Some(holder.id.without_attempt()) == request))
+    Ok(run.ended.is_none() && holder::holds(client, key, run).await?)
 }
 
 impl RunInfo {
@@ -224,10 +231,24 @@ impl RunInfo {
             Some(_) if run.has_succeeded() => RunResult::Succeeded,
             Some(_) => RunResult::Failed,
         };
-        let slot = run.slot();
-        let Record { attempt, attempts, fence, host, pid, started, ended, exit_code, error, .. } = run;
+        let ((slot, attempt, attempts), triggered) = (run.shown(), run.is_triggered());
+        let Record { fence, host, pid, started, ended, exit_code, error, .. } = run;
         let duration = ended.map(|ended| Duration::from_micros(ended.saturating_sub(started)));
         let (slot, started, fence) = (time(slot), time(started), Fence::new(fence));
-        Self { slot, attempt, attempts, host, pid, fence, started, duration, result, exit_code, error, output: None }
+        Self {
+            slot,
+            triggered,
+            attempt,
+            attempts,
+            host,
+            pid,
+            fence,
+            started,
+            duration,
+            result,
+            exit_code,
+            error,
+            output: None,
+        }
     }
 }

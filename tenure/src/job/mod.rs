@@ -4,13 +4,18 @@
 //! [note](crate::store::Note) beside it says which slot has begun. Further notes hold its history and its pause. It is a layer
 //! above the client.
 
+mod alert;
 mod attempt;
 #[cfg(feature = "calendar")]
 mod calendar;
 mod clock;
 mod companion;
+mod forget;
+mod gaps;
 mod history;
+mod holder;
 mod info;
+mod next;
 mod pause;
 mod plan;
 mod retry;
@@ -18,7 +23,11 @@ mod run;
 mod schedule;
 mod scheduler;
 mod slot;
+mod source;
 mod state;
+mod trigger;
+mod wake;
+mod zone_data;
 
 use std::future::pending;
 use std::pin::pin;
@@ -30,16 +39,18 @@ use futures_util::future::FusedFuture;
 use tenure_fence::Fence;
 use tokio::sync::Mutex;
 
+pub use self::gaps::{Gap, GapReason};
 pub use self::history::History;
 pub use self::info::{JobInfo, RunInfo, RunResult};
+pub use self::next::Skip;
 pub use self::pause::PauseInfo;
 use self::plan::Plan;
 use self::run::make_attempt;
 pub use self::run::{Outcome, Run};
 use self::schedule::Schedule;
 use self::scheduler::{Notice, Scheduler};
-pub use self::slot::Skip;
 use self::slot::Slot;
+pub use self::source::Source;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
 use crate::base::error::{Result, invalid};
@@ -54,6 +65,7 @@ use crate::leader::work::{call, exclusive};
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
 pub mod internals {
+    pub use super::alert::Alert;
     pub use super::attempt::Attempt;
     pub use super::plan::Plan;
     pub use super::schedule::Schedule;
@@ -238,7 +250,12 @@ impl Job {
             };
             let _run = closing.wait_for(self.ttl);
             let give_up = shutdown.as_mut().then(|()| plan.env().sleep(LAST_RECORD));
-            match make_attempt(&slot, guard, self.max_hold, &mut work, give_up).await {
+            let outcome = tokio::select! {
+                biased;
+                outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up) => outcome,
+                never = scheduler.watch(&slot, GapReason::Busy, |notice| log(&lock, notice)) => match never {},
+            };
+            match outcome {
                 Ok(Outcome::Succeeded) => scheduler.skipped(&slot, Skip::Done),
                 Ok(Outcome::Skipped(skip)) => scheduler.skipped(&slot, skip),
                 Err(error) if !scheduler.may_pass(&error) => return Err(error),
@@ -339,10 +356,10 @@ impl Job {
     ///
     /// It only reads.
     pub async fn info(&self) -> Result<Option<JobInfo>> {
-        Ok(JobInfo::read_all(&self.client, vec![self.key()?], &|_| true).await?.pop())
+        Ok(JobInfo::read_all(&self.client, vec![self.key()?], &|_, _| true).await?.pop())
     }
 
-    /// The job's latest attempts and its latest failure; `None` if the store does not know the job. It needs no schedule.
+    /// The job's latest attempts, its latest failure and the slots that did not run; `None` if the store does not know the job. It needs no schedule.
     ///
     /// # Errors
     ///
@@ -356,7 +373,7 @@ impl Job {
     }
 
     /// Allows the latest slot one more attempt, even if it has succeeded, has no attempts left, or is too [`late`](Self::late). A
-    /// machine that keeps the schedule makes the attempt within about a minute. Further calls before that change nothing.
+    /// machine that keeps the schedule makes the attempt within 5 s. Further calls before that change nothing.
     ///
     /// # Errors
     ///
@@ -384,8 +401,25 @@ impl Job {
         retry::retry(&self.client, &self.key()?, Some(fence)).await
     }
 
-    /// Lets no attempt begin for that long, or until [`resume`](Self::resume). A run that has begun goes on. It replaces an
-    /// earlier pause.
+    /// Asks for a run now, on one of the machines that keep the schedule, and returns that run when it has begun. The run has one
+    /// attempt, shows in the [history](Self::history), and uses up no slot. Calls at the same moment share one run.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the store does not know the job, or the job is paused or running. [`ErrorKind::Timeout`] if no machine
+    /// has taken the run within 10 s. Another kind if the store fails. The run may begin then.
+    ///
+    /// # Cancel safety
+    ///
+    /// The run may still begin within 10 s, or within about 5 minutes if the store has no single wall clock.
+    pub async fn trigger(&self) -> Result<RunInfo> {
+        trigger::trigger(&self.client, &self.key()?).await
+    }
+
+    /// Lets no attempt begin for that long, or until [`resume`](Self::resume). It replaces an earlier pause.
+    ///
+    /// A run that has begun goes on, and [`info`](Self::info) shows it after this has returned. For that, it waits up to 5 s if
+    /// somebody holds the job's lock without a run.
     ///
     /// # Errors
     ///
@@ -399,8 +433,7 @@ impl Job {
         pause::pause(&self.client, &self.key()?, reason, duration).await
     }
 
-    /// Ends the pause, and returns whether there was one. A machine that keeps the schedule catches up the latest slot within
-    /// about a minute.
+    /// Ends the pause, and returns whether there was one. A machine that keeps the schedule catches up the latest slot within 5 s.
     ///
     /// # Errors
     ///
@@ -413,8 +446,8 @@ impl Job {
         pause::resume(&self.client, &self.key()?).await
     }
 
-    /// Deletes the job's state, history and pause, so that a job that was retired is no longer overdue. The current slot can
-    /// then run again.
+    /// Deletes the job's state, history and pause, so that a job that was retired is no longer overdue. A run that has begun
+    /// goes on, and records no result. If a machine still has the job, the current slot can run again.
     ///
     /// # Errors
     ///
@@ -424,10 +457,7 @@ impl Job {
     ///
     /// The state may have been deleted.
     pub async fn forget(&self) -> Result<()> {
-        let key = self.key()?;
-        // The job stays listed until nothing else is left of it.
-        companion::remove_all(&self.client, &key).await?;
-        companion::remove(&self.client, &key).await
+        forget::forget(&self.client, &self.key()?).await
     }
 
     fn key(&self) -> Result<Key> {
@@ -455,16 +485,26 @@ const LAST_RECORD: Duration = Duration::from_secs(5);
 
 /// Waits, also through outages, until a slot is to be run and the lock is held.
 async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slot<'a>, Guard)> {
-    let log = |notice| match notice {
-        Notice::Waits(error) => tracing::warn!(lock = lock.name(), %error, "the job waits"),
-        Notice::OtherSchedule(message) => tracing::warn!("{message}"),
-    };
+    let log = |notice| log(lock, notice);
     loop {
         let slot = scheduler.due(log).await?;
-        match lock.lock().timeout(slot.until_next()).await {
+        let locked = tokio::select! {
+            biased;
+            locked = lock.lock().timeout(slot.until_next()) => locked,
+            never = scheduler.watch(&slot, GapReason::Busy, log) => match never {},
+        };
+        match locked {
             Ok(guard) => return Ok((slot, guard)),
-            Err(error) if error.is_timeout() => {}
+            Err(error) if error.is_timeout() => scheduler.busy(&slot),
             Err(error) => scheduler.wait_out(error, log)?,
         }
+    }
+}
+
+fn log(lock: &Lock, notice: Notice) {
+    match notice {
+        Notice::Waits(error) => tracing::warn!(lock = lock.name(), %error, "the job waits"),
+        Notice::OtherSchedule(message) => tracing::warn!("{message}"),
+        Notice::Alert(alert) => tracing::error!(lock = lock.name(), "{}", alert.message),
     }
 }

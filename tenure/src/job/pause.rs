@@ -1,13 +1,15 @@
 //! An operator's pause: while it lasts, no attempt begins.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::clock::Clock;
-use super::companion::{Companion, Part, Purpose, fits};
+use super::clock::{Clock, MAX_SKEW};
+use super::companion::{Companion, Part, Purpose, fits, unless_its_server_is_down};
 use super::state::{MAX_TEXT, ROUNDS, State, contended, unreadable};
-use crate::base::error::{Error, Result, invalid};
+use super::{holder, wake};
+use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::{Meta, time};
@@ -37,31 +39,36 @@ pub(super) struct Pause {
     host: String,
     since: Micros,
     /// The end of the pause, or the time of the resume. `None` if the pause lasts until a resume.
-    pub(super) until: Option<Micros>,
+    until: Option<Micros>,
     /// A resume clears this flag, because a machine whose clock is behind would reach `until` too late.
     is_active: bool,
 }
 
 impl Pause {
     pub(super) async fn read(client: &Client, key: &Key, state: &State, purpose: Purpose) -> Result<Self> {
-        let read = || Companion::read(client, key, Part::Pause, purpose);
-        let mut stored = read().await;
-        if stored.as_ref().is_err_and(Error::is_transient) {
-            // This fails if the whole store is down.
-            State::peek(client, key).await?;
-            stored = read().await;
-        }
-        match stored {
-            Ok(stored) if stored.is_damaged => Err(unreadable(key)),
-            Ok(stored) => Ok(stored.data),
-            // In a ring or a cluster, the pause may be on another server than the job. That server must not stop the job.
-            Err(error) if error.is_transient() => {
+        match unless_its_server_is_down(client, key, || Companion::read(client, key, Part::Pause, purpose)).await? {
+            Some(stored) if stored.is_damaged => Err(unreadable(key)),
+            Some(stored) => Ok(stored.data),
+            None => {
                 let reason = "unknown, because its server is down".to_owned();
                 let until = state.paused_until.filter(|until| *until != Micros::MAX);
                 Ok(Self { reason, until, is_active: state.paused_until.is_some(), ..Self::default() })
             }
-            Err(error) => Err(error),
         }
+    }
+
+    /// The time that it covers, which is empty if there was no pause.
+    pub(super) fn span(&self) -> Range<Micros> {
+        self.since..self.until.unwrap_or(if self.is_active { Micros::MAX } else { 0 })
+    }
+
+    /// Whether the job is overdue in spite of this pause. After a pause, the machines need time to notice its end.
+    pub(super) fn leaves_overdue(&self, state: &State, now: Micros) -> bool {
+        // A pause that ended before the slot excuses nothing.
+        let end = self.until.filter(|end| *end >= state.timetable.next);
+        let overdue =
+            state.timetable.overdue.max(end.map_or(0, |end| end.saturating_add(MAX_SKEW.as_micros() as Micros)));
+        self.at(now).is_none() && (state.is_blocked(now) || now > overdue)
     }
 
     /// `None` if the job is not paused at that time.
@@ -87,16 +94,25 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
     if reason.chars().count() > MAX_TEXT || !fits(&pause, 0) {
         return Err(invalid(format!("the reason for the pause is too long: give at most {MAX_TEXT} plain characters")));
     }
-    change(client, key, Some(until.unwrap_or(Micros::MAX)), |_| Some(pause.clone())).await.map(drop)
+    change(client, key, Some(until.unwrap_or(Micros::MAX)), |_| Some(pause.clone())).await?;
+    if until.is_some() {
+        // It may replace a longer pause, whose end the schedulers wait for.
+        wake::announce(client, key).await;
+    }
+    holder::until_recorded(client, key).await;
+    Ok(())
 }
 
 /// Returns whether the job was paused.
 pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
     let now = Clock::shared(client, key, Clock::own(client)).await?.now();
     let ended = |stored: &Companion<Pause>| {
-        (stored.is_damaged || stored.data.at(now).is_some()).then(|| Pause { until: Some(now), ..Pause::default() })
+        let ended = Pause { since: stored.data.since, until: Some(now), ..Pause::default() };
+        (stored.is_damaged || stored.data.at(now).is_some()).then_some(ended)
     };
-    change(client, key, None, ended).await
+    let was_paused = change(client, key, None, ended).await?;
+    wake::announce(client, key).await;
+    Ok(was_paused)
 }
 
 /// Stores the pause that `new` returns, and copies its end to the job's note. Returns `false` if `new` returned none.

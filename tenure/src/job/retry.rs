@@ -6,14 +6,12 @@ use tenure_fence::Fence;
 
 use super::info::is_running;
 use super::plan::repeat;
-use super::state::{ROUNDS, Record, State, contended};
+use super::state::{MAX_RETRIES, ROUNDS, Record, State, contended};
+use super::wake;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::record::Micros;
 
-/// Each retry adds a microsecond to the stored slot, which must stay before the next slot. The shortest period is 10 ms.
-const MAX_RETRIES: Micros = 9_999;
 /// How long the mark is written again while the store fails.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -24,21 +22,28 @@ pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> R
     if after.is_some_and(|fence| Some(fence.get()) != latest.map(|(fence, _)| fence)) {
         return Ok(());
     }
-    if let Some(run) = &stored.run {
-        if run.retries >= MAX_RETRIES {
-            return Err(invalid(format!("the job {key:?} has had {MAX_RETRIES} retries: wait for its next slot")));
-        }
-        if is_running(client, key, run).await? {
-            return Err(invalid(format!("the job {key:?} is running on {:?}: retry it after it has ended", run.host)));
-        }
-    }
+    check_idle(client, key, &stored, "retry").await?;
     for _ in 0..ROUNDS {
         // If another attempt has begun meanwhile, it may have used up our mark, whose reply was lost.
         if stored.retry || stored.run.as_ref().map(Record::id) != latest {
+            wake::announce(client, key).await;
             return Ok(());
         }
         let marked = State { retry: true, ..stored };
         stored = repeat(client, PATIENCE, || marked.clone().revise(client, key)).await?;
     }
     Err(contended(key))
+}
+
+/// Refuses a retry or a trigger, which is the `action`, if no such attempt can begin.
+pub(super) async fn check_idle(client: &Client, key: &Key, state: &State, action: &str) -> Result<()> {
+    let Some(run) = &state.run else { return Ok(()) };
+    if run.retries >= MAX_RETRIES {
+        let message = format!("the job {key:?} has had {MAX_RETRIES} retries and triggers: wait for its next slot");
+        return Err(invalid(message));
+    }
+    if is_running(client, key, run).await? {
+        return Err(invalid(format!("the job {key:?} is running on {:?}: {action} it after it has ended", run.host)));
+    }
+    Ok(())
 }

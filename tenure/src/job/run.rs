@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt;
 use tenure_fence::Fence;
 
-use super::slot::{Skip, Slot};
+use super::next::Skip;
+use super::slot::Slot;
 use crate::base::duration::text;
 use crate::base::error::Result;
 use crate::base::loss::Loss;

@@ -8,12 +8,15 @@ use std::time::{Duration, SystemTime};
 #[cfg(feature = "calendar")]
 use super::calendar::{Calendar, dialect, dialect::When, fields, zone};
 use super::clock::micros;
-use crate::base::duration::{text, within};
+use crate::base::duration::{parse, text, within};
 use crate::base::error::{Result, invalid};
 use crate::record::Micros;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const PERIOD: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(366 * 86_400));
+/// The most slots of a calendar that are counted one by one.
+#[cfg(feature = "calendar")]
+const COUNTED: usize = 1_000;
 
 /// A valid schedule. Machines agree on it if its text is the same.
 #[derive(Clone, Debug)]
@@ -90,6 +93,16 @@ impl Schedule {
         }
     }
 
+    /// The schedule that has this text in the store, if this program can read it.
+    pub(super) fn of_text(text: &str) -> Option<Self> {
+        let (when, zone) = text.rsplit_once(" in ").map_or((text, None), |(when, zone)| (when, Some(zone)));
+        #[cfg(feature = "calendar")]
+        if !when.starts_with("every ") {
+            return Self::cron(when, zone).ok();
+        }
+        Self::every(parse(when.strip_prefix("every ")?).ok()?, zone).ok()
+    }
+
     #[cfg(feature = "calendar")]
     fn on(calendar: Calendar, when: &str, mut warnings: Vec<String>) -> Self {
         warnings.extend(zone::warning(calendar.zone()));
@@ -136,6 +149,28 @@ impl Schedule {
             Slots::Calendar(calendar) => calendar.around(time),
         };
         slots.ok_or_else(|| invalid(format!("the schedule \"{self}\" has no slot at this time: check the clock")))
+    }
+
+    /// The slot that is nearest to `time`, and the later one of two.
+    pub(super) fn nearest(&self, time: Micros) -> Result<Micros> {
+        self.around(time).map(|(slot, next)| if time.abs_diff(slot) < time.abs_diff(next) { slot } else { next })
+    }
+
+    /// The number of slots from `first` to `last`; `None` if they are too many to count.
+    pub(super) fn count(&self, first: Micros, last: Micros) -> Option<u64> {
+        match &self.slots {
+            Slots::Every(period) => Some(last.checked_sub(first)? / period + 1),
+            #[cfg(feature = "calendar")]
+            Slots::Calendar(calendar) => {
+                let slots = std::iter::successors(Some(first), |slot| Some(calendar.around(*slot)?.1));
+                slots.take(COUNTED).position(|slot| slot >= last).map(|before| before as u64 + 1)
+            }
+        }
+    }
+
+    /// Whether its slots depend on the data of a time zone.
+    pub(super) fn has_zone(&self) -> bool {
+        !matches!(self.slots, Slots::Every(_)) && !self.text.ends_with(" in UTC")
     }
 
     /// The time from the slot of `time` to the next one.

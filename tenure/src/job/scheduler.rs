@@ -2,18 +2,25 @@
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use super::alert::{Alert, Alerts};
 use super::clock::{Clock, MAX_SKEW, micros};
+use super::gaps::GapReason;
+use super::next::Skip;
 use super::plan::Plan;
-use super::slot::{Skip, Slot};
+use super::slot::Slot;
+use super::source::Source;
 use super::state::State;
+use super::wake::Sleeper;
+use super::zone_data;
 use crate::base::backoff::Backoff;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::leader::work::{Denials, pause_after, rest};
+use crate::leader::work::{Denials, pause_after};
 use crate::record::Micros;
 
-/// How often the store is read between two slots. Its clock may be set, and an operator may retry or resume the job.
+/// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an operator's change.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 
 /// Something that the user of a [`Scheduler`] should report.
@@ -21,8 +28,10 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 pub enum Notice {
     /// The scheduler waits until this error has passed. It says so once for each series of errors.
     Waits(Error),
-    /// The store had another schedule. It says so once for each slot.
+    /// The store had another schedule, or other times for ours. It says so once for each slot.
     OtherSchedule(String),
+    /// The job is overdue or was interrupted, and no other machine reports that.
+    Alert(Alert),
 }
 
 /// Finds the slots of a job that are to be run. It takes no lock.
@@ -35,6 +44,12 @@ pub struct Scheduler<'a> {
     failures: (Micros, u32),
     /// The slot in which we last reported another schedule.
     warned: Option<Micros>,
+    /// The last thing that has kept us from starting the job.
+    obstacle: GapReason,
+    /// The job's source, and whether it is stored.
+    source: Option<(Source, bool)>,
+    alerts: Alerts<'a>,
+    sleeper: Sleeper,
     pause: Duration,
     backoff: Backoff,
     denials: Denials,
@@ -43,8 +58,16 @@ pub struct Scheduler<'a> {
 impl<'a> Scheduler<'a> {
     /// It does nothing before [`due`](Self::due).
     pub fn new(plan: &'a Plan) -> Self {
-        let (backoff, denials) = Default::default();
-        Self { plan, done: None, failures: (0, 0), warned: None, pause: Duration::ZERO, backoff, denials }
+        let (done, failures, warned, obstacle, source, sleeper, pause, backoff, denials) = Default::default();
+        let alerts = Alerts::new(plan);
+        Self { plan, done, failures, warned, obstacle, source, alerts, sleeper, pause, backoff, denials }
+    }
+
+    /// Sets the job's [`Source`], which [`due`](Self::due) stores.
+    #[cfg(feature = "internals")]
+    pub fn describe(&mut self, file: &str, line: u32, command: &str) {
+        let source = Source { file: file.to_owned(), line, command: command.to_owned() };
+        self.source = self.source.take().filter(|(old, _)| *old == source).or(Some((source, false)));
     }
 
     /// Waits, also through outages, until the latest slot may get an attempt. Make the attempt, and call [`ended`](Self::ended).
@@ -58,7 +81,7 @@ impl<'a> Scheduler<'a> {
     /// The schedule may have been stored. The next call reads the store at once.
     pub async fn due(&mut self, mut notify: impl FnMut(Notice)) -> Result<Slot<'a>> {
         loop {
-            rest(&self.plan.client, std::mem::take(&mut self.pause)).await;
+            self.sleeper.sleep(&self.plan.client, &self.plan.key, std::mem::take(&mut self.pause)).await;
             match self.step(&mut notify).await {
                 Ok(Some(due)) => return Ok(due),
                 Ok(None) => self.backoff = Backoff::default(),
@@ -83,13 +106,31 @@ impl<'a> Scheduler<'a> {
             let slot = self.due(&mut notify).await?;
             match client.info(key.as_str()).await {
                 Ok(lock) if !lock.is_locked() => return Ok(slot),
-                // The longer a run takes, the less often we ask whether it has ended.
-                Ok(_) => {
-                    let pause = (slot.clock.since(slot.at) / 10).clamp(Duration::from_secs(1), LONGEST_SLEEP / 6);
-                    (self.pause, self.backoff) = (slot.until_next().min(pause), Backoff::default());
-                }
+                Ok(_) => self.busy(&slot),
                 Err(error) => self.wait_out(error, &mut notify)?,
             }
+        }
+    }
+
+    /// Reports the job if it becomes overdue while the caller runs it, or waits for something else. `obstacle` says which.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is lost: the next call of this or of [`due`](Self::due) reports an alert that was being claimed.
+    pub async fn watch(&mut self, slot: &Slot<'_>, obstacle: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
+        let plan @ Plan { client, key, .. } = self.plan;
+        // Most waits end before the first read.
+        let mut pause = slot.until_next();
+        loop {
+            plan.env().sleep(pause.clamp(Duration::from_secs(1), LONGEST_SLEEP)).await;
+            let look = async {
+                let Some(state) = State::read(client, key).await? else { return Ok(None) };
+                self.obstacle = obstacle;
+                self.alerts.overdue(&state, &slot.clock, obstacle).await?.map(Notice::Alert).map(&mut notify);
+                self.alerts.time_of(&state).map(Some)
+            };
+            let left = look.await.ok().flatten().map(|time| slot.clock.until(time));
+            pause = left.filter(|left| !left.is_zero()).unwrap_or(LONGEST_SLEEP / 6);
         }
     }
 
@@ -97,55 +138,105 @@ impl<'a> Scheduler<'a> {
         let plan @ Plan { client, key, .. } = self.plan;
         client.client.check_open()?;
         let clock = Clock::shared(client, key, Clock::own(client)).await?;
-        let slot = Slot::containing(plan, clock.now(), clock)?;
+        let mut slot = Slot { obstacle: self.obstacle, ..Slot::containing(plan, clock.now(), clock)? };
         let stored = State::read(client, key).await?;
-        let disagreement = stored.as_ref().and_then(|stored| plan.disagreement(stored));
-        // A new or changed schedule begins with the next slot, so that a deployment starts no job by surprise. Otherwise the
-        // present slot is caught up.
-        let known =
-            stored.as_ref().filter(|_| disagreement.is_none()).map(|stored| stored.timetable.since.min(slot.at));
-        let done = self.done.filter(|done| slot.clock.until(*done) <= MAX_SKEW).or(known).unwrap_or(slot.at);
-        if let Some(message) = disagreement.filter(|_| self.warned != Some(slot.at)) {
-            self.warned = Some(slot.at);
-            notify(Notice::OtherSchedule(message));
+        if let Some(stored) = &stored {
+            self.report(&slot, stored, notify).await?;
         }
-        // A machine with another schedule may have overwritten ours, and may have been shut down since. If the job was forgotten,
-        // an old `done` would make it overdue at once.
-        let since = if stored.is_some() { done } else { done.max(slot.at.saturating_sub(1)) };
-        let state = slot.store_schedule(stored, since, Duration::ZERO).await?;
-        self.done = Some(done);
-        if slot.at <= done && !state.retry {
-            self.pause = slot.until_next().min(LONGEST_SLEEP);
-            return Ok(None);
+        let state = self.store_job(&slot, stored).await?;
+        let mut pause = slot.until_next().min(LONGEST_SLEEP);
+        if Some(slot.at) > self.done || state.retry {
+            let Err(skipped) = slot.decide(&state).await? else { return Ok(Some(slot)) };
+            self.skipped(&slot, skipped.skip);
+            if let Some(until) = skipped.pause.and_then(|pause| pause.until) {
+                pause = pause.min(slot.clock.until(micros(until)));
+            }
         }
-        let Err(skipped) = slot.decide(&state).await? else { return Ok(Some(slot)) };
-        self.skipped(&slot, skipped.skip);
-        if let Some(until) = skipped.pause.and_then(|pause| pause.until) {
-            self.pause = self.pause.min(slot.clock.until(micros(until)));
+        slot.is_triggered = true;
+        if state.trigger > Some(slot.clock.now()) && slot.decide(&state).await?.is_ok() {
+            return Ok(Some(slot));
         }
+        // No attempt follows that could report this.
+        self.alerts.interrupted(state).await?.map(Notice::Alert).map(notify);
+        (self.pause, self.obstacle) = (pause.min(slot.until_next()), GapReason::default());
         Ok(None)
     }
 
-    /// Reports that an attempt at the slot has ended in any way, or was not made. The store says whether another one follows. That
-    /// one comes after a pause, so that another machine can get it, and a passing fault has time to pass.
+    /// Reports another schedule in the store, and an overdue job.
+    async fn report(&mut self, slot: &Slot<'_>, stored: &State, notify: &mut impl FnMut(Notice)) -> Result<()> {
+        let warning = self.plan.disagreement(stored).or_else(|| zone_data::warning(self.plan, stored));
+        if let Some(message) = warning.filter(|_| self.warned != Some(slot.at)) {
+            self.warned = Some(slot.at);
+            notify(Notice::OtherSchedule(message));
+        }
+        self.alerts.overdue(stored, &slot.clock, self.obstacle).await?.map(Notice::Alert).map(notify);
+        Ok(())
+    }
+
+    /// Stores our schedule and source unless the store has them, and sets the slots that are `done`.
+    async fn store_job(&mut self, slot: &Slot<'a>, stored: Option<State>) -> Result<State> {
+        let plan @ Plan { client, key, .. } = self.plan;
+        // A new or changed schedule begins with the next slot, so that a deployment starts no job by surprise. Otherwise the
+        // present slot is caught up.
+        let known = stored.as_ref().filter(|stored| plan.disagreement(stored).is_none());
+        let ours = self.done.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
+        let mut done = ours.or(known.map(|known| known.timetable.since.min(slot.at))).unwrap_or(slot.at);
+        done = done.max(known.and_then(|known| zone_data::since(plan, known)).map_or(0, |since| since.min(slot.at)));
+        // The store has lost or forgotten the attempt that we made.
+        if self.failures.0 == slot.at && stored.is_none() {
+            done = slot.at;
+        }
+        // A machine with another schedule may have overwritten ours, and may have been shut down since. If the job was forgotten,
+        // an old `done` would make it overdue at once.
+        let (is_new, since) =
+            (stored.is_none(), if stored.is_some() { done } else { done.max(slot.at.saturating_sub(1)) });
+        let state = slot.store_schedule(stored, since, Duration::ZERO).await?;
+        self.done = Some(done);
+        if let Some((source, is_stored)) = self.source.as_mut().filter(|(_, is_stored)| is_new || !is_stored) {
+            *is_stored = source.store(client, key).await.is_ok();
+        }
+        Ok(state)
+    }
+
+    /// Reports that an attempt at the slot has ended in any way, or could not be made. The store says whether another one follows.
+    /// That one comes after a pause, so that another machine can get it, and a passing fault has time to pass.
     pub fn ended(&mut self, slot: &Slot<'_>) {
         let earlier = if self.failures.0 == slot.at { self.failures.1 } else { 0 };
         (self.failures, self.backoff) = ((slot.at, earlier.saturating_add(1)), Backoff::default());
-        self.pause = slot.until_next().min(pause_after(self.failures.1));
+        (self.pause, self.obstacle) = (slot.until_next().min(pause_after(self.failures.1)), GapReason::default());
+    }
+
+    /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be broken, so it
+    /// waits until the others have seen that the lock is free.
+    #[cfg(feature = "internals")]
+    pub fn failed(&mut self, slot: &Slot<'_>) {
+        self.ended(slot);
+        let late = self.plan.late.map_or(Duration::MAX, |late| late.saturating_sub(slot.clock.since(slot.at)));
+        self.pause = self.pause.max((2 * lock_poll(slot)).min(slot.until_next().min(late) / 2));
+    }
+
+    /// Reports that another machine has the job's lock, or has taken the attempt.
+    pub fn busy(&mut self, slot: &Slot<'_>) {
+        (self.pause, self.backoff) = (slot.until_next().min(lock_poll(slot)), Backoff::default());
+        self.obstacle = GapReason::Busy;
     }
 
     /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the pause.
     pub(super) fn skipped(&mut self, slot: &Slot<'_>, skip: Skip) {
-        if skip != Skip::Paused {
+        if skip != Skip::Paused && !slot.is_triggered {
             self.done = self.done.max(Some(slot.at));
         }
-        (self.pause, self.backoff) = (slot.until_next().min(LONGEST_SLEEP), Backoff::default());
+        // The next read finds a trigger that has come together with the slot.
+        (self.pause, self.backoff) = (slot.until_next().min(Duration::from_secs(1)), Backoff::default());
     }
 
     /// Pauses before the next request, or returns an error that ends the schedule.
     pub(super) fn wait_out(&mut self, error: Error, mut notify: impl FnMut(Notice)) -> Result<()> {
         if !self.may_pass(&error) {
             return Err(error);
+        }
+        if error.kind() != ErrorKind::Mismatch {
+            (self.obstacle, self.alerts.seen_overdue) = (GapReason::StoreFailed, None);
         }
         if self.backoff.failures == 0 {
             notify(Notice::Waits(error));
@@ -160,4 +251,10 @@ impl<'a> Scheduler<'a> {
             || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
             || self.denials.may_pass(&self.plan.client, error)
     }
+}
+
+/// The pause between two reads of a busy lock. The longer a run takes, the less often we ask whether it has ended.
+fn lock_poll(slot: &Slot<'_>) -> Duration {
+    let busy = if slot.is_triggered { Duration::ZERO } else { slot.clock.since(slot.at) };
+    (busy / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
 }

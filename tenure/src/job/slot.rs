@@ -4,16 +4,20 @@
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
-use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use super::alert::Alert;
 use super::attempt::Attempt;
 use super::clock::{Clock, MAX_SKEW, micros};
 use super::companion::Purpose;
+use super::gaps::{self, GapReason};
 use super::history::Pages;
+use super::holder::SLOW_START;
+use super::next::{Next, Skip};
 use super::pause::{Pause, PauseInfo};
 use super::plan::{Plan, repeat};
 use super::state::{Record, State, Timetable};
+use super::{retry, zone_data};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::info::Meta;
@@ -21,34 +25,6 @@ use crate::record::Micros;
 
 /// A caller that starts at most this long before a slot, and at most a tenth of the period, gets that slot.
 const EARLY: Duration = Duration::from_secs(5);
-
-/// Why a machine does not run a slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Skip {
-    /// It has succeeded.
-    Done,
-    /// Its last attempt has begun. That one may still run, or have failed.
-    NoAttemptsLeft,
-    /// A later slot has begun.
-    Superseded,
-    /// It is older than [`late`](super::Job::late) allows.
-    TooLate,
-    /// The job is [paused](super::Job::pause).
-    Paused,
-}
-
-impl fmt::Display for Skip {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Done => "done",
-            Self::NoAttemptsLeft => "no attempts left",
-            Self::Superseded => "superseded",
-            Self::TooLate => "too late",
-            Self::Paused => "paused",
-        })
-    }
-}
 
 /// A [`Skip`], with what the store said about it.
 #[derive(Debug)]
@@ -70,13 +46,10 @@ pub struct Slot<'a> {
     pub(super) clock: Clock,
     /// How far the caller's clock is behind the store's. The caller is expected to start the next slot that much later.
     pub(super) behind: Duration,
-}
-
-/// The attempt that may begin.
-pub(super) struct Next {
-    slot: Micros,
-    attempt: u32,
-    retries: Micros,
+    /// Why the caller could not run the slots before this one.
+    pub(super) obstacle: GapReason,
+    /// Whether the caller has come for a trigger, and not for this slot.
+    pub is_triggered: bool,
 }
 
 impl<'a> Slot<'a> {
@@ -129,7 +102,7 @@ impl<'a> Slot<'a> {
         let slot = Self::containing(plan, micros(time), clock)?;
         if slot.at != micros(time) || slot.clock.until(slot.at) > MAX_SKEW {
             return Err(crate::base::error::invalid(format!(
-                "the given time is no past slot of \"{schedule}\": give one"
+                "the given time is no past slot of \"{schedule}\". If the time zone data was just updated, `tenure cron` reads it again now"
             )));
         }
         plan.env().sleep(slot.clock.until(slot.at)).await;
@@ -138,7 +111,7 @@ impl<'a> Slot<'a> {
 
     pub(super) fn containing(plan: &'a Plan, time: Micros, clock: Clock) -> Result<Self> {
         let (at, next) = plan.schedule.around(time)?;
-        Ok(Self { plan, at, next, clock, behind: Duration::ZERO })
+        Ok(Self { plan, at, next, clock, behind: Duration::ZERO, obstacle: GapReason::default(), is_triggered: false })
     }
 
     /// The scheduled time.
@@ -184,11 +157,25 @@ impl<'a> Slot<'a> {
     pub async fn check(&self, patience: Duration, warn: impl FnOnce(String)) -> Result<Option<Skipped>> {
         let plan @ Plan { client, key, .. } = self.plan;
         let stored = repeat(client, patience, || State::read(client, key)).await?;
-        if let Some(message) = stored.as_ref().and_then(|stored| plan.disagreement(stored)) {
+        if let Some(message) =
+            stored.as_ref().and_then(|stored| plan.disagreement(stored).or_else(|| zone_data::warning(plan, stored)))
+        {
             warn(message);
         }
         let state = repeat(client, patience, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
         Ok(repeat(client, patience, || self.decide(&state)).await?.err())
+    }
+
+    /// The alert, if a slot before this one was missed and no other machine reports that. Call it before [`check`](Self::check).
+    ///
+    /// # Cancel safety
+    ///
+    /// The alert may be lost.
+    #[cfg(feature = "internals")]
+    pub async fn missed(&self) -> Option<Alert> {
+        let state = State::read(&self.plan.client, &self.plan.key).await.ok()?;
+        let state = state.filter(|state| state.timetable.next < self.at || state.is_blocked(self.clock.now()))?;
+        super::alert::Alerts::new(self.plan).overdue(&state, &self.clock, self.obstacle).await.ok()?
     }
 
     /// Stores our schedule, whose slots count after `since`, unless the store has it. A job that is always too late, or never gets
@@ -202,22 +189,32 @@ impl<'a> Slot<'a> {
             Some(state) if is_ours(&state) => return Ok(state),
             stored => stored.unwrap_or_default(),
         };
+        if (1..=self.clock.now()).contains(&state.timetable.next) {
+            let (pause, changed) =
+                (Pause::read(client, key, &state, Purpose::Decide).await?, GapReason::ScheduleChanged);
+            gaps::record(plan, &state, &pause, self.clock.now(), self.obstacle, Some(changed)).await?;
+        }
         let ran = state.run.as_ref().map_or(0, Record::slot).min(self.at);
         let last = Slot { behind: self.behind, ..Self::containing(plan, since.max(ran), self.clock.clone())? };
-        State { timetable: last.timetable(since, lag), ..state }.revise(client, key).await
+        State { timetable: last.timetable(since.max(1), lag), ..state }.revise(client, key).await
     }
 
-    /// Whether the slot is to be run. The pause is only read if nothing else speaks against it.
+    /// Whether the slot is to be run. It also records the slots that will not run, as gaps.
     pub(super) async fn decide(&self, state: &State) -> Result<Result<Next, Skipped>> {
-        let Plan { client, key, .. } = self.plan;
+        let plan @ Plan { client, key, .. } = self.plan;
         let skipped = |skip, pause| Ok(Err(Skipped { skip, pause, state: Box::new(state.clone()) }));
-        let next = match self.next_attempt(state)? {
-            Ok(next) => next,
+        let choose = if self.is_triggered { Next::for_trigger } else { Next::for_slot };
+        let next = match choose(plan, state, self.at..self.next, &self.clock)? {
+            Ok(next) => Some(next),
+            Err(Skip::TooLate) => None,
             Err(skip) => return skipped(skip, None),
         };
-        let Some(pause) = Pause::read(client, key, state, Purpose::Decide).await?.at(self.clock.now()) else {
-            return Ok(Ok(next));
-        };
+        let stored_pause = Pause::read(client, key, state, Purpose::Decide).await?;
+        let pause = stored_pause.at(self.clock.now());
+        let reason = pause.as_ref().map(|_| GapReason::Paused).or(next.is_none().then_some(GapReason::TooLate));
+        gaps::record(plan, state, &stored_pause, self.at, self.obstacle, reason).await?;
+        let Some(next) = next else { return skipped(Skip::TooLate, None) };
+        let Some(pause) = pause else { return Ok(Ok(next)) };
         // The job's next slot moves on, so that the skipped slot does not make the job overdue when the pause ends.
         if state.timetable.next <= self.at {
             let paused_until = Some(pause.until.map_or(Micros::MAX, micros));
@@ -225,32 +222,6 @@ impl<'a> Slot<'a> {
             State { timetable, paused_until, ..state.clone() }.revise(client, key).await?;
         }
         skipped(Skip::Paused, Some(pause))
-    }
-
-    fn next_attempt(&self, state: &State) -> Result<Result<Next, Skip>> {
-        let is_late = !state.retry && self.plan.late.is_some_and(|late| self.clock.since(self.at) > late);
-        let regular =
-            |attempt| if is_late { Err(Skip::TooLate) } else { Ok(Next { slot: self.at, attempt, retries: 0 }) };
-        let Some(run) = state.run.as_ref().filter(|run| run.slot() >= self.at) else { return Ok(regular(1)) };
-        // Without this error, the job would be skipped silently until then.
-        if self.clock.until(run.slot()) > MAX_SKEW {
-            let (key, host, ahead) = (&self.plan.key, &run.host, self.clock.until(run.slot()).as_secs());
-            let message = format!(
-                "the job {key:?} was not started: {host:?} has run a slot that is {ahead}s in the future. Check the \
-                 clocks. If that run had the wrong time, use `tenure jobs forget`"
-            );
-            return Err(Error::new(ErrorKind::Mismatch, message));
-        }
-        let attempt = run.attempt.saturating_add(1);
-        let skip = match run {
-            run if run.slot() > self.at => Skip::Superseded,
-            run if run.has_succeeded() => Skip::Done,
-            run if run.attempt >= self.plan.attempts || run.retries > 0 => Skip::NoAttemptsLeft,
-            _ => return Ok(regular(attempt)),
-        };
-        // After a change of the schedule, the latest slot that has run may lie between two of ours.
-        let is_retried = state.retry && run.slot() < self.next;
-        Ok(if is_retried { Ok(Next { slot: run.slot(), attempt, retries: run.retries + 1 }) } else { Err(skip) })
     }
 
     /// The last attempt of a slot that was skipped because it has failed for good.
@@ -269,7 +240,7 @@ impl<'a> Slot<'a> {
         }
         let seen = super::info::observe_run(&self.plan.client, &self.plan.key, *skipped.state).await?;
         let run = seen.and_then(|(state, is_interrupted)| Some(super::info::RunInfo::new(state.run?, is_interrupted)));
-        Ok(run.filter(|run| run.cause().is_some()))
+        Ok(run.filter(|run| run.cause().is_some() && !run.triggered))
     }
 
     /// Records that the next attempt begins, unless the slot is no longer to be run.
@@ -282,36 +253,66 @@ impl<'a> Slot<'a> {
     ///
     /// The attempt may be used up.
     pub async fn begin(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
-        let (Plan { client, key, .. }, patience) = (self.plan, guard.remaining());
+        let (plan @ Plan { client, key, .. }, patience) = (self.plan, guard.remaining());
         let begin = async {
-            let mut stored = repeat(client, patience, || State::read(client, key)).await?.unwrap_or_default();
-            let mut history = Pages::default();
-            loop {
-                let next = match repeat(client, patience, || self.decide(&stored)).await? {
-                    Ok(next) => next,
-                    Err(skipped) => return Ok(Err(skipped)),
-                };
-                if let Some(previous) = &stored.run {
-                    history.add(client, key, previous, None).await;
-                }
-                let run = self.record(&next, guard);
-                let state = State {
-                    timetable: self.timetable(0, self.lag()),
-                    run: Some(run.clone()),
-                    success: stored.success,
-                    previous_failure: stored.run.as_ref().and_then(Record::failure),
-                    ..State::default()
-                };
-                let interrupted = stored.run.take().filter(|previous| previous.ended.is_none());
-                // After a lost reply, the same write finds out whether the attempt is ours.
-                stored = repeat(client, patience, || state.raise(client, key)).await?;
-                if stored.run.as_ref().is_some_and(|won| (&won.request, won.id()) == (&run.request, run.id())) {
-                    let (plan, clock) = (self.plan, self.clock.clone());
-                    return Ok(Ok(Attempt { plan, clock, run, state, history, interrupted }));
+            let asked = plan.env().now();
+            let mut attempt = match self.win(guard).await? {
+                Ok(attempt) => attempt,
+                Err(skipped) => return Ok(Err(skipped)),
+            };
+            // An operator who has paused the job meanwhile no longer waits for us, and may have seen the job idle.
+            if plan.env().now() - asked > SLOW_START {
+                let read = || Pause::read(client, key, &attempt.state, Purpose::Decide);
+                if let pause @ Some(_) = repeat(client, patience, read).await?.at(self.clock.now()) {
+                    let (state, is_triggered) = (Box::new(attempt.state.clone()), attempt.run.is_triggered());
+                    attempt.end(Some("not started, because the job was paused at that moment"), None, None).await?;
+                    if !is_triggered {
+                        retry::retry(client, key, Some(guard.fence())).await?;
+                    }
+                    return Ok(Err(Skipped { skip: Skip::Paused, pause, state }));
                 }
             }
+            if let Some(previous) = &attempt.interrupted
+                && !Alert::interrupted(plan, previous).claim(plan, plan.env().bits() as u64).await
+            {
+                attempt.interrupted = None;
+            }
+            Ok(Ok(attempt))
         };
         guard.protect(begin).await?
+    }
+
+    /// Writes the next attempt into the job's state, until that write comes first or the slot is no longer to be run.
+    async fn win(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
+        let (plan @ Plan { client, key, .. }, patience) = (self.plan, guard.remaining());
+        let mut stored = repeat(client, patience, || State::read(client, key)).await?.unwrap_or_default();
+        let mut history = Pages::default();
+        loop {
+            let next = match repeat(client, patience, || self.decide(&stored)).await? {
+                Ok(next) => next,
+                Err(skipped) => return Ok(Err(skipped)),
+            };
+            if let Some(previous) = &stored.run {
+                history.add(client, key, previous, None).await;
+            }
+            let run = self.record(&next, guard);
+            let since = if next.retries > 0 { stored.timetable.since } else { 0 };
+            let state = State {
+                // A triggered run uses up no slot.
+                timetable: if run.is_triggered() { stored.timetable } else { self.timetable(since, self.lag()) },
+                run: Some(run.clone()),
+                success: stored.success,
+                previous_failure: stored.run.as_ref().and_then(Record::failure),
+                trigger: stored.trigger.filter(|until| !run.is_triggered() && *until > run.started),
+                ..State::default()
+            };
+            let interrupted = stored.run.filter(|previous| previous.ended.is_none());
+            // After a lost reply, the same write finds out whether the attempt is ours.
+            stored = repeat(client, patience, || state.raise(client, key)).await?;
+            if stored.run.as_ref().is_some_and(|won| (&won.request, won.id()) == (&run.request, run.id())) {
+                return Ok(Ok(Attempt { plan, clock: self.clock.clone(), run, state, history, interrupted }));
+            }
+        }
     }
 
     fn record(&self, next: &Next, guard: &Guard) -> Record {
@@ -320,7 +321,7 @@ impl<'a> Slot<'a> {
             position: next.slot + next.retries,
             retries: next.retries,
             attempt: next.attempt,
-            attempts: if next.retries > 0 { next.attempt } else { self.plan.attempts },
+            attempts: next.attempts,
             request: guard.id().to_string(),
             fence: guard.fence().get(),
             host,

@@ -15,14 +15,17 @@ use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
 
+use super::clock::MAX_SKEW;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::record::Micros;
+use crate::record::{Micros, RequestId};
 use crate::store::{Note, NoteStore};
 
 /// The most attempts for a slot, without retries.
 pub(super) const MAX_ATTEMPTS: u32 = 1_000;
+/// Each retry or trigger adds a microsecond to the stored slot, which must stay before the next slot. The shortest period is 10 ms.
+pub(super) const MAX_RETRIES: Micros = 9_999;
 /// The longest cause of a failure, and the longest reason for a pause, in characters.
 pub(super) const MAX_TEXT: usize = 200;
 /// How often a change is tried while other writes come first.
@@ -44,6 +47,9 @@ pub(super) struct State {
     /// Whether an operator has allowed one more attempt. The next attempt that begins uses it up.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(super) retry: bool,
+    /// Until this time, a scheduler may start one run outside the schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) trigger: Option<Micros>,
     /// A copy of the end of the [pause](super::pause), for a ring or a cluster in which the server of the pause is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) paused_until: Option<Micros>,
@@ -54,7 +60,7 @@ pub(super) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Timetable {
     pub(super) schedule: String,
-    /// A scheduler begins with the first slot after this time.
+    /// A scheduler begins with the first slot after this time. It is 0 once a slot of this schedule has begun.
     pub(super) since: Micros,
     /// The first slot that has not begun. With this and `overdue`, a reader needs no calendar.
     pub(super) next: Micros,
@@ -71,6 +77,7 @@ pub(super) struct Record {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) retries: Micros,
     pub(super) attempt: u32,
+    /// 0 marks a triggered run, which is stored like a retry of the attempt before it. Earlier releases would drop a new field.
     pub(super) attempts: u32,
     /// The id of the request that holds the lock for it.
     pub(super) request: String,
@@ -93,6 +100,20 @@ impl Record {
         self.position.saturating_sub(self.retries)
     }
 
+    pub(super) fn is_triggered(&self) -> bool {
+        self.attempts == 0
+    }
+
+    /// The slot, the attempt and the attempts that users see. A triggered run has its start as its slot, which makes that unique.
+    pub(super) fn shown(&self) -> (Micros, u32, u32) {
+        if self.is_triggered() { (self.started, 1, 1) } else { (self.slot(), self.attempt, self.attempts) }
+    }
+
+    /// The request that holds the job's lock while the attempt runs.
+    pub(super) fn holder(&self) -> Option<RequestId> {
+        RequestId::parse(&self.request).map(RequestId::without_attempt)
+    }
+
     /// Identifies the attempt. Later attempts have higher ids, also after a clock was set back.
     pub(super) fn id(&self) -> (u64, u32) {
         (self.fence, self.attempt)
@@ -109,6 +130,11 @@ impl Record {
 }
 
 impl State {
+    /// Whether the last run had a wrong clock, so that its slot is in the future.
+    pub(super) fn is_blocked(&self, now: Micros) -> bool {
+        self.run.as_ref().is_some_and(|run| run.slot() > now + MAX_SKEW.as_micros() as Micros)
+    }
+
     pub(super) fn version(&self) -> u128 {
         let (slot, step) = match &self.run {
             None => (0, 0),

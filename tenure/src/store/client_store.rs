@@ -16,6 +16,7 @@ use crate::base::process::Process;
 use crate::record::{Op, Reply};
 use crate::store::admission::{Admission, Admitted, Lane};
 use crate::store::builtin::properties_of;
+use crate::store::note_watch::NoteWatch;
 use crate::store::shared::{Properties, Snapshot, Store};
 use crate::telemetry::Telemetry;
 use crate::telemetry::event::EventKind;
@@ -32,6 +33,8 @@ pub(crate) struct ClientStore {
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Health,
+    /// The note that says which jobs were changed.
+    pub(crate) note_watch: Arc<NoteWatch>,
     admission: Admission,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
     members: AtomicU64,
@@ -48,6 +51,7 @@ impl ClientStore {
             env,
             telemetry,
             health: Health::default(),
+            note_watch: Arc::default(),
             admission: Admission::default(),
             members: AtomicU64::default(),
         }

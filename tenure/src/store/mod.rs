@@ -26,6 +26,8 @@ mod admission;
 pub(crate) mod builtin;
 // A store as one client uses it: with time limits, and measured.
 mod client_store;
+// A note that many tasks wait for.
+mod note_watch;
 // The trait `Store`, and the parts from which stores are made.
 pub(crate) mod shared;
 // Stores around any other store.
@@ -47,6 +49,7 @@ pub use self::builtin::redis::{Redis, RedisBuilder, RedisConnection};
 #[cfg(all(feature = "sqlite", unix))]
 pub use self::builtin::sqlite::Sqlite;
 pub(crate) use self::client_store::ClientStore;
+pub(crate) use self::note_watch::NoteWatch;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub use self::shared::Password;
 pub(crate) use self::shared::WallClock;

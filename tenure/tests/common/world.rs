@@ -62,6 +62,8 @@ pub(crate) enum Fault {
     Refuse,
     Hang,
     Deny,
+    /// Each request takes so many milliseconds.
+    Delay(u64),
     LoseReplies,
     /// Only those to writes of notes.
     LoseNoteReplies,
@@ -87,7 +89,7 @@ impl Link {
     }
 
     async fn pass<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        tokio::time::sleep(Duration::from_millis(if let Fault::Delay(ms) = self.fault() { ms } else { 1 })).await;
         match self.fault() {
             Fault::Refuse => Err(Error::new(ErrorKind::Unavailable, "the test refuses")),
             Fault::Deny => Err(Error::new(ErrorKind::Denied, "the test denies")),

@@ -11,6 +11,7 @@ mod job;
 mod leaders;
 mod operator;
 mod pages;
+mod random_operator;
 mod support;
 mod truth;
 #[path = "../common/world.rs"]

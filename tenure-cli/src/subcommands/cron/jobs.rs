@@ -271,6 +271,7 @@ impl<'a> Shared<'a> {
 
     fn report(&self, name: &str, notice: Notice) {
         match notice {
+            Notice::Alert(alert) => self.log.say("overdue", Some(name), &alert.message),
             Notice::OtherSchedule(message) => self.log.say("other-schedule", Some(name), &message),
             Notice::Waits(error) if !error.is_transient() => {
                 self.log.say("waiting", Some(name), &format!("{name} waits: {error}"));

@@ -46,11 +46,13 @@ impl Calendar {
     /// The latest slot that is not after `time`, and the one after it.
     pub(super) fn around(&self, time: Micros) -> Option<(Micros, Micros)> {
         let time = Timestamp::from_second((time / 1_000_000) as i64).ok()?;
+        // The zone's file may have been updated. jiff keeps it in a cache for five minutes.
+        let zone = zone::find(self.zone()).unwrap_or_else(|_| self.zone.clone());
         let (slot, next) = match &self.rule {
             Rule::Days(days) => {
                 let start = |day: i64| {
                     let midnight = TimeZone::UTC.to_datetime(Timestamp::from_second(day * DAY).ok()?);
-                    self.zone.to_timestamp(midnight).ok()
+                    zone.to_timestamp(midnight).ok()
                 };
                 // No zone is two days ahead of UTC.
                 let mut day = (time.as_second() / DAY + 2) / days * days;
@@ -60,7 +62,7 @@ impl Calendar {
                 (start(day)?, start(day + days)?)
             }
             Rule::Cron(cron) => {
-                let time = time.to_zoned_datetime(self.zone.clone());
+                let time = time.to_zoned_datetime(zone);
                 let slot = cron.find_previous_occurrence(&time, true).ok()?;
                 (slot.timestamp(), cron.find_next_occurrence(&time, false).ok()?.timestamp())
             }

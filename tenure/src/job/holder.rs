@@ -1,0 +1,55 @@
+//! An operator's change waits for the holder of the job's lock.
+//!
+//! A machine decides on an attempt while it holds the lock, and records the attempt some round trips later. A change that comes in
+//! between cannot stop that attempt. So the operator waits until the attempt shows in the job's state.
+
+use std::time::Duration;
+
+use super::state::{Record, State};
+use crate::base::backoff::Backoff;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::client::client::Client;
+use crate::record::RequestId;
+
+/// A machine that takes longer than this from its decision to its record reads the pause again.
+pub(super) const SLOW_START: Duration = Duration::from_secs(4);
+/// The longest wait. The holder may also be dead, or hold the lock for other work.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+async fn holder(client: &Client, key: &Key) -> Result<Option<RequestId>> {
+    Ok(client.info(key.as_str()).await?.holders.first().map(|holder| holder.id.without_attempt()))
+}
+
+/// Whether the attempt still holds the job's lock.
+pub(super) async fn holds(client: &Client, key: &Key, run: &Record) -> Result<bool> {
+    let holders = client.info(key.as_str()).await?.holders;
+    Ok(holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()))
+}
+
+/// Waits until the lock is free, or its holder has recorded an attempt. Returns `false` if that took too long.
+pub(super) async fn until_recorded(client: &Client, key: &Key) -> bool {
+    let is_recorded = || async {
+        let Some(holder) = holder(client, key).await? else { return Ok(true) };
+        Ok(State::read(client, key).await?.and_then(|state| state.run?.holder()) == Some(holder))
+    };
+    until(client, PATIENCE, is_recorded).await
+}
+
+/// Asks until the answer is `true`, but for no longer than `patience`.
+pub(super) async fn until<F>(client: &Client, patience: Duration, ask: impl Fn() -> F) -> bool
+where
+    F: Future<Output = Result<bool>>,
+{
+    let (env, mut backoff) = (&client.client.store.env, Backoff::default());
+    let asking = async {
+        loop {
+            match ask().await {
+                Ok(true) => return true,
+                Err(error) if !error.is_transient() => return false,
+                _ => env.sleep(backoff.failed(env)).await,
+            }
+        }
+    };
+    env.timeout(patience, asking).await.unwrap_or(false)
+}

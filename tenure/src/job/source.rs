@@ -1,0 +1,36 @@
+//! The line of a crontab that a job comes from.
+
+use serde::{Deserialize, Serialize};
+
+use super::companion::{Companion, Part, Purpose, fit};
+use super::state::shorten;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::client::client::Client;
+
+/// Where `tenure cron` has read a job. Anybody who can write to the store can have written its texts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Source {
+    /// The crontab, on the machine that has loaded it last.
+    pub file: String,
+    /// The number of the line, from 1.
+    pub line: u32,
+    /// A part of the command, in at most 200 characters.
+    pub command: String,
+}
+
+impl Source {
+    /// It is only shown, so a job is listed without it if it cannot be read.
+    pub(super) async fn read(client: &Client, key: &Key) -> Option<Self> {
+        Companion::read(client, key, Part::Source, Purpose::Show).await.ok()?.data
+    }
+
+    pub(super) async fn store(&self, client: &Client, key: &Key) -> Result<()> {
+        let shortened =
+            |most| Some(Self { file: shorten(&self.file, most), command: shorten(&self.command, most), ..*self });
+        let (ours, mut stored) =
+            (fit(shortened, 0), Companion::read(client, key, Part::Source, Purpose::Decide).await?);
+        stored.update(client, key, |stored| (*stored != ours).then(|| ours.clone())).await
+    }
+}

@@ -1,0 +1,80 @@
+//! Wakes the schedulers of a job after a retry, a resume or a trigger.
+//!
+//! One note of the store lists the jobs that were changed last. Each client polls it once for all of its jobs. A scheduler that
+//! misses a change still reads its job once a minute.
+
+use std::time::Duration;
+
+use super::companion::{Companion, Part, Purpose, data_of, hash};
+use super::state::notes;
+use crate::base::key::Key;
+use crate::client::client::Client;
+use crate::leader::work::rest;
+use crate::store::Note;
+
+const POLL: Duration = Duration::from_secs(2);
+/// How many changes the note lists. After more than these between two reads, all schedulers wake.
+const LISTED: usize = 64;
+
+/// The hashes of the changed jobs, the newest first.
+type Changes = Vec<u32>;
+
+/// The note has the form of a companion, so that earlier releases do not take it for a job.
+fn all_jobs() -> Key {
+    Key::new("*").expect("the name is valid")
+}
+
+/// Tells the job's schedulers to read its state. The change itself is stored already, so an error is only logged.
+pub(super) async fn announce(client: &Client, key: &Key) {
+    let add = |old: &Changes| Some([hash(key) as u32].into_iter().chain(old.iter().copied()).take(LISTED).collect());
+    let write = async {
+        let mut changes = Companion::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
+        changes.update(client, key, add).await?;
+        changes.note()
+    };
+    match write.await {
+        Ok(note) => client.client.store.note_watch.set(Some(note)),
+        Err(error) => tracing::warn!(lock = key.as_str(), %error, "the job's machines may need a minute to notice"),
+    }
+}
+
+/// Lets one scheduler sleep until its job is changed.
+#[derive(Debug, Default)]
+pub(super) struct Sleeper {
+    /// The version of the note that we saw last.
+    seen: Option<u128>,
+}
+
+impl Sleeper {
+    /// Sleeps for that long, unless the job is changed or the client is closed.
+    pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration) {
+        let (store, name) = (&client.client.store, Part::Changes.key(&all_jobs()));
+        // This does not count for the store's health: in a ring, the note's server may be down while those of our jobs are up.
+        let read = || async {
+            client.client.check_open()?;
+            let read = store.env.timeout(client.options.op_timeout, notes(client)?.peek(&name)).await;
+            read.unwrap_or_else(|| Ok(store.note_watch.subscribe().borrow().clone()))
+        };
+        let poll = async {
+            // A scheduler that reads its job soon would only drop the request.
+            if pause < POLL {
+                return std::future::pending().await;
+            }
+            store.note_watch.poll(&store.env, POLL, read).await
+        };
+        let mut latest = store.note_watch.subscribe();
+        tokio::select! {
+            biased;
+            () = async { drop(latest.wait_for(|note| note.as_ref().is_some_and(|note| self.concerns(key, note))).await) } => {}
+            () = rest(client, pause) => {}
+            never = poll => match never {},
+        }
+    }
+
+    /// Whether the job may be among the changes that we have not seen.
+    fn concerns(&mut self, key: &Key, note: &Note) -> bool {
+        let changes: Changes = data_of(note).unwrap_or_default();
+        let new = self.seen.replace(note.version).map_or(changes.len() as u128, |seen| note.version.wrapping_sub(seen));
+        new > changes.len() as u128 || changes[..new as usize].contains(&(hash(key) as u32))
+    }
+}
