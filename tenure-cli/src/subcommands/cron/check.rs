@@ -1,4 +1,4 @@
-//! `tenure cron --check`: the name and the next times of each job.
+//! `tenure cron --check`: the name, the next times and the command of each job.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -19,11 +19,19 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
         let format = if times.iter().all(|time| time.as_second() % 60 == 0) { "%a %F %R" } else { "%a %F %T" };
         let local = times.iter().map(|time| zone.to_datetime(*time).strftime(format).to_string());
         let next = local.collect::<Vec<_>>().join(", ");
-        rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), next]);
+        rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), next, job.command.clone()]);
         let next: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
-        values.push(json!({ "line": job.line, "name": job.name, "schedule": schedule, "next_slots": next }));
+        values.push(json!({
+            "file": job.file,
+            "line": job.line,
+            "name": job.name,
+            "schedule": schedule,
+            "next_slots": next,
+            "command": job.command,
+            "stored_command": job.label,
+        }));
     }
-    out.print(&values, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES"], &rows))
+    out.print(&values, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
 }
 
 fn next_times(job: &Job) -> Result<Vec<Timestamp>> {

@@ -35,7 +35,7 @@ pub(crate) struct Cron {
     /// The crontab, in the form of `crontab -l`
     file: PathBuf,
 
-    /// Print the name and the next times of each job, and exit
+    /// Print the name, the next times and the command of each job, and exit
     #[arg(long)]
     check: bool,
 
@@ -51,7 +51,11 @@ pub(crate) struct Cron {
     #[arg(long)]
     keep_output: bool,
 
-    /// After a failed attempt of a line without its own --on-failure, run this text. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
+    /// Store each command with its arguments, for `tenure jobs` to show. They may hold secrets, which all readers of the store see
+    #[arg(long)]
+    keep_commands: bool,
+
+    /// For lines without their own --on-failure: run this text after a failed attempt, and when a job becomes overdue. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
     #[arg(long, value_name = "CMD")]
     on_failure: Option<String>,
 

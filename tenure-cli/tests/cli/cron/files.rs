@@ -85,6 +85,28 @@ fn a_default_name_skips_wrappers_and_never_takes_an_argument() {
 }
 
 #[test]
+fn the_stored_command_tells_tasks_apart_and_has_other_arguments_only_on_request() {
+    let cases = [
+        ("cd /srv/shop && python3 manage.py clearsessions", "manage.py clearsessions"),
+        ("./manage.py send_mail hunter --token=hunter --all", "manage.py send_mail … --token … --all"),
+        ("KEY=hunter nice php artisan queue:prune --key hunter.sh", "artisan queue:prune --key …"),
+        ("bundle exec rake db:backup KEY=hunter", "bundle exec rake db:backup …"),
+        ("/opt/bin/python3 -m shop.report hunter", "python3 -m shop.report …"),
+        ("npm run digest > /dev/null 2>&1", "npm run digest …"),
+        ("./login hunter", "login …"),
+        ("mysqldump -phunter -u rails hunter", "mysqldump …"),
+        ("curl https://example.com/hunter.php", "curl …"),
+        ("echo hunter | /opt/load.sh", "echo … load.sh"),
+        ("echo 'hunter", "…"),
+    ];
+    let crontab = cases.map(|(command, _)| format!("@daily {command}\n")).concat();
+    let (checked, commands) = (check(&crontab), cases.map(|(command, _)| command));
+    assert_eq!(checked.all("stored_command"), cases.map(|(_, stored)| stored));
+    assert_eq!(checked.all("command"), commands);
+    assert_eq!(check_as("shop", "--keep-commands", crontab).all("stored_command"), commands);
+}
+
+#[test]
 fn the_way_in_which_a_file_is_saved_changes_nothing() {
     let expected = check(CRONTAB);
     for content in [

@@ -1,7 +1,9 @@
 //! Reads a user's crontab into jobs. It needs no store.
 //!
-//! `line.rs` has the syntax of a line, `options.rs` the comment above a job, and `name.rs` the default names.
+//! `line.rs` has the syntax of a line, `options.rs` the comment above a job, `name.rs` the default names, and `label.rs` the
+//! part of a command that is stored.
 
+mod label;
 mod line;
 mod name;
 mod options;
@@ -40,7 +42,11 @@ pub(super) struct Crontab {
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) name: String,
+    /// The crontab's path as it was given.
+    pub(super) file: String,
     pub(super) line: usize,
+    /// The command as readers of the store may see it.
+    pub(super) label: String,
     /// The schedule as it is written.
     pub(super) when: String,
     pub(super) zone: String,
@@ -138,6 +144,8 @@ fn content(path: &Path) -> Result<Vec<u8>, String> {
 
 /// The state between two lines.
 struct Parser {
+    file: String,
+    keep_commands: bool,
     number: usize,
     jobs: Vec<Job>,
     warnings: Vec<(usize, String)>,
@@ -165,6 +173,8 @@ impl Parser {
     fn new(cron: &Cron, app: Option<String>, root: &clap::Command) -> Self {
         let stem = cron.file.file_stem().unwrap_or_default().to_string_lossy();
         Self {
+            file: cron.file.display().to_string(),
+            keep_commands: cron.keep_commands,
             number: 0,
             jobs: Vec::new(),
             warnings: Vec::new(),
@@ -285,8 +295,10 @@ impl Parser {
         let name =
             self.unique(options.name.clone().unwrap_or_else(|| self.namer.name(&when, rest, &command)), &options)?;
         let variables = Variables { above: self.variables.len(), ..Variables::default() };
+        let label = if self.keep_commands { label::whole(&command) } else { label::without_secrets(&command) };
+        let (file, line) = (self.file.clone(), self.number);
         let job =
-            Job { name, line: self.number, when, zone, is_machine_zone, schedule, options, command, input, variables };
+            Job { name, file, line, label, when, zone, is_machine_zone, schedule, options, command, input, variables };
         job.plan(&self.client, job.schedule.clone()).map_err(|error| error.to_string())?;
         if let Some(ttl) = job.options.ttl {
             self.client.lock(job.name.as_str()).ttl(ttl).build().map_err(|error| error.to_string())?;

@@ -61,7 +61,7 @@ impl Namer {
 }
 
 /// The program or the script that a command runs. Other arguments may be secrets, and must not reach the store.
-fn program(command: &str) -> Option<String> {
+pub(super) fn program(command: &str) -> Option<String> {
     let words = shlex::split(command)?;
     let parts = words.split_inclusive(|word| word == "&&" || word == "||" || word.ends_with(';'));
     let mut parts = parts.map(|part| {
