@@ -16,15 +16,17 @@ mod job;
 mod probe;
 mod tail;
 
-use std::time::Duration;
+use std::process::Stdio;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
-use tenure::job::internals::Plan;
-use tenure::{Client, ErrorKind, Guard};
+use tenure::job::internals::{Plan, Schedule};
+use tenure::{Client, ErrorKind, Guard, Lock};
 
 use self::args::Options;
 pub(crate) use self::args::{Run, Try};
-use self::job::Due;
+use self::job::{Due, FailedAttempt};
 use self::probe::probe;
 use self::tail::Tail;
 use crate::shared::clock::{self, ms, unix_ms};
@@ -57,100 +59,210 @@ pub(crate) async fn try_run(store: &Choice, Try { mut options }: Try, out: Outpu
 
 async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<End, Stop> {
     options.check()?;
-    let supervision = options.supervision();
-    let (request, ttl, started) = (&options.request, options.ttl, clock::wall());
-    let schedule = options.job.schedule()?;
-    // A job waits for one period at most, so that waiters do not pile up.
-    let period = schedule.as_ref().map(|schedule| schedule.period_at(started)).transpose()?;
-    let outage = request.wait().or(period.map(|period| period.min(job::OUTAGE)));
-    let mut reporter = Reporter::new(request, out);
-    let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
+    let timing = Timing::of(options)?;
+    let signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
     let (sender, writer) = report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
-    let start = clock::now();
+    let (supervision, reporter) = (options.supervision(), Reporter::new(&options.request, out));
+    let mut steps =
+        Steps { store, options, supervision, timing, reporter, writer: &sender, signals, duties: Duties::default() };
 
-    if let Some(schedule) = schedule.as_ref().filter(|_| options.job.exact_slot.is_none()) {
-        job::warn(schedule, store, reporter);
-    }
-    let client = unless_signalled(&mut signals, acquire::open(store, outage, reporter)).await??;
-    let wait = acquire::left(request.wait().or(period), clock::now() - start);
-    let metadata = identity::metadata(&supervision.command[0], request.purpose.as_deref());
-    let lock = acquire::lock(&client, request, ttl).meta(metadata).build()?;
-    let plan = |schedule| Plan::new(&client, &request.name, schedule, options.job.attempts, options.job.late);
-    let plan = schedule.map(plan).transpose()?;
-    let find = |plan| Due::find(plan, &options.job, started, outage.unwrap_or_default(), reporter);
-    let mut due = match plan.as_ref().map(find) {
-        Some(due) => Some(unless_signalled(&mut signals, due).await??),
-        None => None,
-    };
-    let (tail, streams) = options.job.keep_output.then(Tail::start).transpose().map_err(cannot_start)?.unzip();
-    let guard = if options.job.exact_slot.is_some() {
-        // The scheduler that has started us waits for a busy lock.
-        let guard = unless_signalled(&mut signals, guard(&lock, Some(Duration::ZERO), ttl / 2)).await??;
-        guard.ok_or(Stop::End(End::Code(0)))?
-    } else {
-        acquire::wait_for(guard(&lock, wait, ttl / 2), &client, request, ttl, reporter, &mut signals).await?
-    };
-    reporter.writer = Some(&sender);
-    let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + guard.remaining()));
-    reporter.say(&Event::Acquired { fence: guard.fence().get(), waited_ms, deadline_ms });
+    let end = steps.work().await;
+    let end = steps.finish(end).await;
 
-    let begun = match &mut due {
-        Some(due) => {
-            unless_signalled(&mut signals, due.begin(&guard, reporter)).await.and_then(|begun| begun.map(Some))
-        }
-        None => Ok(None),
-    };
-    let (mut failures, mut was_held_to_the_end, mut awaits_output) = (Vec::new(), guard.is_held(), false);
-    let end = async {
-        let attempt = begun?;
-        failures.extend(attempt.as_ref().and_then(|attempt| job::report_interrupted(attempt, reporter)));
-        let environment = attempt.as_ref().map(job::environment).unwrap_or_default();
-        let mut ending = run_command(&guard, store, &supervision, reporter, &mut signals, environment, streams).await;
-        was_held_to_the_end = guard.is_held();
-        // After a signal or --max-hold, the run must end even if nobody reads its output.
-        awaits_output = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { is_passed_on: false, .. }));
-        match attempt {
-            Some(attempt) => {
-                let output = if let Some(tail) = &tail { Some(tail.text().await) } else { None };
-                if let (Ok(Ending::Exited(0)), Some(error)) = (&ending, tail.as_ref().and_then(Tail::write_error)) {
-                    ending = Err(Failure::system("cannot write the command's output", error));
-                }
-                failures.extend(job::end(attempt, &ending, output, reporter, &mut signals).await);
-            }
-            None => ending.iter().for_each(|ending| report_kill(ending, &supervision, reporter)),
-        }
-        Ok(ending?.end())
-    };
-    let mut end: Result<End, Stop> = end.await;
-    // A lock that expired while the store refused the job's result has protected the command all the same.
-    let was_held = (was_held_to_the_end && !guard.is_held()) || finish(&client, guard, &supervision, reporter).await;
-    for failed in &failures {
-        if let Some(script) = &options.job.on_failure
-            && let Err(cause) = hook::run(script, &request.name, failed, store, &mut signals).await
-        {
-            reporter.say(&Event::HookFailed { cause });
-        }
-    }
-    if let Some(tail) = tail.filter(|tail| awaits_output && !tail.is_passed_on()) {
-        end = unless_signalled(&mut signals, tail.passed_on()).await.and(end);
-    }
     drop(sender);
     let _ = writer.join();
-    end.map(|end| if was_held { end } else { End::Code(LOST) })
+    end
 }
 
-/// Releases the lock; `false` if it had been lost before and that is to fail the command.
-async fn finish(client: &Client, guard: Guard, supervision: &Supervision, reporter: Reporter<'_>) -> bool {
-    let name = guard.name().to_owned();
-    let was_held = release(client, guard, supervision, reporter).await;
-    // The store may know why it has lost the lock, as SQLite does after its files were removed.
-    if !was_held
-        && let Some(Err(error)) = clock::timeout(EXPLANATION, client.info(&name)).await
-        && error.kind() == ErrorKind::Foreign
-    {
-        reporter.say(&Event::Lost { reason: error.to_string() });
+/// When the run was started, and how long it may wait.
+struct Timing {
+    /// `None` if the command is no job.
+    schedule: Option<Schedule>,
+    started: SystemTime,
+    start: Instant,
+    /// How long we wait for the lock.
+    wait: Option<Duration>,
+    /// How long we wait for a store that is down at the start.
+    outage: Option<Duration>,
+}
+
+impl Timing {
+    fn of(options: &Options) -> Result<Self> {
+        let (started, schedule) = (clock::wall(), options.job.schedule()?);
+        // A job waits for one period at most, so that waiters do not pile up.
+        let period = schedule.as_ref().map(|schedule| schedule.period_at(started)).transpose()?;
+        let given = options.request.wait();
+        let outage = given.or(period.map(|period| period.min(job::OUTAGE)));
+        Ok(Self { schedule, started, start: clock::now(), wait: given.or(period), outage })
     }
-    was_held
+}
+
+/// One run. Each step of [`work`](Self::work) may stop it, and [`finish`](Self::finish) is the only way out.
+struct Steps<'a> {
+    store: &'a Choice,
+    options: &'a Options,
+    supervision: Supervision,
+    timing: Timing,
+    reporter: Reporter<'a>,
+    /// Takes our messages once we hold the lock, because a blocked stderr must not stop us then.
+    writer: &'a Sender<String>,
+    signals: Signals,
+    duties: Duties,
+}
+
+/// The things that the steps leave for [`Steps::finish`].
+#[derive(Default)]
+struct Duties {
+    /// The lock to release.
+    held: Option<(Client, Guard)>,
+    /// Whether the lock was still held when the command ended.
+    was_held_to_the_end: bool,
+    /// The attempts to run `--on-failure` for.
+    failures: Vec<FailedAttempt>,
+    /// The output to pass on.
+    tail: Option<Tail>,
+}
+
+impl Steps<'_> {
+    async fn work(&mut self) -> Result<End, Stop> {
+        let client = self.connect().await?;
+        let (lock, plan) = self.describe(&client)?;
+        let due = self.find_slot(plan.as_ref()).await?;
+        let output = self.options.job.keep_output.then(Tail::start).transpose().map_err(cannot_start)?;
+        let guard = self.acquire(&client, &lock).await?;
+        let ending = match due {
+            Some(due) => self.run_attempt(&guard, due, output).await,
+            None => self.run_plain(&guard).await,
+        };
+        self.duties.held = Some((client, guard));
+        Ok(ending?.end())
+    }
+
+    async fn finish(mut self, mut end: Result<End, Stop>) -> Result<End, Stop> {
+        let was_held = self.release().await;
+        for failed in std::mem::take(&mut self.duties.failures) {
+            self.run_hook(&failed).await;
+        }
+        if let Some(tail) = self.duties.tail.filter(|tail| !tail.is_passed_on()) {
+            end = unless_signalled(&mut self.signals, tail.passed_on()).await.and(end);
+        }
+        end.map(|end| if was_held { end } else { End::Code(LOST) })
+    }
+
+    async fn connect(&mut self) -> Result<Client, Stop> {
+        if let Some(schedule) = self.timing.schedule.as_ref().filter(|_| self.options.job.exact_slot.is_none()) {
+            job::warn(schedule, self.store, self.reporter);
+        }
+        let open = acquire::open(self.store, self.timing.outage, self.reporter);
+        let client = unless_signalled(&mut self.signals, open).await??;
+        self.timing.wait = acquire::left(self.timing.wait, clock::now() - self.timing.start);
+        Ok(client)
+    }
+
+    /// The lock, and the plan of a job.
+    fn describe(&self, client: &Client) -> Result<(Lock, Option<Plan>)> {
+        let Options { request, ttl, job, .. } = self.options;
+        let metadata = identity::metadata(&self.supervision.command[0], request.purpose.as_deref());
+        let lock = acquire::lock(client, request, *ttl).meta(metadata).build()?;
+        let plan = |schedule| Plan::new(client, &request.name, schedule, job.attempts, job.late);
+        Ok((lock, self.timing.schedule.clone().map(plan).transpose()?))
+    }
+
+    async fn find_slot<'p>(&mut self, plan: Option<&'p Plan>) -> Result<Option<Due<'p>>, Stop> {
+        let Some(plan) = plan else { return Ok(None) };
+        let Timing { started, outage, .. } = self.timing;
+        let due = Due::find(plan, &self.options.job, started, outage.unwrap_or_default(), self.reporter);
+        unless_signalled(&mut self.signals, due).await?.map(Some)
+    }
+
+    async fn acquire(&mut self, client: &Client, lock: &Lock) -> Result<Guard, Stop> {
+        let (request, ttl, start) = (&self.options.request, self.options.ttl, self.timing.start);
+        let guard = if self.options.job.exact_slot.is_some() {
+            // The scheduler that has started us waits for a busy lock.
+            let guard = unless_signalled(&mut self.signals, guard(lock, Some(Duration::ZERO), ttl / 2)).await??;
+            guard.ok_or(Stop::End(End::Code(0)))?
+        } else {
+            let guard = guard(lock, self.timing.wait, ttl / 2);
+            acquire::wait_for(guard, client, request, ttl, self.reporter, &mut self.signals).await?
+        };
+        self.reporter.writer = Some(self.writer);
+        let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + guard.remaining()));
+        self.reporter.say(&Event::Acquired { fence: guard.fence().get(), waited_ms, deadline_ms });
+        Ok(guard)
+    }
+
+    /// Runs a command that is no job.
+    async fn run_plain(&mut self, guard: &Guard) -> Result<Ending, Stop> {
+        let ending = self.supervise(guard, Vec::new(), None).await?;
+        report_kill(&ending, &self.supervision, self.reporter);
+        Ok(ending)
+    }
+
+    /// Begins an attempt, runs the command, and records its result.
+    async fn run_attempt(
+        &mut self,
+        guard: &Guard,
+        mut due: Due<'_>,
+        output: Option<(Tail, [Stdio; 2])>,
+    ) -> Result<Ending, Stop> {
+        let attempt = unless_signalled(&mut self.signals, due.begin(guard, self.reporter)).await??;
+        self.duties.failures.extend(job::report_interrupted(&attempt, self.reporter));
+        let (tail, streams) = output.unzip();
+        let mut ending = self.supervise(guard, job::environment(&attempt), streams).await;
+        let output = self.collect_output(tail, &mut ending).await;
+        self.duties.failures.extend(job::end(attempt, &ending, output, self.reporter, &mut self.signals).await);
+        Ok(ending?)
+    }
+
+    async fn supervise(
+        &mut self,
+        guard: &Guard,
+        environment: Vec<(&str, String)>,
+        streams: Option<[Stdio; 2]>,
+    ) -> Result<Ending> {
+        let Self { store, supervision, reporter, signals, .. } = self;
+        let ending = run_command(guard, store, supervision, *reporter, signals, environment, streams).await;
+        self.duties.was_held_to_the_end = guard.is_held();
+        ending
+    }
+
+    /// The end of the command's output. If some output could not be written, a success becomes a failure.
+    async fn collect_output(&mut self, tail: Option<Tail>, ending: &mut Result<Ending>) -> Option<String> {
+        let tail = tail?;
+        // After a signal or --max-hold, the run must end even if nobody reads its output.
+        let is_awaited = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { is_passed_on: false, .. }));
+        let text = tail.text().await;
+        if let (Ok(Ending::Exited(0)), Some(error)) = (&ending, tail.write_error()) {
+            *ending = Err(Failure::system("cannot write the command's output", error));
+        }
+        self.duties.tail = is_awaited.then_some(tail);
+        Some(text)
+    }
+
+    /// Releases the lock, if we have it; `false` if it had been lost before and that is to fail the command.
+    async fn release(&mut self) -> bool {
+        let Some((client, guard)) = self.duties.held.take() else { return true };
+        // A lock that expired while the store refused the job's result has protected the command all the same.
+        if self.duties.was_held_to_the_end && !guard.is_held() {
+            return true;
+        }
+        let was_held = release(&client, guard, &self.supervision, self.reporter).await;
+        // The store may know why it has lost the lock, as SQLite does after its files were removed.
+        if !was_held
+            && let Some(Err(error)) = clock::timeout(EXPLANATION, client.info(&self.options.request.name)).await
+            && error.kind() == ErrorKind::Foreign
+        {
+            self.reporter.say(&Event::Lost { reason: error.to_string() });
+        }
+        was_held
+    }
+
+    async fn run_hook(&mut self, failed: &FailedAttempt) {
+        let Some(script) = &self.options.job.on_failure else { return };
+        if let Err(cause) = hook::run(script, &self.options.request.name, failed, self.store, &mut self.signals).await {
+            self.reporter.say(&Event::HookFailed { cause });
+        }
+    }
 }
 
 /// A command that the system has killed says nothing itself. As in a shell, Ctrl-C and a closed pipe need no word.
