@@ -5,16 +5,19 @@
 //! | `store/` | finds and opens the store |
 //! | `locking/` | waits for a lock, and reports the wait |
 //! | `process/`, `supervisor/` | start a command, and supervise it while its lock is held |
+//! | `attempt.rs`, `hook.rs` | announce a job's attempt, and run `--on-failure` |
 //! | `lease/` | the ticket and the term of a lease |
 //! | `view/` | locks and jobs as text and as JSON |
 //! | `reader.rs`, `http.rs` | read a whole store again and again, and serve it |
 //! | `exit.rs`, `output.rs`, `help.rs`, `lock_names.rs` | exit codes, printing, help texts, and names for a shell to complete |
 //! | `clock.rs`, `duration.rs`, `identity.rs` | the time, durations as text, and who runs the command |
 
+pub(crate) mod attempt;
 pub(crate) mod clock;
 pub(crate) mod duration;
 pub(crate) mod exit;
 pub(crate) mod help;
+pub(crate) mod hook;
 pub(crate) mod http;
 pub(crate) mod identity;
 pub(crate) mod lease;

@@ -1,24 +1,34 @@
 //! `tenure __exec PARENT JSON CMD ARGS…`: runs in the command's process, prepares it, and becomes the command.
 //!
-//! It makes the command die with us. That must happen between fork and exec, where only a program of its own can do it without
-//! unsafe code.
+//! It makes the command die with us, or takes the terminal from a hook. That must happen between fork and exec, where only a
+//! program of its own can do it without unsafe code.
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use nix::unistd::getppid;
+use nix::unistd::{getppid, setsid};
 
+use super::child::this_program;
 use crate::shared::exit::{CANNOT_RUN, NOT_FOUND, signalled};
 use crate::shared::output::Output;
 
 /// The name of the hidden subcommand.
 pub(crate) const NAME: &str = "__exec";
+/// In the place of PARENT: the command gets a session of its own, and may outlive us.
+const DETACHED: &str = "detached";
 
 /// The arguments before the command.
 pub(crate) fn arguments(out: Output) -> [String; 3] {
     [NAME.to_owned(), std::process::id().to_string(), out.json.to_string()]
+}
+
+/// Runs its arguments as a command without a terminal. A prompt fails there, while it would suspend a command in the background.
+pub(crate) fn without_terminal() -> io::Result<Command> {
+    let mut helper = Command::new(this_program()?);
+    helper.arg0("tenure").args([NAME, DETACHED, "false"]);
+    Ok(helper)
 }
 
 /// Becomes the command. Returns only if that fails.
@@ -26,11 +36,15 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mut next = || arguments.next().unwrap_or_default();
     let (parent, json, program) = (next(), next(), next());
 
-    // KILL and not TERM: nobody would be left to make sure that the command ends before the lock expires.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL);
-    if parent != *getppid().to_string() {
-        return ExitCode::from(signalled(9));
+    if parent == DETACHED {
+        let _ = setsid();
+    } else {
+        // KILL and not TERM: nobody would be left to make sure that the command ends before the lock expires.
+        #[cfg(target_os = "linux")]
+        let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL);
+        if parent != *getppid().to_string() {
+            return ExitCode::from(signalled(9));
+        }
     }
 
     let error = Command::new(&program).args(arguments).exec();

@@ -20,6 +20,9 @@ const FORWARDED: [Signal; 10] =
 /// The signals that do not end a process by default.
 const HARMLESS: [Signal; 4] = [SIGCHLD, SIGWINCH, SIGCONT, SIGURG];
 
+/// With this signal, `tenure cron` orders a run to kill its command. A run could not pass KILL itself on.
+pub(crate) const KILL_COMMAND: Signal = SIGALRM;
+
 /// The signals that we receive.
 #[derive(Debug)]
 pub(crate) struct Signals {
@@ -29,8 +32,8 @@ pub(crate) struct Signals {
     pub(crate) interrupts: usize,
     /// The first TERM, INT or QUIT that we have handled.
     pub(crate) told_to_end: Option<Signal>,
-    /// Whether HUP counts as TERM.
-    hup_is_term: bool,
+    /// The first of these signals counts as the second.
+    alias: Option<(Signal, Signal)>,
 }
 
 impl Signals {
@@ -43,19 +46,24 @@ impl Signals {
                 let _ = Signal::try_from(origin.signal).map(|signal| sender.send((signal, origin.process.is_some())));
             }
         })?;
-        Ok(Self { receiver, interrupts: 0, told_to_end: None, hup_is_term: false })
+        Ok(Self { receiver, interrupts: 0, told_to_end: None, alias: None })
     }
 
     /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that the terminal
     /// is gone, so it counts as TERM there.
     pub(crate) fn listen_for_daemon() -> io::Result<Self> {
-        Ok(Self { hup_is_term: File::open("/dev/tty").is_ok(), ..Self::listen()? })
+        Ok(Self { alias: File::open("/dev/tty").is_ok().then_some((SIGHUP, SIGTERM)), ..Self::listen()? })
+    }
+
+    /// The same for a run of `tenure cron`, where [`KILL_COMMAND`] counts as KILL.
+    pub(crate) fn listen_under_cron() -> io::Result<Self> {
+        Ok(Self { alias: Some((KILL_COMMAND, SIGKILL)), ..Self::listen()? })
     }
 
     /// No signal is lost if the future is dropped.
     async fn next(&mut self) -> (Signal, bool) {
         let Some((signal, is_sent)) = self.receiver.recv().await else { return pending().await };
-        let signal = if signal == SIGHUP && self.hup_is_term { SIGTERM } else { signal };
+        let signal = self.alias.filter(|(sent, _)| *sent == signal).map_or(signal, |(_, meant)| meant);
         self.interrupts += usize::from(matches!(signal, SIGINT | SIGQUIT));
         if matches!(signal, SIGTERM | SIGINT | SIGQUIT) {
             self.told_to_end.get_or_insert(signal);

@@ -1,6 +1,8 @@
 //! How a supervised command has ended, and why.
 
 use std::fmt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -32,6 +34,13 @@ impl Ending {
             Self::MaxHold(_) => End::Code(MAX_HOLD),
             Self::Broken { .. } | Self::Lost { .. } => End::Code(LOST),
         }
+    }
+}
+
+impl From<ExitStatus> for Ending {
+    fn from(status: ExitStatus) -> Self {
+        let signalled = Self::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on: false };
+        status.code().map_or(signalled, |code| Self::Exited(code as u8))
     }
 }
 

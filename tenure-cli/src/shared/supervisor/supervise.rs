@@ -148,6 +148,10 @@ impl<'a> Supervisor<'a> {
                             Err(error) => return Err(Failure::system("cannot wait for the command", error)),
                         }
                     }
+                    Signal::SIGKILL => {
+                        self.end_signal = Some(Signal::SIGKILL);
+                        self.signal(Signal::SIGKILL);
+                    }
                     signal => {
                         if matches!(signal, Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT) {
                             self.end_signal = Some(signal);

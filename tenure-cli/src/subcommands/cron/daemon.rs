@@ -1,8 +1,9 @@
 //! The life of `tenure cron`: connect, keep the jobs, reload on HUP, and stop on TERM.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::io;
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
@@ -15,6 +16,7 @@ use super::crontab::{self, Crontab};
 use super::jobs::{Jobs, Shared};
 use super::log::Log;
 use crate::shared::exit::{Failure, Result};
+use crate::shared::locking::acquire::LAST_WORDS;
 use crate::shared::output::{Output, count};
 use crate::shared::store::Choice;
 use crate::shared::{clock, duration};
@@ -28,6 +30,20 @@ const PARALLEL_ON_POSTGRES: u16 = 8;
 /// Each run needs up to three of our open files, of which there are 1,024 by default.
 const PARALLEL: u16 = 100;
 
+/// Scripts for supercronic reload with USR2.
+const RELOAD: [Signal; 2] = [Signal::SIGHUP, Signal::SIGUSR2];
+const STOP: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT];
+/// By default, these signals would end all schedules without a word. Scripts for logrotate often send USR1.
+const IGNORED: [Signal; 7] = [
+    Signal::SIGUSR1,
+    Signal::SIGALRM,
+    Signal::SIGVTALRM,
+    Signal::SIGPROF,
+    Signal::SIGIO,
+    Signal::SIGXCPU,
+    Signal::SIGXFSZ,
+];
+
 /// Keeps the jobs until a signal stops us. `choose` gives the store of the file.
 pub(super) async fn run(
     options: &Cron,
@@ -35,13 +51,14 @@ pub(super) async fn run(
     choose: impl Fn(&Crontab) -> Result<Choice>,
     out: Output,
 ) -> Result<()> {
-    let cannot_listen = |error| Failure::system("cannot listen for signals", error);
+    let mut signals = Signals::default();
+    signals.listen(&RELOAD)?;
+    signals.listen(&IGNORED)?;
     // The file may be a pipe that nobody writes to. So TERM and INT keep their usual effect until we have read it.
-    let hangup = unix::signal(SignalKind::hangup()).map_err(cannot_listen)?;
     let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
-    let mut signals = Signals::listen(hangup).map_err(cannot_listen)?;
+    signals.listen(&STOP)?;
     let store = choose(&crontab)?;
-    let log = Log::start(out).map_err(|error| Failure::system("cannot start a thread", error))?;
+    let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
     let first_store = crontab.store.clone().map(|(url, _)| url);
     let reload = || {
         let file = options.file.display();
@@ -85,7 +102,7 @@ async fn serve(
     let client = loop {
         tokio::select! {
             client = &mut opening => break client?,
-            signal = signals.next() => match signal {
+            signal = signals.next(log) => match signal {
                 Signal::SIGHUP => crontab = reload().unwrap_or(crontab),
                 _ => return Ok(()),
             },
@@ -94,7 +111,7 @@ async fn serve(
 
     let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
     let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
-    let shared = Shared::new(client, store, log, parallel);
+    let shared = Shared::new(client.clone(), store, log, parallel);
     let (number, file) = (count(crontab.jobs.len(), "job"), options.file.display());
     log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().store));
     let mut jobs = Jobs::new(&shared);
@@ -102,7 +119,7 @@ async fn serve(
     loop {
         tokio::select! {
             biased;
-            signal = signals.next() => match signal {
+            signal = signals.next(log) => match signal {
                 Signal::SIGHUP => reload().into_iter().for_each(|crontab| jobs.replace(crontab.jobs)),
                 _ => break,
             },
@@ -110,6 +127,8 @@ async fn serve(
         }
     }
     stop(jobs, options.grace, log, signals).await;
+    // A request that is still under way must not leave a lock behind.
+    clock::timeout(LAST_WORDS, client.close()).await;
     Ok(())
 }
 
@@ -141,32 +160,48 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
             () = jobs.keep() => return,
             () = clock::sleep(limit) => {}
             // A second TERM does not shorten the wait: timeout(1) sends each signal twice.
-            () = async { while signals.next().await != Signal::SIGINT {} } => {}
+            () = async { while signals.next(log).await != Signal::SIGINT {} } => {}
         }
         jobs.signal(signal);
     }
     clock::timeout(LAST_CHANCE, jobs.keep()).await;
 }
 
-/// The signals that reload and stop us. Unlike `tenure run`, we also hear HUP under nohup.
-struct Signals([unix::Signal; 4]);
+/// The signals that we catch. Unlike `tenure run`, we also hear HUP under nohup.
+#[derive(Default)]
+struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    fn listen(hangup: unix::Signal) -> io::Result<Self> {
-        // Our parent may have blocked this signal. Then we would not notice the end of a run.
-        SigSet::from(Signal::SIGCHLD).thread_unblock()?;
-        let [interrupt, terminate, quit] =
-            [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()].map(unix::signal);
-        Ok(Self([hangup, interrupt?, terminate?, quit?]))
+    fn listen(&mut self, signals: &[Signal]) -> Result<()> {
+        let cannot_listen = |error: io::Error| Failure::system("cannot listen for signals", error);
+        for &signal in signals {
+            self.0.push((signal, unix::signal(SignalKind::from_raw(signal as i32)).map_err(cannot_listen)?));
+        }
+        // Our parent may have blocked them. Without CHLD, we would not notice the end of a run.
+        let heard: SigSet = signals.iter().copied().chain([Signal::SIGCHLD]).collect();
+        heard.thread_unblock().map_err(|error| cannot_listen(error.into()))
     }
 
-    async fn next(&mut self) -> Signal {
-        let [hangup, interrupt, terminate, quit] = &mut self.0;
-        tokio::select! {
-            _ = hangup.recv() => Signal::SIGHUP,
-            _ = interrupt.recv() => Signal::SIGINT,
-            _ = terminate.recv() => Signal::SIGTERM,
-            _ = quit.recv() => Signal::SIGQUIT,
+    /// The next signal that stops us, or HUP for each one that reloads.
+    async fn next(&mut self, log: &Log) -> Signal {
+        loop {
+            let received = poll_fn(|context| {
+                let signal = self
+                    .0
+                    .iter_mut()
+                    .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+                signal.map_or(Poll::Pending, Poll::Ready)
+            });
+            match received.await {
+                signal if RELOAD.contains(&signal) => return Signal::SIGHUP,
+                signal if STOP.contains(&signal) => return signal,
+                // Our log may be the file that is too large, and then a message would cause the next signal.
+                Signal::SIGXFSZ => {}
+                signal => {
+                    let message = format!("ignored {signal}. Send HUP to reload the file, or TERM to stop");
+                    log.say("signal-ignored", None, &message);
+                }
+            }
         }
     }
 }

@@ -261,7 +261,7 @@ impl<'a> Shared<'a> {
         self.running.borrow_mut().remove(name);
         // `tenure run` reports its own failures. If one of these three signals kills it, the signal has killed its command first.
         let is_unreported = |signal: &Signal| ![Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].contains(signal);
-        let message = match end.map(|end| Signal::try_from(end.signal()?).ok().filter(is_unreported)) {
+        let message = match end.map(|end| Signal::try_from(end.status.signal()?).ok().filter(is_unreported)) {
             Ok(None) => return,
             Ok(Some(signal)) => format!("the `tenure run` of {name} was killed by {signal}"),
             Err(error) => format!("cannot start {name}: {error}"),

@@ -1,19 +1,24 @@
-//! The output of `tenure cron`: its own messages, and the lines of its jobs with their names.
+//! The output of `tenure cron`: its own messages, the start and the end of each run, and the lines of its jobs with their names.
 //!
 //! Threads do all the writing, so schedules and signals go on if nobody reads our output. A job that prints only waits for a short
 //! time then: it holds its lock, so no other machine could run it either.
 
 use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write, stderr, stdout};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
-use crate::shared::clock;
+use crate::shared::attempt::{Began, slot_name};
 use crate::shared::locking::report::start_writer;
 use crate::shared::output::{self, Output, printable};
+use crate::shared::supervisor::Ending;
+use crate::shared::{clock, duration};
 
 /// A longer line is printed in pieces of this size, in bytes.
 const PIECE: u64 = 64 << 10;
@@ -39,6 +44,8 @@ pub(super) struct Log {
 #[derive(Clone)]
 struct Printer {
     out: Output,
+    /// Whether to leave out the starts and ends of runs.
+    is_quiet: bool,
     messages: Sender<String>,
     lines: SyncSender<(Stream, Vec<u8>)>,
     writing: Arc<Mutex<Option<Writing>>>,
@@ -51,9 +58,9 @@ struct Writing {
 }
 
 impl Log {
-    pub(super) fn start(out: Output) -> io::Result<Self> {
+    pub(super) fn start(out: Output, is_quiet: bool) -> io::Result<Self> {
         let ((messages, of_messages), (lines, queue)) = (start_writer()?, sync_channel(QUEUE));
-        let printer = Printer { out, messages, lines, writing: Arc::default() };
+        let printer = Printer { out, is_quiet, messages, lines, writing: Arc::default() };
         let writing = printer.writing.clone();
         let of_lines = thread::Builder::new().spawn(move || write_lines(queue, &writing))?;
         Ok(Self { printer, writers: [of_messages, of_lines] })
@@ -73,8 +80,44 @@ impl Log {
     pub(super) fn pipe(&self, name: &str, stream: Stream) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
         let (name, printer) = (name.to_owned(), self.printer.clone());
-        thread::Builder::new().spawn(move || relay(reader, &name, stream, &printer))?;
+        thread::Builder::new().spawn(move || relay(BufReader::new(reader), &name, stream, &printer))?;
         Ok(writer)
+    }
+
+    /// The same for the stdout of a `tenure run`. If the run announces an attempt there, this logs the start and sends the attempt.
+    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Began>)> {
+        let ((reader, writer), (sender, receiver)) = (io::pipe()?, oneshot::channel());
+        let (name, printer) = (name.to_owned(), self.printer.clone());
+        thread::Builder::new().spawn(move || {
+            let (mut reader, mut first) = (BufReader::new(reader), Vec::new());
+            let _ = reader.by_ref().take(PIECE).read_until(b'\n', &mut first);
+            match serde_json::from_slice(&first) {
+                Ok(began) => {
+                    printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
+                    let _ = sender.send(began);
+                    first.clear();
+                }
+                Err(_) => drop(sender),
+            }
+            relay(first.as_slice().chain(reader), &name, Stream::Stdout, &printer);
+        })?;
+        Ok((writer, receiver))
+    }
+
+    /// Logs the end of a `tenure run` that has made an attempt.
+    pub(super) fn run_ended(&self, name: &str, began: Began, status: ExitStatus, took: Duration) {
+        let event = json!({
+            "event": "run-ended",
+            "failed": !status.success(),
+            "exit_code": status.code(),
+            "signal": status.signal(),
+            "duration_ms": clock::ms(took),
+        });
+        let text = match status.success() {
+            true => format!("succeeded after {}", duration::text(took)),
+            false => format!("failed after {}: {}", duration::text(took), Ending::from(status)),
+        };
+        self.printer.report_run(name, began, event, &text);
     }
 
     pub(super) async fn finish(self) {
@@ -95,6 +138,27 @@ impl Printer {
 
     fn report(&self, event: &Value, message: &str) {
         let _ = self.messages.send(self.out.line(event, message));
+    }
+
+    /// Prints the start or the end of a run among the lines of the jobs. So these messages do not pile up if nobody reads them.
+    fn report_run(&self, name: &str, Began { slot, attempt, attempts }: Began, mut event: Value, text: &str) {
+        if self.is_quiet {
+            return;
+        }
+        let (time, slot) = (clock::timestamp(clock::wall()), slot_name(slot));
+        let message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
+        event["time"] = json!(time);
+        event["name"] = json!(name);
+        event["slot"] = json!(slot);
+        event["attempt"] = json!(attempt);
+        event["attempts"] = json!(attempts);
+        event["message"] = json!(message);
+        let line = (Stream::Stderr, (self.out.line(&event, &message) + "\n").into_bytes());
+        if let Err(TrySendError::Full(line)) = self.lines.try_send(line) {
+            // The caller keeps the schedules, so it must not wait.
+            let printer = self.clone();
+            let _ = thread::Builder::new().spawn(move || printer.print(line));
+        }
     }
 
     /// Waits for room in the queue, unless our reader has stopped.
@@ -129,8 +193,8 @@ fn write_lines(queue: Receiver<(Stream, Vec<u8>)>, writing: &Mutex<Option<Writin
     }
 }
 
-fn relay(pipe: impl Read, name: &str, stream: Stream, printer: &Printer) {
-    let (mut pipe, prefix, mut piece) = (BufReader::new(pipe), format!("{}: ", printable(name)), Vec::new());
+fn relay(mut pipe: impl BufRead, name: &str, stream: Stream, printer: &Printer) {
+    let (prefix, mut piece) = (format!("{}: ", printable(name)), Vec::new());
     while pipe.by_ref().take(PIECE).read_until(b'\n', &mut piece).is_ok() && !piece.is_empty() {
         // A character must not be cut in two.
         let whole = match std::str::from_utf8(&piece) {

@@ -66,6 +66,10 @@ pub(crate) struct Cron {
     /// Run at most N jobs at once on this machine; each has its own connections to the store [default: 8 on Postgres, else 100]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     parallel: Option<u16>,
+
+    /// Do not log the start and the end of each run
+    #[arg(short, long)]
+    quiet: bool,
 }
 
 fn app(name: &str) -> Result<String, String> {

@@ -2,65 +2,130 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::future::pending;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, User};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::sync::watch;
 
 use super::crontab::Job;
 use super::log::{Log, Stream};
+use crate::shared::attempt::Began;
+use crate::shared::clock;
+use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::process::child::this_program;
+use crate::shared::process::signals::KILL_COMMAND;
 use crate::shared::store::Choice;
 
 const SHELL: &str = "/bin/sh";
 /// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
 const HIDDEN: &str = "TENURE_CRON_";
+/// After the order to kill its command, a run has this long to record that and to release its lock.
+const LAST_STEPS: Duration = Duration::from_secs(4);
 
-/// Runs the attempt to its end. Each new value of `signals` is sent to it.
+/// How a `tenure run` has ended.
+pub(super) struct Ended {
+    pub(super) status: ExitStatus,
+    /// `None` if it made no attempt, as when another machine was faster.
+    pub(super) began: Option<Began>,
+}
+
+/// Runs the attempt to its end, and logs its start and its end. Each new value of `signals` is sent to its command.
 pub(super) async fn run(
     job: &Job,
     zone: &str,
     slot: SystemTime,
     store: &Choice,
     log: &Log,
+    signals: watch::Receiver<Option<Signal>>,
+) -> io::Result<Ended> {
+    let (ends, start) = (signal(SignalKind::child())?, clock::now());
+    let ((stdout, began), stderr) = (log.stdout_of_run(&job.name)?, log.pipe(&job.name, Stream::Stderr)?);
+    let child = command(job, zone, slot, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn()?;
+    let ended = Ended { status: wait(child, ends, signals).await?, began: began.await.ok() };
+    if let Some(began) = ended.began {
+        log.run_ended(&job.name, began, ended.status, clock::now() - start);
+    }
+    Ok(ended)
+}
+
+async fn wait(
+    mut run: Child,
+    mut ends: unix::Signal,
     mut signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<ExitStatus> {
-    let mut ends = signal(SignalKind::child())?;
-    let mut child = {
-        let mut command = command(job, zone, slot, store)?;
-        command.stdout(log.pipe(&job.name, Stream::Stdout)?).stderr(log.pipe(&job.name, Stream::Stderr)?);
-        command.stdin(input(&job.input)?).spawn()?
-    };
+    let (pid, mut kill_at) = (Pid::from_raw(run.id() as i32), None);
     loop {
-        if let Some(status) = child.try_wait()? {
+        if let Some(status) = run.try_wait()? {
             return Ok(status);
         }
         tokio::select! {
             _ = ends.recv() => {}
-            Ok(()) = signals.changed() => {
-                let _ = kill(Pid::from_raw(child.id() as i32), *signals.borrow());
+            Ok(()) = signals.changed() => match *signals.borrow() {
+                // Only the run knows all processes of its command.
+                Some(Signal::SIGKILL) => {
+                    let _ = kill(pid, KILL_COMMAND).and_then(|()| kill(pid, Signal::SIGCONT));
+                    kill_at = Some(clock::now() + LAST_STEPS);
+                }
+                signal => _ = kill(pid, signal),
+            },
+            () = clock::sleep_until(kill_at.unwrap_or_else(clock::now)), if kill_at.is_some() => {
+                kill_at = None;
+                run.kill()?;
             }
         }
     }
 }
 
+/// Runs the line's `--on-failure`, if it has one, as a run would. The error is the cause of the hook's own failure.
+///
+/// If the future is dropped, the hook goes on without its time limit.
+#[allow(dead_code, reason = "the jobs do not call it yet")]
+pub(super) async fn hook(
+    job: &Job,
+    slot: SystemTime,
+    attempt: u32,
+    attempts: u32,
+    cause: &str,
+    store: &Choice,
+    log: &Log,
+) -> Result<(), String> {
+    let Some(script) = &job.options.on_failure else { return Ok(()) };
+    let prepare = |hook: &mut Command| {
+        let shell = set_surroundings(hook, job, store)?;
+        hook.args(shell).arg(script);
+        hook.stdout(log.pipe(&job.name, Stream::Stdout)?).stderr(log.pipe(&job.name, Stream::Stderr)?);
+        Ok(())
+    };
+    hook::run(&job.name, &FailedAttempt { slot, attempt, attempts, cause: cause.to_owned() }, prepare, pending).await
+}
+
 fn command(job: &Job, zone: &str, slot: SystemTime, store: &Choice) -> io::Result<Command> {
     let slot = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
-    // Ctrl-C goes to our whole process group. In that group, the run would end without its grace.
-    run.arg0("tenure").process_group(0);
-    run.args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot]).args(&job.options.words);
+    run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot, "--from-cron"]);
+    run.args(&job.options.words);
     if job.options.name.is_none() {
         run.arg(&job.name);
     }
+    let shell = set_surroundings(&mut run, job, store)?;
+    if let Some(hook) = &job.options.on_failure {
+        let hook = shlex::try_join(shell.iter().chain([hook]).map(String::as_str)).map_err(io::Error::other)?;
+        run.arg(format!("--on-failure=exec {hook}"));
+    }
+    run.arg("--").args(shell).arg(&job.command);
+    Ok(run)
+}
 
+/// Sets the folder and the variables of the line. Returns the words that run a text, as their next word, with the line's shell.
+fn set_surroundings(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
     let user = User::from_uid(Uid::effective()).ok().flatten();
     let usual = user.into_iter().flat_map(|user| [("HOME", user.dir.into_os_string()), ("LOGNAME", user.name.into())]);
     let usual: Vec<(&str, OsString)> = usual.filter(|(name, _)| std::env::var_os(name).is_none()).collect();
@@ -72,12 +137,7 @@ fn command(job: &Job, zone: &str, slot: SystemTime, store: &Choice) -> io::Resul
     run.env("SHELL", shell);
 
     let restore = if script.is_empty() { &[][..] } else { &[SHELL, "-c", &format!("{script}exec \"$@\""), "sh"] };
-    if let Some(hook) = &job.options.on_failure {
-        let hook = shlex::try_join(restore.iter().copied().chain([shell, "-c", hook])).map_err(io::Error::other)?;
-        run.arg(format!("--on-failure=exec {hook}"));
-    }
-    run.arg("--").args(restore).args([shell, "-c", &job.command]);
-    Ok(run)
+    Ok(restore.iter().chain(&[shell, "-c"]).map(|word| (*word).to_owned()).collect())
 }
 
 /// Sets the variables of the crontab and our store, and returns a script that has to run before the command.

@@ -148,6 +148,10 @@ pub(super) struct Job {
     /// For `tenure cron`: the slot, in microseconds since 1970. It also ends in silence if the lock is busy
     #[arg(long, value_name = "MICROS", hide = true, requires = "schedule")]
     pub(super) exact_slot: Option<u64>,
+
+    /// For `tenure cron`: leave the terminal, announce the attempt on stdout, and kill the command after ALRM
+    #[arg(long, hide = true, requires = "exact_slot")]
+    pub(super) from_cron: bool,
 }
 
 impl Job {

@@ -1,18 +1,21 @@
 //! `tenure run --every` and `--cron`: the steps of a slot before and after the command.
 
+use std::io::{Write, stdout};
 use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use jiff::Timestamp;
 use tenure::Guard;
 use tenure::job::Skip;
 use tenure::job::internals::{Attempt, Plan, Schedule, Skipped, Slot};
 
 use super::args::Job;
+use crate::shared::attempt::{Began, slot_name};
 use crate::shared::clock::{self, ms};
 use crate::shared::exit::{End, Result, signalled};
+use crate::shared::hook::FailedAttempt;
 use crate::shared::locking::acquire::{Stop, unless_signalled};
 use crate::shared::locking::report::{Event, Level, Reporter};
+use crate::shared::output;
 use crate::shared::process::child;
 use crate::shared::process::signals::Signals;
 use crate::shared::store::Choice;
@@ -24,14 +27,6 @@ pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
 const UNDISTURBED: Duration = Duration::from_secs(2);
 /// A start so long after a fixed time suggests that cron has another time zone.
 const OTHER_ZONE: Duration = Duration::from_secs(59 * 60);
-
-/// An attempt that `--on-failure` is run for.
-pub(super) struct FailedAttempt {
-    pub(super) slot: String,
-    pub(super) attempt: u32,
-    pub(super) attempts: u32,
-    pub(super) cause: String,
-}
 
 /// The slot that this process was started for.
 pub(super) struct Due<'a> {
@@ -78,13 +73,13 @@ impl<'a> Due<'a> {
         if attempt.number() == 1 {
             self.doubt_the_zone(reporter);
         }
-        reporter.say(&Event::Began { slot: name(attempt.slot()), attempt: attempt.number() });
+        reporter.say(&Event::Began { slot: slot_name(attempt.slot()), attempt: attempt.number() });
         Ok(attempt)
     }
 
     /// Says why the slot is skipped, unless all is well with it.
     async fn skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
-        let (slot, skip) = (name(self.slot.time()), skipped.skip);
+        let (slot, skip) = (slot_name(self.slot.time()), skipped.skip);
         let level = if self.is_other_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skip.to_string() });
         if skip == Skip::TooLate {
@@ -105,7 +100,7 @@ impl<'a> Due<'a> {
     fn doubt_the_zone(&self, reporter: Reporter<'_>) {
         let late = self.started.and_then(|started| started.duration_since(self.slot.time()).ok()).unwrap_or_default();
         if self.slot.is_fixed() && late >= OTHER_ZONE {
-            reporter.say(&Event::FarFromSlot { slot: name(self.slot.time()), late_ms: ms(late) });
+            reporter.say(&Event::FarFromSlot { slot: slot_name(self.slot.time()), late_ms: ms(late) });
         }
     }
 }
@@ -121,16 +116,22 @@ pub(super) fn warn(schedule: &Schedule, store: &Choice, reporter: Reporter<'_>) 
     }
 }
 
+/// Tells `tenure cron` that the attempt has begun. The attempt goes on if `tenure cron` has died.
+pub(super) fn announce(attempt: &Attempt<'_>) {
+    let began = Began { slot: attempt.slot(), attempt: attempt.number(), attempts: attempt.last_number() };
+    let _ = writeln!(stdout(), "{}", output::json(&began));
+}
+
 /// The variables that the command of an attempt gets.
 pub(super) fn environment(attempt: &Attempt<'_>) -> Vec<(&'static str, String)> {
-    vec![("TENURE_SLOT", name(attempt.slot())), ("TENURE_ATTEMPT", attempt.number().to_string())]
+    vec![("TENURE_SLOT", slot_name(attempt.slot())), ("TENURE_ATTEMPT", attempt.number().to_string())]
 }
 
 /// Reports the attempt before ours, if it was interrupted. Its own machine has probably told nobody.
 pub(super) fn report_interrupted(attempt: &Attempt<'_>, reporter: Reporter<'_>) -> Option<FailedAttempt> {
     let run = attempt.interrupted()?;
-    let (slot, cause) = (name(run.slot), run.cause()?.to_owned());
-    reporter.say(&Event::Interrupted { slot: slot.clone(), attempt: run.attempt, host: run.host });
+    let (slot, cause) = (run.slot, run.cause()?.to_owned());
+    reporter.say(&Event::Interrupted { slot: slot_name(slot), attempt: run.attempt, host: run.host });
     Some(FailedAttempt { slot, attempt: run.attempt, attempts: run.attempts, cause })
 }
 
@@ -147,9 +148,9 @@ pub(super) async fn end(
         Ok((cause, End::Signal(signal))) => (Some(cause), signalled(signal)),
         Err(failure) => (Some(failure.message.clone()), failure.code),
     };
-    let (slot, number, attempts) = (name(attempt.slot()), attempt.number(), attempt.last_number());
+    let (slot, number, attempts) = (attempt.slot(), attempt.number(), attempt.last_number());
     if let Some(cause) = cause.clone() {
-        reporter.say(&Event::Failed { slot: slot.clone(), attempt: number, attempts, cause, host: None });
+        reporter.say(&Event::Failed { slot: slot_name(slot), attempt: number, attempts, cause, host: None });
     }
     if let Err(error) = record(attempt.end(cause.as_deref(), Some(code), output.as_deref()), reporter, signals).await {
         reporter.say(&Event::NotRecorded { error });
@@ -171,9 +172,4 @@ async fn record(
         }
     };
     recorded.map_err(|error| error.to_string())
-}
-
-/// RFC 3339, in UTC.
-fn name(slot: SystemTime) -> String {
-    Timestamp::try_from(slot).unwrap_or(Timestamp::MAX).to_string()
 }

@@ -7,30 +7,31 @@
 //!     ├── run CMD, and stop it on a loss              shared/supervisor/
 //!     ├── for a job: record the result                job.rs, tail.rs
 //!     ├── release the lock
-//!     └── after a failure, run --on-failure           hook.rs
+//!     └── after a failure, run --on-failure           shared/hook.rs
 //! ```
 
 mod args;
-mod hook;
 mod job;
 mod probe;
 mod tail;
 
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
-use tenure::job::internals::{Plan, Schedule};
+use nix::unistd::setsid;
+use tenure::job::internals::{Attempt, Plan, Schedule};
 use tenure::{Client, ErrorKind, Guard, Lock};
 
-use self::args::Options;
+use self::args::{Options, shell};
 pub(crate) use self::args::{Run, Try};
-use self::job::{Due, FailedAttempt};
+use self::job::Due;
 use self::probe::probe;
 use self::tail::Tail;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
+use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, guard, unless_signalled};
 use crate::shared::locking::report::{self, Event, Reporter};
@@ -60,7 +61,14 @@ pub(crate) async fn try_run(store: &Choice, Try { mut options }: Try, out: Outpu
 async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<End, Stop> {
     options.check()?;
     let timing = Timing::of(options)?;
-    let signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
+    let signals = if options.job.from_cron {
+        // As under cron, a job has no terminal. A prompt there would suspend us, and Ctrl-C would end the job without its grace.
+        setsid().map_err(|error| Failure::system("cannot leave the terminal", error))?;
+        Signals::listen_under_cron()
+    } else {
+        Signals::listen()
+    };
+    let signals = signals.map_err(|error| Failure::system("cannot listen for signals", error))?;
     let (sender, writer) = report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let (supervision, reporter) = (options.supervision(), Reporter::new(&options.request, out));
     let mut steps =
@@ -117,8 +125,8 @@ struct Duties {
     held: Option<(Client, Guard)>,
     /// Whether the lock was still held when the command ended.
     was_held_to_the_end: bool,
-    /// The attempts to run `--on-failure` for.
-    failures: Vec<FailedAttempt>,
+    /// The attempt to run `--on-failure` for.
+    failed: Option<FailedAttempt>,
     /// The output to pass on.
     tail: Option<Tail>,
 }
@@ -140,7 +148,7 @@ impl Steps<'_> {
 
     async fn finish(mut self, mut end: Result<End, Stop>) -> Result<End, Stop> {
         let was_held = self.release().await;
-        for failed in std::mem::take(&mut self.duties.failures) {
+        if let Some(failed) = self.duties.failed.take() {
             self.run_hook(&failed).await;
         }
         if let Some(tail) = self.duties.tail.filter(|tail| !tail.is_passed_on()) {
@@ -206,12 +214,23 @@ impl Steps<'_> {
         output: Option<(Tail, [Stdio; 2])>,
     ) -> Result<Ending, Stop> {
         let attempt = unless_signalled(&mut self.signals, due.begin(guard, self.reporter)).await??;
-        self.duties.failures.extend(job::report_interrupted(&attempt, self.reporter));
+        if self.options.job.from_cron {
+            job::announce(&attempt);
+        }
         let (tail, streams) = output.unzip();
-        let mut ending = self.supervise(guard, job::environment(&attempt), streams).await;
+        let mut ending = match self.report_interrupted(&attempt).await {
+            Some(signal) => Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true }),
+            None => self.supervise(guard, job::environment(&attempt), streams).await,
+        };
         let output = self.collect_output(tail, &mut ending).await;
-        self.duties.failures.extend(job::end(attempt, &ending, output, self.reporter, &mut self.signals).await);
+        self.duties.failed = job::end(attempt, &ending, output, self.reporter, &mut self.signals).await;
         Ok(ending?)
+    }
+
+    /// Runs the hook for the attempt before ours, if that was interrupted. This comes before the command, which may kill us as it
+    /// has killed that attempt. Returns the signal that has told us to end meanwhile.
+    async fn report_interrupted(&mut self, attempt: &Attempt<'_>) -> Option<Signal> {
+        self.run_hook(&job::report_interrupted(attempt, self.reporter)?).await
     }
 
     async fn supervise(
@@ -257,11 +276,19 @@ impl Steps<'_> {
         was_held
     }
 
-    async fn run_hook(&mut self, failed: &FailedAttempt) {
-        let Some(script) = &self.options.job.on_failure else { return };
-        if let Err(cause) = hook::run(script, &self.options.request.name, failed, self.store, &mut self.signals).await {
+    /// Runs `--on-failure`, and returns the last signal that we have passed on to it.
+    async fn run_hook(&mut self, failed: &FailedAttempt) -> Option<Signal> {
+        let script = self.options.job.on_failure.as_ref()?;
+        let prepare = |hook: &mut Command| {
+            hook.arg(shell()).arg("-c").arg(script).envs(self.store.url_for_command().map(|url| ("TENURE_STORE", url)));
+            Ok(())
+        };
+        let mut signal = None;
+        let next_signal = async || *signal.insert(self.signals.next_fatal().await);
+        if let Err(cause) = hook::run(&self.options.request.name, failed, prepare, next_signal).await {
             self.reporter.say(&Event::HookFailed { cause });
         }
+        signal
     }
 }
 

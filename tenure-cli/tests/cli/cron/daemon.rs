@@ -22,7 +22,7 @@ fn assert_no_line_repeats(lines: &str) {
 fn three_machines_run_each_slot_once_and_in_silence() {
     let store = Store::redis();
     write(&store, "@every 1s echo a $TENURE_SLOT >> runs\n@every 1s echo b $TENURE_SLOT >> runs");
-    let mut daemons = ["web1", "web2", "web3"].map(|machine| Daemon::of(&store, machine, store.line("cron shop")));
+    let mut daemons = ["web1", "web2", "web3"].map(|machine| Daemon::of(&store, machine, store.line("cron shop -q")));
     daemons.iter().for_each(|daemon| daemon.wait_for("keeping 2 jobs"));
     wait_for_lines(&store, "runs", read(&store, "runs").lines().count() + 6);
     daemons[..2].iter_mut().for_each(Daemon::stop);

@@ -1,0 +1,22 @@
+//! An attempt at a job, as `tenure run` announces it to `tenure cron`.
+//!
+//! The announcement is the first line of the run's stdout. So `tenure run --from-cron` must start no command and no hook before it.
+
+use std::time::SystemTime;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// An attempt that the store has recorded as begun.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct Began {
+    /// It may be a later slot than the one that the run was started for.
+    pub(crate) slot: SystemTime,
+    pub(crate) attempt: u32,
+    pub(crate) attempts: u32,
+}
+
+/// RFC 3339, in UTC.
+pub(crate) fn slot_name(slot: SystemTime) -> String {
+    Timestamp::try_from(slot).unwrap_or(Timestamp::MAX).to_string()
+}

@@ -1,0 +1,70 @@
+//! `--on-failure`: tells somebody that an attempt has failed.
+
+use std::io;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::Pid;
+
+use crate::shared::attempt::slot_name;
+use crate::shared::process::exec;
+use crate::shared::supervisor::Ending;
+use crate::shared::{clock, duration};
+
+/// How long the hook may run. A hook that hangs must not leave a process behind in each slot.
+const LIMIT: Duration = Duration::from_secs(60);
+/// How often to check whether it has ended.
+const POLL: Duration = Duration::from_millis(20);
+
+/// An attempt that `--on-failure` is run for.
+pub(crate) struct FailedAttempt {
+    pub(crate) slot: SystemTime,
+    pub(crate) attempt: u32,
+    pub(crate) attempts: u32,
+    pub(crate) cause: String,
+}
+
+/// Runs the hook of the job `name`, and sends it each signal of `next_signal`. The error is the cause of the hook's own failure.
+///
+/// `prepare` adds the hook's program and its arguments as arguments, and may set variables, a folder and the output.
+pub(crate) async fn run(
+    name: &str,
+    failed: &FailedAttempt,
+    prepare: impl FnOnce(&mut Command) -> io::Result<()>,
+    mut next_signal: impl AsyncFnMut() -> Signal,
+) -> Result<(), String> {
+    let mut hook = start(name, failed, prepare).map_err(|error| format!("cannot start it: {error}"))?;
+    let (group, give_up) = (Pid::from_raw(hook.id() as i32), clock::now() + LIMIT);
+    // In its first moment, the hook has no group of its own yet.
+    let send = |signal: Signal| _ = killpg(group, signal).or_else(|_| kill(group, signal));
+    loop {
+        if let Some(status) = hook.try_wait().map_err(|error| error.to_string())? {
+            return if status.success() { Ok(()) } else { Err(Ending::from(status).to_string()) };
+        }
+        if clock::now() >= give_up {
+            send(Signal::SIGKILL);
+            let _ = hook.wait();
+            return Err(format!("it had not ended after {}", duration::text(LIMIT)));
+        }
+        if let Some(signal) = clock::timeout(POLL, next_signal()).await {
+            send(signal);
+        }
+    }
+}
+
+fn start(
+    name: &str,
+    failed: &FailedAttempt,
+    prepare: impl FnOnce(&mut Command) -> io::Result<()>,
+) -> io::Result<Child> {
+    let mut hook = exec::without_terminal()?;
+    prepare(&mut hook)?;
+    hook.env("TENURE_NAME", name)
+        .env("TENURE_SLOT", slot_name(failed.slot))
+        .env("TENURE_ATTEMPT", failed.attempt.to_string())
+        .env("TENURE_ATTEMPTS", failed.attempts.to_string())
+        .env("TENURE_CAUSE", failed.cause.replace('\0', " "))
+        .stdin(Stdio::null())
+        .spawn()
+}
