@@ -10,7 +10,7 @@ use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, Result};
 use crate::shared::help::help;
 use crate::shared::identity;
-use crate::shared::lease::{about, term, ticket};
+use crate::shared::lease::{about, repeat, term, ticket};
 use crate::shared::locking::acquire::{self, Stop, unless_signalled};
 use crate::shared::locking::report::{Event, Reporter};
 use crate::shared::locking::request::Request;
@@ -39,14 +39,14 @@ pub(crate) struct Acquire {
 
 pub(crate) async fn acquire(store: &Choice, mut options: Acquire, out: Output) -> Result<End> {
     options.request.announces_wait = true;
-    let mut lease = match wait(store, &options, out).await {
+    let lease = match wait(store, &options, out).await {
         Ok(lease) => lease,
         Err(stop) => return stop.end(),
     };
     let given = ticket::give(lease.ticket(), options.ticket_file.as_deref(), out.json.then(|| about(&lease)));
     if given.is_err() {
         // Without its ticket, nobody could release it.
-        let _ = lease.release().await;
+        let _ = repeat(store, async |client| client.resume(lease.ticket().clone()).await?.release().await).await;
     }
     given.map(|()| End::Code(0))
 }

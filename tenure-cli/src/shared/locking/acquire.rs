@@ -1,5 +1,6 @@
 //! From the store's URL to a granted lock: connect, wait, and leave the queue if the wait ends without the lock.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tenure::{Client, Guard, Lock, LockBuilder};
@@ -18,6 +19,8 @@ use crate::shared::view::lock::holders;
 const QUEUE_TTL: Duration = Duration::from_secs(3);
 /// How long we try to leave the queue, or to ask who holds the lock, before we exit.
 pub(crate) const LAST_WORDS: Duration = Duration::from_millis(500);
+/// How long we try to release a lock while the store fails.
+pub(crate) const RELEASE: Duration = Duration::from_secs(10);
 /// The store gets at least this long to accept a connection, however short --wait is.
 const CONNECT: Duration = Duration::from_secs(1);
 /// The shortest and the longest pause before we connect again.
@@ -129,11 +132,9 @@ pub(crate) async fn wait_for<T>(
     if let Ok(Ok(Some(held))) = acquired {
         return Ok(held);
     }
-    // Further signals do not shorten this: timeout(1) sends each signal twice.
-    let has_left = clock::timeout(LAST_WORDS, client.close()).await.is_some();
-    if !has_left {
-        reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(ttl)), ttl_ms: ms(ttl) });
-    }
+    // With a limit for the wait, the caller wants us to end by then.
+    let is_patient = request.wait().is_none_or(|wait| wait.is_zero()) && has_store_failed(&acquired);
+    let has_left = withdraw(client, ttl, is_patient, reporter, signals).await;
     Err(match acquired? {
         Err(error) if !error.is_timeout() => error.into(),
         _ if has_left => {
@@ -144,6 +145,44 @@ pub(crate) async fn wait_for<T>(
         // The exit code for a busy lock would hide that the store has failed.
         _ => Failure::new(STORE, format!("{name} was busy, and then the store stopped answering")).into(),
     })
+}
+
+/// Acquires the lock if it is free. A busy lock ends the subcommand in silence.
+pub(crate) async fn if_free(
+    lock: &Lock,
+    client: &Client,
+    ttl: Duration,
+    reporter: Reporter<'_>,
+    signals: &mut Signals,
+) -> Result<Guard, Stop> {
+    let acquired = unless_signalled(signals, guard(lock, Some(Duration::ZERO), ttl / 2)).await;
+    if !matches!(acquired, Ok(Ok(Some(_)))) {
+        withdraw(client, ttl, has_store_failed(&acquired), reporter, signals).await;
+    }
+    acquired??.ok_or(Stop::End(End::Code(0)))
+}
+
+fn has_store_failed<T>(acquired: &Result<tenure::Result<T>, Stop>) -> bool {
+    matches!(acquired, Ok(Err(error)) if error.is_transient() || error.is_ambiguous())
+}
+
+/// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
+/// reply would leave the lock held for its ttl. Returns whether the store has confirmed it. `is_patient`: outlast a short outage.
+pub(crate) async fn withdraw(
+    client: &Client,
+    ttl: Duration,
+    is_patient: bool,
+    reporter: Reporter<'_>,
+    signals: &mut Signals,
+) -> bool {
+    let mut close = pin!(client.close());
+    // Further signals do not shorten the first wait: timeout(1) sends each signal twice.
+    let is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some()
+        || is_patient && matches!(unless_signalled(signals, clock::timeout(RELEASE, close)).await, Ok(Some(())));
+    if !is_confirmed {
+        reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(ttl)), ttl_ms: ms(ttl) });
+    }
+    is_confirmed
 }
 
 /// Acquires the lock for at least `least`; `None` if it is busy.

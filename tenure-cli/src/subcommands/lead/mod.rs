@@ -19,7 +19,7 @@ use self::report::{Change, Report};
 use crate::shared::clock::{self, ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
-use crate::shared::locking::acquire::{self, LAST_WORDS, Stop, queue_ttl};
+use crate::shared::locking::acquire::{self, Stop, queue_ttl};
 use crate::shared::locking::report::{Event, Level, Reporter, start_writer};
 use crate::shared::locking::waiting::report_outages;
 use crate::shared::output::Output;
@@ -46,7 +46,9 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
         let client = unless_told_to_end(&mut signals, open(store, options, reporter)).await??;
         let end = take_terms(&client, store, &supervision, report, &mut signals).await;
         // This leaves the queue, so that the lock is not granted to a process that is gone.
-        clock::timeout(LAST_WORDS, client.close()).await;
+        // After a term, it also repeats a release that has failed, so that the standby need not wait for the ttl.
+        let has_led = end.is_ok();
+        acquire::withdraw(&client, options.ttl, has_led, reporter, &mut signals).await;
         end
     };
     let end = end.await.or_else(Stop::end);

@@ -187,8 +187,7 @@ impl Steps<'_> {
         let (request, ttl, start) = (&self.options.request, self.options.ttl, self.timing.start);
         let guard = if self.options.job.exact_slot.is_some() {
             // The scheduler that has started us waits for a busy lock.
-            let guard = unless_signalled(&mut self.signals, guard(lock, Some(Duration::ZERO), ttl / 2)).await??;
-            guard.ok_or(Stop::End(End::Code(0)))?
+            acquire::if_free(lock, client, ttl, self.reporter, &mut self.signals).await?
         } else {
             let guard = guard(lock, self.timing.wait, ttl / 2);
             acquire::wait_for(guard, client, request, ttl, self.reporter, &mut self.signals).await?
