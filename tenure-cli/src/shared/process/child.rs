@@ -11,6 +11,7 @@ use rustix::process::{WaitOptions, waitpid};
 use tenure::record::RequestId;
 
 use super::exec;
+use super::limit_mark::{self, Reach};
 use super::processes::{self, Processes};
 use crate::shared::exit::Failure;
 use crate::shared::output::Output;
@@ -30,6 +31,7 @@ impl Child {
     pub(crate) fn spawn(
         command: &[OsString],
         request: RequestId,
+        is_daemon: bool,
         environment: Vec<(&str, String)>,
         streams: Option<[Stdio; 2]>,
         out: Output,
@@ -39,6 +41,10 @@ impl Child {
         let has_terminal = File::open("/dev/tty").is_ok();
         if !has_terminal {
             process.process_group(0);
+        }
+        // A group of the command's own needs no mark, so the mark of an outer `tenure` stays then.
+        if let Some(reach) = is_daemon.then_some(Reach::Machine).or(has_terminal.then_some(Reach::Group)) {
+            process.env(limit_mark::VARIABLE, limit_mark::value(&request.to_string(), reach).to_string());
         }
         if let Some([stdout, stderr]) = streams {
             process.stdout(stdout).stderr(stderr);

@@ -11,6 +11,7 @@ use std::process::{Command, ExitCode};
 use nix::unistd::{getppid, setsid};
 
 use super::child::this_program;
+use super::limit_mark;
 use crate::shared::exit::{CANNOT_RUN, NOT_FOUND, signalled};
 use crate::shared::output::Output;
 
@@ -47,7 +48,10 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         }
     }
 
-    let error = Command::new(&program).args(arguments).exec();
+    #[cfg(target_os = "linux")]
+    limit_mark::apply();
+
+    let error = Command::new(&program).args(arguments).env_remove(limit_mark::VARIABLE).exec();
     let reason = error.to_string();
     let reason = reason.split(" (os error").next().unwrap_or_default();
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };

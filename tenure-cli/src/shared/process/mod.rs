@@ -3,6 +3,7 @@
 pub(crate) mod child;
 pub(crate) mod exec;
 pub(crate) mod init;
+mod limit_mark;
 pub(crate) mod orphans;
 pub(crate) mod processes;
 pub(crate) mod signals;

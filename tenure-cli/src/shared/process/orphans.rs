@@ -1,7 +1,7 @@
 //! The processes of a daemon that [`processes`](super::processes) cannot find. Only on Linux.
 //!
 //! A server such as nginx or Redis leaves its group when it goes into the background, and overwrites its environment with its
-//! title. If we adopt orphans, the kernel makes such a process our child when its parent ends.
+//! title. It may also reset its limits. If we adopt orphans, the kernel makes such a process our child when its parent ends.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -2,7 +2,7 @@
 //!
 //! Without a terminal, the group is the command's own. On a terminal, it is ours, which has other programs, too: those of a
 //! pipeline, or the script that started us. There, and outside of the group, the command's processes are found by a variable
-//! that they inherit: only on Linux, and not if they run as another user.
+//! that they inherit, and by a [second mark](limit_mark): only on Linux, and not if they run as another user.
 
 use std::cell::Cell;
 use std::iter::successors;
@@ -11,6 +11,8 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp};
 use tenure::record::RequestId;
+
+use super::limit_mark::{self, Reach};
 
 /// The variable with the ids of all requests that a process runs under.
 const REQUESTS: &str = "TENURE_REQUESTS";
@@ -74,7 +76,8 @@ impl Processes {
     /// Signals those processes. An inner `tenure run` passes every signal but KILL on to its command, which is left out here.
     fn signal_each(&self, processes: impl Iterator<Item = Pid>, signal: Signal) {
         let has_parent = |pid| stat(pid).is_some_and(|(_, parent)| self.has_started(parent));
-        let is_inner = |pid| self.has_started(pid) && requests(pid).last() != Some(&self.request) && has_parent(pid);
+        let is_inner =
+            |pid| requests(pid).split_last().is_some_and(|(_, outer)| outer.contains(&self.request)) && has_parent(pid);
         processes.filter(|pid| signal == Signal::SIGKILL || !is_inner(*pid)).for_each(|pid| _ = kill(pid, signal));
     }
 
@@ -121,7 +124,7 @@ impl Processes {
             return pid == self.command && self.has_started(pid);
         }
         let mut ancestors = successors(Some(pid), |pid| stat(*pid).map(|(_, parent)| parent));
-        ancestors.any(|pid| pid == self.command || self.has_started(pid))
+        ancestors.any(|pid| pid == self.command || self.has_started(pid) || self.has_mark(pid, Reach::Group))
     }
 
     /// All others.
@@ -130,7 +133,14 @@ impl Processes {
     }
 
     fn has_started(&self, pid: Pid) -> bool {
-        requests(pid).contains(&self.request)
+        requests(pid).contains(&self.request) || self.has_mark(pid, Reach::Machine)
+    }
+
+    /// Whether the process has our second mark, runs, and may get our signals. Every user can read and copy that mark.
+    fn has_mark(&self, pid: Pid, reach: Reach) -> bool {
+        limit_mark::of(pid) == Some(limit_mark::value(&self.request, reach))
+            && stat(pid).is_some_and(|(state, _)| state != "Z")
+            && kill(pid, None).is_ok()
     }
 }
 

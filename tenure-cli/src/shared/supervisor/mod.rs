@@ -26,14 +26,12 @@ use self::watchdog::Watchdog;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{Failure, LOST, Result};
 use crate::shared::identity;
+use crate::shared::locking::acquire::RELEASE;
 use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::locking::waiting;
 use crate::shared::process::child::{Child, cannot_start};
 use crate::shared::process::signals::{OnLost, Signals};
 use crate::shared::store::Choice;
-
-/// How long we try to release the lock again.
-const RELEASE: Duration = Duration::from_secs(10);
 
 /// Runs the command until it ends. It gets the variables of the lock besides `environment`. `streams` replace its
 /// stdout and stderr. A process may call this any number of times, one after the other.
@@ -67,7 +65,8 @@ pub(crate) async fn run_command(
     if !guard.is_held() {
         return Err(Failure::new(LOST, format!("lost the lock {:?} before the command was started", guard.name())));
     }
-    let child = Child::spawn(&options.command, guard.id(), environment, streams, reporter.out).map_err(cannot_start)?;
+    let child = Child::spawn(&options.command, guard.id(), options.is_daemon, environment, streams, reporter.out)
+        .map_err(cannot_start)?;
     Supervisor::new(child, watchdog, guard, options, reporter).run(signals).await
 }
 

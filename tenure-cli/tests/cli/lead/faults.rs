@@ -1,9 +1,10 @@
 //! Leaders whose process, network or store fails. [`term`] checks that no two programs overlap.
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::{PROGRAM, candidate, event, lines, pair, term};
-use crate::support::{Store, eventually, is_alive};
+use crate::support::pty::Pty;
+use crate::support::{Store, eventually, is_alive, number_in, through};
 
 const SHORT: [&str; 1] = ["--ttl=4s"];
 
@@ -38,6 +39,28 @@ fn the_program_of_a_suspended_or_killed_leader_ends_before_the_next_one_starts()
     a.signal(Signal::CONT);
     b.signal(Signal::KILL);
     assert_eq!(term(&store, 3).who, "a");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_worker_without_its_environment_does_not_outlive_the_lock_of_a_holder_that_is_killed_on_a_terminal() {
+    let check = |subcommand, wrapper| {
+        let store = Store::sqlite();
+        store.script("worker", "sleep 0.2; echo $$ > pid; while [ -e pid ]; do sleep 0.1; done");
+        let script = format!("cd '{}'; echo $PPID > holder; {wrapper} ./worker & wait", store.dir.path().display());
+        let holder = store.tenure(&[subcommand, "x", SHORT[0], "--", "sh", "-c", &script]);
+        // The terminal stays open, so the worker gets no HUP.
+        let _pty = Pty::start(&through(&["sh", "-c", "\"$@\"; read line", "sh"], &holder));
+        let [worker, holder] = ["pid", "holder"].map(|file| number_in(&store.path(file)));
+        kill_process(Pid::from_raw(holder as i32).unwrap(), Signal::KILL).unwrap();
+        assert_eq!(store.code(&["run", "x", "--", "true"]), 0);
+        assert!(!is_alive(worker), "{subcommand}, {wrapper}");
+    };
+    std::thread::scope(|scope| {
+        for (subcommand, wrapper) in [("lead", "env -i"), ("lead", "setsid env -i"), ("run", "env -i")] {
+            scope.spawn(move || check(subcommand, wrapper));
+        }
+    });
 }
 
 #[test]
