@@ -1,13 +1,12 @@
 //! `--keep-output`: passes the command's output on, and keeps its end.
 
-use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeReader, Read, Write, pipe, stderr, stdout};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -27,39 +26,67 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(super) struct Tail {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
+    /// Each pipe closes when its thread ends.
+    sources: Vec<Weak<Source>>,
 }
 
 #[derive(Default)]
 struct Shared {
-    end: Mutex<VecDeque<u8>>,
+    /// The pipes are only read under this lock, so that their bytes keep their order.
+    end: Mutex<End>,
     has_command_ended: AtomicBool,
     write_error: OnceLock<io::Error>,
+}
+
+/// The pipe from the command's stdout or stderr.
+struct Source {
+    pipe: PipeReader,
+    is_stderr: bool,
+    /// The bytes that were in the pipe after the command had ended.
+    rest: OnceLock<Vec<u8>>,
+}
+
+/// The last bytes of the output.
+#[derive(Default)]
+struct End {
+    bytes: Vec<u8>,
+    /// So many of the last bytes are from stderr.
+    errors: usize,
 }
 
 impl Tail {
     /// Also returns the command's stdout and stderr.
     pub(super) fn start() -> io::Result<(Self, [Stdio; 2])> {
-        let (shared, mut threads) = (Arc::new(Shared::default()), Vec::new());
-        let mut pipe_to = |to: File| {
-            let ((from, theirs), shared) = (pipe()?, shared.clone());
-            threads.push(thread::Builder::new().spawn(move || _ = shared.copy(from, to))?);
+        let (shared, mut threads, mut sources) = (Arc::new(Shared::default()), Vec::new(), Vec::new());
+        let mut pipe_to = |to: File, is_stderr| {
+            let ((pipe, theirs), shared) = (pipe()?, shared.clone());
+            let from = Arc::new(Source { pipe, is_stderr, rest: OnceLock::new() });
+            sources.push(Arc::downgrade(&from));
+            threads.push(thread::Builder::new().spawn(move || _ = shared.copy(&from, to))?);
             io::Result::Ok(theirs)
         };
         let (out, err) = (stdout().as_fd().try_clone_to_owned()?.into(), stderr().as_fd().try_clone_to_owned()?.into());
         let id = |file: &File| file.metadata().map(|file| (file.dev(), file.ino()));
         let is_one_file = id(&out)? == id(&err)?;
-        let out = pipe_to(out)?;
+        let out = pipe_to(out, false)?;
         // After `2>&1`, two pipes would change the order of the lines.
-        let err = if is_one_file { out.try_clone()? } else { pipe_to(err)? };
-        Ok((Self { shared, threads }, [out.into(), err.into()]))
+        let err = if is_one_file { out.try_clone()? } else { pipe_to(err, true)? };
+        Ok((Self { shared, threads, sources }, [out.into(), err.into()]))
     }
 
     /// The end of the output. Call it after the command has ended.
     pub(super) async fn text(&self) -> String {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
         clock::timeout(PATIENCE, self.passed_on()).await;
-        let mut end = self.shared.end.lock().unwrap_or_else(PoisonError::into_inner);
-        String::from_utf8_lossy(end.make_contiguous()).into_owned()
+        // A thread that still waits for our reader has left the true end in its pipe.
+        let mut end = self.shared.end();
+        for source in self.sources.iter().filter_map(Weak::upgrade) {
+            // The order is unknown now, and a backlog of stdout must not displace the latest error message.
+            let errors = if source.is_stderr { Vec::new() } else { end.take_errors() };
+            source.read_rest(&mut end);
+            end.push(&errors, true);
+        }
+        String::from_utf8_lossy(&end.bytes).into_owned()
     }
 
     /// Why some output was lost, as on a full disk. The command has not seen that error.
@@ -82,29 +109,30 @@ impl Tail {
 
 impl Shared {
     /// If our own output is closed, it closes the pipe, so that the command notices that as it would without us.
-    fn copy(&self, mut from: PipeReader, mut to: File) -> io::Result<()> {
+    fn copy(&self, from: &Source, mut to: File) -> io::Result<()> {
         let mut buffer = vec![0; 65_536];
-        while !self.has_command_ended.load(Ordering::SeqCst) {
-            if poll(&mut [PollFd::new(from.as_fd(), PollFlags::POLLIN)], CHECK_MS) != Ok(1) {
-                continue;
+        loop {
+            let is_ready = poll(&mut [PollFd::new(from.pipe.as_fd(), PollFlags::POLLIN)], CHECK_MS) == Ok(1);
+            let mut end = self.end();
+            if self.has_command_ended.load(Ordering::SeqCst) {
+                let rest = from.read_rest(&mut end);
+                drop(end);
+                return self.pass_on(rest, &mut to);
             }
-            match from.read(&mut buffer)? {
-                0 => return Ok(()),
-                length => self.pass_on(&buffer[..length], &mut to)?,
+            if is_ready {
+                let length @ 1.. = (&from.pipe).read(&mut buffer)? else { return Ok(()) };
+                end.push(&buffer[..length], from.is_stderr);
+                drop(end);
+                self.pass_on(&buffer[..length], &mut to)?;
             }
         }
-        // A process in the background may keep the pipe open, so only the bytes that are in it now count.
-        buffer.resize(ioctl_fionread(&from)? as usize, 0);
-        from.read_exact(&mut buffer)?;
-        self.pass_on(&buffer, &mut to)
+    }
+
+    fn end(&self) -> MutexGuard<'_, End> {
+        self.end.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn pass_on(&self, mut bytes: &[u8], to: &mut File) -> io::Result<()> {
-        let mut end = self.end.lock().unwrap_or_else(PoisonError::into_inner);
-        end.extend(&bytes[bytes.len().saturating_sub(KEPT)..]);
-        let excess = end.len().saturating_sub(KEPT);
-        end.drain(..excess);
-        drop(end);
         while !bytes.is_empty() {
             match to.write(bytes) {
                 Ok(length) => bytes = &bytes[length..],
@@ -121,5 +149,30 @@ impl Shared {
             }
         }
         Ok(())
+    }
+}
+
+impl Source {
+    /// Empties the pipe into `end`, at the first call only, and returns those bytes.
+    fn read_rest(&self, end: &mut End) -> &[u8] {
+        self.rest.get_or_init(|| {
+            // A process in the background may keep the pipe open, so only the bytes that are in it now count.
+            let mut rest = Vec::new();
+            let _ = (&self.pipe).take(ioctl_fionread(&self.pipe).unwrap_or(0)).read_to_end(&mut rest);
+            end.push(&rest, self.is_stderr);
+            rest
+        })
+    }
+}
+
+impl End {
+    fn push(&mut self, bytes: &[u8], is_stderr: bool) {
+        self.bytes.extend(&bytes[bytes.len().saturating_sub(KEPT)..]);
+        self.bytes.drain(..self.bytes.len().saturating_sub(KEPT));
+        self.errors = if is_stderr { (self.errors + bytes.len()).min(KEPT) } else { 0 };
+    }
+
+    fn take_errors(&mut self) -> Vec<u8> {
+        self.bytes.split_off(self.bytes.len() - std::mem::take(&mut self.errors))
     }
 }

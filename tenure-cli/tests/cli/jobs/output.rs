@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::pipe;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
@@ -56,4 +56,21 @@ fn term_ends_the_wait_for_a_reader_that_has_stopped() {
         running.child().try_wait().unwrap().is_some()
     });
     assert_eq!(running.code(), 143);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_reader_that_stalls_changes_neither_the_stored_end_nor_the_output() {
+    let runs = [("", "the cause\n"), (">&2", "")].map(|(redirection, last_line)| {
+        let (store, (reader, stalled)) = (Store::sqlite(), pipe().unwrap());
+        let script = format!("yes | head -c 70000; sleep 0.3; yes | head -c 4000; echo the cause {redirection}; false");
+        let running = Running::start(run(&store, "-c", &script).stdout(stalled).stderr(Stdio::null()));
+        (store, reader, running, last_line)
+    });
+    for (store, reader, _running, last_line) in runs {
+        let history = || text(&store.output(&["jobs", "history", "x"]).stdout);
+        eventually("the output is stored", || history().contains("| y"));
+        assert!(history().contains("| the cause"), "{}", history());
+        assert!(std::io::read_to_string(reader).unwrap() == "y\n".repeat(37_000) + last_line, "output was lost");
+    }
 }
