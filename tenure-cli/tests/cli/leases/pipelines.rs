@@ -21,6 +21,12 @@ fn scripts() -> [String; 4] {
     blocks("sh").try_into().expect("each script of the page has a test")
 }
 
+/// The commands of the steps are the lines with `tenure` or the script in them, without the syntax of YAML.
+fn commands(block: &str) -> Vec<String> {
+    let lines = block.lines().filter(|line| line.contains("tenure ") || line.contains("roll-out.sh"));
+    lines.map(|line| line.trim_start_matches([' ', '-']).trim_start_matches("run: ").to_owned()).collect()
+}
+
 /// A shell in a process group of its own. It hears all signals, though whoever runs the tests may ignore some.
 fn shell(store: &Store, shell: &str, script: &str) -> Command {
     let folder = Path::new(env!("CARGO_BIN_EXE_tenure")).parent().unwrap();
@@ -119,14 +125,9 @@ fn the_last_step_of_a_pipeline_that_gave_up_does_not_free_the_lock_of_another() 
 #[test]
 fn the_steps_for_github_and_gitlab_hold_the_lock_and_release_it() {
     let blocks: Vec<String> = blocks("yaml");
-    // The commands of the steps are the lines with `tenure` or the script in them, without the syntax of YAML.
-    let commands = |block: &str| -> Vec<String> {
-        let lines = block.lines().filter(|line| line.contains("tenure ") || line.contains("roll-out.sh"));
-        lines.map(|line| line.trim_start_matches([' ', '-']).trim_start_matches("run: ").to_owned()).collect()
-    };
-    assert_eq!(blocks.len(), 2);
-    for block in blocks {
-        let (store, commands) = (Store::sqlite(), commands(&block));
+    assert_eq!(blocks.len(), 3);
+    for block in &blocks[1..] {
+        let (store, commands) = (Store::sqlite(), commands(block));
         store.script("roll-out.sh", PROBE);
         let step = |script: &String| {
             let output =
@@ -136,5 +137,32 @@ fn the_steps_for_github_and_gitlab_hold_the_lock_and_release_it() {
         };
         assert_eq!(step(commands.last().unwrap()), "", "the last step of a job that never got the lock");
         assert_eq!((&*commands.iter().map(step).collect::<String>(), store.counts("deploy")), ("75\n", (0, 0)));
+    }
+}
+
+#[test]
+fn a_step_that_github_cancels_gets_the_signal_and_keeps_the_lock_until_its_work_has_ended() {
+    for block in &blocks("yaml")[..2] {
+        let store = Store::sqlite();
+        let work = "trap '' INT; touch begun; while [ -e begun ]; do sleep 0.02; done";
+        store.script("roll-out.sh", &format!("trap 'touch told' INT; ({work}) & wait; wait"));
+        // The runner gives bash a file. With a further command, `bash -c` also stays above the step.
+        let start = |step: &String| {
+            let mut shell = shell(&store, "bash", &format!("{step}\nexit"));
+            Running::start(shell.envs([("RUNNER_TEMP", "."), ("GITHUB_RUN_ID", "7")]))
+        };
+        let steps = commands(block);
+        let middle = steps.len() / 2;
+        steps[..middle].iter().for_each(|step| assert_eq!(start(step).code(), 0));
+        let cancelled = start(&steps[middle]);
+        wait_for_file(&store.path("begun"));
+        cancelled.signal(Signal::INT);
+        wait_for_file(&store.path("told"));
+        cancelled.signal(Signal::KILL);
+        let last = steps.get(middle + 1).map(start);
+        eventually("the last step waits", || last.is_none() || store.counts("deploy-step-7") == (1, 1));
+        assert_eq!(store.counts("deploy"), (1, 0));
+        std::fs::remove_file(store.path("begun")).unwrap();
+        eventually("the lock is released", || store.counts("deploy") == (0, 0));
     }
 }
