@@ -6,9 +6,11 @@ use std::io::{self, Write};
 use std::process::Command;
 
 use rustix::process::Signal;
+use serde_json::Value;
 use testkit::{Proxy, eventually};
 
 use super::{Daemon, read, wait_for_lines, write};
+use crate::support::pty::Pty;
 use crate::support::{Running, Store, is_alive, number_in, text, wait_for_file};
 
 /// Waits for the file `end`, or until the test's folder is gone.
@@ -166,6 +168,80 @@ fn after_the_grace_a_run_gets_term_and_then_kill() {
     daemon.stop();
     assert!(daemon.stdout().contains("x: got TERM"));
     eventually("the command is gone", || !is_alive(pid));
+}
+
+#[test]
+fn kill_reaches_all_processes_of_a_job_and_is_recorded() {
+    let store = Store::sqlite();
+    store.script("worker", &format!("trap 'touch $1.term' TERM; echo $$ > $1; {WAIT}"));
+    // TERM ends the shell of the first line, and not that of the second.
+    let jobs = [("x --ttl 1h", "./worker x | cat"), ("y --ttl 1h --on-lost warn", "trap : TERM; ./worker y; true")];
+    let mut daemon = yearly(&store, "--grace 0", &jobs);
+    let pids = ["x", "y"].map(|name| number_in(&store.path(name)));
+    daemon.signal(Signal::TERM);
+    ["x.term", "y.term"].into_iter().for_each(|name| wait_for_file(&store.path(name)));
+    daemon.signal(Signal::INT);
+    assert_eq!(daemon.code(), 0);
+    assert_eq!((pids.map(is_alive), store.counts("x"), store.counts("y")), ([false; 2], (0, 0), (0, 0)));
+    assert!(text(&store.output(&["jobs", "history", "y"]).stdout).contains("killed by SIGKILL"));
+}
+
+#[test]
+fn usr2_reloads_and_a_stray_signal_is_only_logged() {
+    let store = Store::sqlite();
+    let mut daemon = Daemon::start(&store, "@yearly true");
+    daemon.wait_for("keeping");
+    for (signal, said) in
+        [(Signal::USR2, "reloaded"), (Signal::USR1, "ignored SIGUSR1"), (Signal::ALARM, "ignored SIGALRM")]
+    {
+        daemon.signal(signal);
+        daemon.wait_for(said);
+    }
+    daemon.stop();
+}
+
+#[test]
+fn the_prompt_of_a_job_or_its_hook_fails_although_the_daemon_has_a_terminal() {
+    let store = Store::sqlite();
+    write(&store, "# tenure: x --on-failure 'cat /dev/tty || echo alert'\n@every 1s cat /dev/tty");
+    let mut pty = Pty::start(&store.tenure(&["cron", store.path("shop").to_str().unwrap()]));
+    pty.expect("x: alert");
+    pty.type_in("\x03");
+    assert!(pty.wait().0.success());
+}
+
+#[test]
+fn the_hook_runs_for_a_job_that_kills_its_run_in_each_attempt() {
+    let store = Store::sqlite();
+    let comment = "# tenure: x --ttl 4s --on-failure 'echo alert: $TENURE_CAUSE'";
+    let daemon = Daemon::start(&store, &format!("{comment}\n@every 1s sleep 0.1; kill -9 ${{TENURE_OWNER##*:}}"));
+    daemon.wait_for("x: alert: its process died");
+    daemon.wait_for("Z x failed after ");
+}
+
+#[test]
+fn only_the_machine_that_makes_an_attempt_logs_its_start_and_its_end() {
+    let store = Store::redis();
+    write(&store, "# tenure: x\n@every 1s echo $TENURE_SLOT | tee -a runs >> $MACHINE; exit 3");
+    let mut daemons = ["web1", "web2"].map(|machine| Daemon::of(&store, machine, store.line("cron shop --json")));
+    daemons.iter().for_each(|daemon| daemon.wait_for("keeping"));
+    wait_for_lines(&store, "runs", 2);
+    for daemon in &mut daemons {
+        daemon.stop();
+        let events: Vec<Value> = daemon.stderr().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+        for (kind, code) in [("run-started", None), ("run-ended", Some(3))] {
+            let mut slots = Vec::new();
+            for event in events.iter().filter(|event| event["event"] == kind) {
+                assert!(
+                    event["name"] == "x" && event["attempt"] == 1 && event["exit_code"].as_i64() == code,
+                    "{event}"
+                );
+                event["time"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+                slots.push(event["slot"].as_str().unwrap());
+            }
+            assert_eq!(slots, read(&store, daemon.machine).lines().collect::<Vec<_>>(), "{kind}");
+        }
+    }
 }
 
 #[test]
