@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::fields::{self, EXPRESSION_MAX, FIVE, has_numbers, with_names};
+use super::fields::{self, EXPRESSION_MAX, FIVE, with_names};
 use crate::base::duration;
 use crate::base::error::{Error, Result, invalid};
 
@@ -103,19 +103,26 @@ impl Dialect {
     /// Our five fields with the same meaning; `None` if the weekday does not exist in this dialect.
     fn five(self, [minute, hour, day, month, weekday]: [&str; 5]) -> Option<String> {
         let [day, weekday] = [day, weekday].map(|word| if word == "?" { "*" } else { word });
-        let sunday = u16::from(matches!(self, Self::Aws | Self::Quartz));
-        let weekday = if has_numbers(weekday) { with_names(weekday, sunday)? } else { weekday.to_owned() };
-        let weekday = match (weekday.split_once('/'), self) {
-            // Spring's week is from Monday to Sunday.
-            (Some(("*", step)), Self::Spring) => format!("mon-sun/{step}"),
-            (Some((from, step)), _) if from.len() == 3 && from.chars().all(char::is_alphabetic) => {
-                format!("{from}-{}/{step}", if self == Self::Spring { "sun" } else { "sat" })
-            }
-            _ => weekday,
-        };
+        let weekday = weekday.split(',').map(|item| self.weekdays(item)).collect::<Option<Vec<_>>>()?.join(",");
         // Spring needs both the day and the weekday to match.
         let both = if self == Self::Spring && day != "*" && weekday != "*" { "+" } else { "" };
         Some(format!("{minute} {hour} {day} {month} {both}{weekday}"))
+    }
+
+    /// One item of a list of weekdays, in our form.
+    fn weekdays(self, item: &str) -> Option<String> {
+        let named = with_names(item, u16::from(matches!(self, Self::Aws | Self::Quartz)))?;
+        Some(match (named.split_once('/'), self) {
+            // Spring's week is from Monday to Sunday, but its 0 is the Sunday before that Monday.
+            (Some(("*", step)), Self::Spring) => format!("mon-sun/{step}"),
+            (Some(("sun", step)), Self::Spring) if item.starts_with("0/") && matches!(step.parse(), Ok(1..7_u8)) => {
+                format!("0-6/{step}")
+            }
+            (Some((from, step)), _) if from.len() == 3 && from.chars().all(char::is_alphabetic) => {
+                format!("{from}-{}/{step}", if self == Self::Spring { "sun" } else { "sat" })
+            }
+            _ => named,
+        })
     }
 
     fn name(self) -> &'static str {

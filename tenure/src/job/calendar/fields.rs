@@ -65,9 +65,12 @@ pub(in crate::job) fn never_matches(cron: &Cron) -> bool {
 
 /// Warnings for a valid expression that people or other schedulers read in another way.
 pub(in crate::job) fn warnings(text: &str) -> Vec<String> {
-    let [_, _, day, _, weekday] = text.split(' ').collect::<Vec<_>>()[..] else { return Vec::new() };
+    let [_, _, day, month, weekday] = text.split(' ').collect::<Vec<_>>()[..] else { return Vec::new() };
     let steps = text.split(' ').zip(&FIELDS).filter_map(|(word, field)| field.step_warning(word));
     let mut warnings: Vec<String> = steps.collect();
+    for (word, field) in [(month, MONTH), (weekday, WEEKDAY)] {
+        warnings.extend(word.split(',').filter_map(|item| field.named_step_warning(item)));
+    }
     let is_any = |word: &str| word.split(',').any(|item| ["*", "?", "*/1", "?/1"].contains(&item));
     let needs_both = [day, weekday].iter().any(|word| word.starts_with('*') || word.split(',').next() == Some("?"));
     if !weekday.starts_with('+') && needs_both != (is_any(day) || is_any(weekday)) {
@@ -99,7 +102,7 @@ pub(in crate::job) fn is_weekday_or_year(word: &str) -> bool {
 }
 
 /// Whether a weekday field names a day by its number.
-pub(super) fn has_numbers(weekday: &str) -> bool {
+fn has_numbers(weekday: &str) -> bool {
     with_names(weekday, 0).is_none_or(|named| named != weekday)
 }
 
@@ -191,6 +194,20 @@ impl Field {
         } else {
             None
         }
+    }
+
+    /// A warning for a step after a range of names.
+    fn named_step_warning(&self, item: &str) -> Option<String> {
+        let (range, step) = item.split_once('/')?;
+        let (from, to) = range.split_once('-').filter(|(from, to)| from != to)?;
+        let (from, to, step) = (self.named(from)?, self.named(to)?, step.parse().ok().filter(|step| *step > 1)?);
+        // Only a range that ends with Sunday still wraps around here.
+        let values = (from..=if to < from { 7 } else { to }).step_by(step);
+        let names: Vec<&str> = values.filter_map(|value| self.short_name(value % (self.last + 1))).collect();
+        let (name, names) = (self.name, names.join(","));
+        Some(format!(
+            "the {name} \"{item}\" is \"{names}\" here, but Quartz ignores a step after names. Write \"{names}\" or \"{range}\""
+        ))
     }
 
     /// Says why the parser has refused an item of a list, and what to write. `None` if we cannot tell.
