@@ -3,6 +3,8 @@
 use std::fs;
 
 use jiff::Timestamp;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use testkit::Clock;
 
@@ -151,6 +153,97 @@ fn a_default_name_only_changes_with_its_line_and_its_application() {
     assert!(twice.said[0].starts_with("shop:3: this line repeats line 2"));
 }
 
+/// The crontab with the comments that the messages advise.
+fn as_advised(crontab: &str, said: &[String]) -> String {
+    let mut lines: Vec<String> = crontab.lines().map(|line| format!("{line}\n")).collect();
+    for advice in said.iter().flat_map(|message| message.split(" `")) {
+        if let Some((comment, rest)) = advice.split_once("` above line ") {
+            let number: usize = rest.split([',', '.']).next().unwrap().parse().unwrap();
+            lines[number - 1].insert_str(0, &format!("{comment}\n"));
+        }
+    }
+    lines.concat()
+}
+
+#[test]
+fn equal_lines_that_do_different_things_need_names_and_the_advice_keeps_those_in_use() {
+    let check = |crontab: &str| check_as("shop", "--app joe's", crontab);
+    let line = "@daily echo 'a b'\n";
+    let name = check(line).all("name")[0].to_owned();
+    for (crontab, jobs) in [
+        ((0..30).map(|tenant| format!("TENANT={tenant}\n{line}")).collect(), 30),
+        (format!("{line}{line}CRON_TZ=UTC\n{line}"), 3),
+        (format!("{line}# tenure: --tz UTC\n{line}"), 2),
+        (format!("# tenure: --attempts 2\n{line}{line}"), 2),
+        (format!("{line}@daily echo 'a  b'\n"), 2),
+        (format!("# tenure: \"{name}\"\n{line}{line}"), 2),
+    ] {
+        let refused = check(&crontab);
+        assert_eq!(refused.code, 64, "{crontab}");
+        let mended = check(&as_advised(&crontab, &refused.said));
+        assert_eq!(mended.said, [""; 0], "{:?}", refused.said);
+        let numbered = (2..=jobs).map(|number| format!("{name}-{number}"));
+        assert_eq!(mended.all("name"), [name.clone()].into_iter().chain(numbered).collect::<Vec<_>>());
+    }
+}
+
+/// Each version of the file is read by a new process, as after a restart or on another machine.
+#[test]
+fn after_a_random_edit_each_untouched_line_keeps_its_name_or_the_file_is_refused() {
+    const ENTRIES: [&str; 8] = [
+        "@daily ./bill",
+        "@hourly ./bill",
+        "@daily ./mail",
+        "# tenure: --attempts 2\n@daily ./bill",
+        "# tenure: own\n@daily ./bill",
+        "TENANT=a",
+        "TENANT=b",
+        "CRON_TZ=UTC",
+    ];
+    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
+    let (mut random, edits) = (StdRng::seed_from_u64(setting("TENURE_SEED", 0)), setting("TENURE_CASES", 120));
+    // Each entry has the names that it may have. It has several if it has exact copies, which nobody can tell apart.
+    let (mut file, mut compared) = (Vec::<(&str, Vec<String>)>::new(), 0);
+    for _ in 0..edits {
+        let mut edited = file.clone();
+        let from = random.random_range(0..file.len().max(1));
+        let inserted = match random.random_range(0..4) {
+            kind if kind == 0 || file.len() < 5 => Some(ENTRIES[random.random_range(0..ENTRIES.len())]),
+            1 if file.len() < 8 => Some(file[from].0),
+            kind => Some(edited.remove(from).0).filter(|_| kind == 2),
+        };
+        if let Some(entry) = inserted {
+            edited.insert(random.random_range(0..=edited.len()), (entry, Vec::new()));
+        }
+        let crontab: String = edited.iter().map(|(entry, _)| format!("{entry}\n")).collect();
+        let checked = check_as("shop", "--app shop", &crontab);
+        if checked.code == 64 {
+            continue;
+        }
+        let mut names = checked.all("name").into_iter();
+        for jobs in edited.split_mut(|(entry, _)| entry.contains('=')) {
+            let named: Vec<(&str, &str)> = jobs.iter().map(|(entry, _)| (*entry, names.next().unwrap())).collect();
+            for (entry, before) in jobs {
+                let now = named.iter().filter(|(other, _)| other == entry).map(|(_, name)| (*name).to_owned());
+                let now: Vec<String> = now.collect();
+                let is_kept = before.is_empty() || now.iter().any(|name| before.contains(name));
+                assert!(is_kept, "{before:?} is {now:?} in\n{crontab}");
+                compared += u64::from(!before.is_empty());
+                *before = now;
+            }
+        }
+        file = edited;
+    }
+    assert!(compared > edits / 4, "too many files were refused");
+}
+
+#[test]
+fn prose_and_input_that_is_meant_get_no_warning() {
+    let crontab =
+        "# tenure jobs\n\n# tenure runs these lines\n@daily ./a 50\\% # or 60%\n@daily /usr/bin/psql shop%vacuum;\n";
+    assert_eq!(check(crontab).said, [""; 0]);
+}
+
 #[test]
 fn a_line_that_is_not_run_as_under_cron_gets_a_warning() {
     for (lines, jobs, expected) in [
@@ -165,6 +258,19 @@ fn a_line_that_is_not_run_as_under_cron_gets_a_warning() {
         ("0 0 * * fri-mon ./weekend", 2, "0 0 * * 5-6,0-1"),
         ("0 0 */2 * mon ./odd", 2, "Kubernetes"),
         ("@daily tar cf $(date +%F).tar .", 2, "write \\%"),
+        ("@daily curl https://example.com/a%20b", 2, "write \\%"),
+        ("@daily psql postgres://joe:a%40b@db1", 2, "write \\%"),
+        ("@daily psql -c \"delete from a where b like 'c%'\"", 2, "write \\%"),
+        ("@daily cat ${FILE%.gz}", 2, "write \\%"),
+        ("@daily stat -c %s file", 2, "write \\%"),
+        ("@daily ./prune --above 90%", 2, "write \\%"),
+        ("# tenure old", 1, "begin it with `# tenure:`"),
+        ("#Tenure --attempts 3", 1, "begin it with `# tenure:`"),
+        ("# tenure = old --on-failure 'echo a: b'\n# tenure: --attempts 2", 1, "begin it with `# tenure:`"),
+        ("## tenure: old", 1, "begin it with `# tenure:`"),
+        ("# tenrue: old", 1, "begin it with `# tenure:`"),
+        ("@daily ./report # tenure: old", 2, "Move it above the line"),
+        ("LOGS=$HOME/logs", 1, "not expanded"),
     ] {
         let checked = check(format!("MAILTO=\"\"\n{lines}\n@daily ./job\n"));
         assert!(

@@ -2,6 +2,10 @@
 
 use tenure::job::internals::Schedule;
 
+/// Programs to which people give input with `%`.
+const INPUT_READERS: [&str; 12] =
+    ["bash", "cat", "mail", "mailx", "mutt", "mysql", "psql", "sendmail", "sh", "sqlite3", "tee", "wall"];
+
 pub(super) enum Line<'a> {
     /// An empty line, or a comment that is not for us.
     Nothing,
@@ -40,6 +44,16 @@ pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
     Ok(Line::Job { when: when.split_whitespace().collect::<Vec<_>>().join(" "), rest: rest.trim_start() })
 }
 
+/// Whether a comment was probably meant as `# tenure: NAME OPTIONS`. To read it so would rename a job that is in use.
+pub(super) fn resembles_options(comment: &str) -> bool {
+    let text = comment.trim_start_matches('\u{feff}').trim_start().trim_start_matches('#').trim_start().to_lowercase();
+    let (word, rest) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(text.len()));
+    let is_similar = word.starts_with("te") && word.len() >= 5 && word.chars().all(|c| "tenure".contains(c));
+    let words: Vec<&str> = rest.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).collect();
+    // A sentence about tenure has more words.
+    is_similar && (words.len() == 1 || words.iter().take(2).any(|word| word.starts_with('-')))
+}
+
 /// `None` if the text begins with a quote and does not end at the next one.
 fn unquoted(text: &str) -> Option<&str> {
     let Some(quote) = text.chars().next().filter(|first| ['"', '\''].contains(first)) else { return Some(text) };
@@ -74,9 +88,10 @@ fn schedule_length(line: &str) -> usize {
 }
 
 /// The command and its input. The first `%` separates them, and each further one is a line break.
-pub(super) fn command_and_input(rest: &str) -> (String, String) {
+pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
     let (mut command, mut input, mut chars) = (String::new(), String::new(), rest.chars().peekable());
-    while let Some(c) = chars.next() {
+    loop {
+        let Some(c) = chars.next() else { return (command, None) };
         match c {
             '%' => break,
             '\\' => command.push(chars.next_if(|next| ['%', '\\'].contains(next)).unwrap_or(c)),
@@ -93,5 +108,21 @@ pub(super) fn command_and_input(rest: &str) -> (String, String) {
     if !input.is_empty() && !input.ends_with('\n') {
         input.push('\n');
     }
-    (command, input)
+    (command, Some(input))
+}
+
+/// Whether the `%` after this command was probably meant as a percent sign.
+pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
+    // The cut has left a quote open.
+    let Some(words) = shlex::split(command) else { return true };
+    // The cut is in a comment of the shell, where a further word changes nothing.
+    if shlex::split(&format!("{command} word")).as_ref() == Some(&words) {
+        return false;
+    }
+    let is_open = command.matches(['(', '{']).count() > command.matches([')', '}']).count()
+        || command.matches('`').count() % 2 == 1;
+    let last = command.rsplit(char::is_whitespace).next().unwrap_or_default();
+    let is_in_value = last.contains("://") || last.contains('=') || last.starts_with(['-', '+']);
+    let reads_input = super::name::program(command).is_some_and(|program| INPUT_READERS.contains(&program.as_str()));
+    input.is_empty() || is_open || is_in_value || !reads_input
 }

@@ -1,12 +1,13 @@
 //! Reads a user's crontab into jobs. It needs no store.
 //!
-//! `line.rs` has the syntax of a line, `options.rs` the comment above a job, `name.rs` the default names, and `label.rs` the
-//! part of a command that is stored.
+//! `line.rs` has the syntax of a line, `options.rs` the comment above a job, `name.rs` the default names, `repeats.rs` the lines that
+//! share one, and `label.rs` the part of a command that is stored.
 
 mod label;
 mod line;
 mod name;
 mod options;
+mod repeats;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -22,6 +23,7 @@ use tenure::job::internals::{Plan, Schedule};
 use self::line::Line;
 use self::name::Namer;
 use self::options::Options;
+use self::repeats::Names;
 use super::Cron;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::{count, excerpt, with_short_words};
@@ -100,6 +102,15 @@ pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Res
             break;
         }
     }
+    // A line with an error has no number, so the advice would have wrong names.
+    let repeats = if errors.is_empty() { parser.names.repeats(&parser.jobs) } else { Vec::new() };
+    for repeat in repeats {
+        if !repeat.is_error {
+            parser.warnings.push((repeat.line, repeat.message));
+        } else if errors.len() < ERRORS_MAX {
+            errors.push(format!("{file}:{}: {}", repeat.line, repeat.message));
+        }
+    }
     let warn = |line: Option<usize>, text: &str| {
         let message = format!("{file}{}: {text}", line.map(|line| format!(":{line}")).unwrap_or_default());
         report(&json!({ "event": "warning", "line": line, "message": message }), &message);
@@ -159,12 +170,13 @@ struct Parser {
     machine_zone: Result<String, String>,
     /// The words and the options of the comments directly above this line.
     comment: Option<(String, Options)>,
+    /// Whether the line above looks like a misspelt `# tenure:`.
+    is_below_misspelling: bool,
     reader: options::Reader,
     namer: Namer,
     /// Whether --app or the environment has named the application.
     has_app: bool,
-    /// The first line with each name, and how many lines have it.
-    names: HashMap<String, (usize, usize)>,
+    names: Names,
     /// Lets the library check the options.
     client: Client,
 }
@@ -184,10 +196,11 @@ impl Parser {
             zone: cron.tz.clone(),
             machine_zone: Schedule::machine_zone().map_err(|error| error.to_string()),
             comment: None,
+            is_below_misspelling: false,
             reader: options::Reader::new(root),
             namer: app.as_deref().map_or_else(|| Namer::of_file(&stem), Namer::of_app),
             has_app: app.is_some(),
-            names: HashMap::new(),
+            names: Names::default(),
             client: Client::new(tenure::store::Memory::new()),
         }
     }
@@ -197,6 +210,13 @@ impl Parser {
         let above = self.comment.take();
         let text = String::from_utf8_lossy(bytes);
         let line = line::read(text.trim_start_matches('\u{feff}').trim_end_matches('\r'))?;
+        let is_misspelt = matches!(line, Line::Nothing) && line::resembles_options(&text);
+        if std::mem::replace(&mut self.is_below_misspelling, is_misspelt)
+            && matches!(line, Line::Options(_) | Line::Job { .. })
+        {
+            let text = "this comment is ignored. If it has a job's name or options, begin it with `# tenure:`";
+            self.warnings.push((self.number - 1, text.into()));
+        }
         if !matches!(line, Line::Nothing) {
             std::str::from_utf8(bytes).map_err(|_| "the line is not UTF-8. Save the file in that encoding")?;
             if bytes.len() + above.as_ref().map_or(0, |(words, _)| words.len()) > LINE_MAX {
@@ -260,6 +280,9 @@ impl Parser {
                     return Err(format!("line {line} has named another store. Use one file for each store"));
                 }
             }
+            _ if ["$HOME", "${", "$("].iter().any(|start| value.starts_with(start)) => {
+                self.warn(format!("$ is not expanded in a crontab's variables. Write {name} in full"));
+            }
             _ => {}
         }
         self.namer.variable(name, value);
@@ -291,9 +314,16 @@ impl Parser {
             ));
         }
         let (command, input) = line::command_and_input(rest);
-        self.check_command(&command, &input)?;
-        let name =
-            self.unique(options.name.clone().unwrap_or_else(|| self.namer.name(&when, rest, &command)), &options)?;
+        self.check_command(&command)?;
+        if input.as_ref().is_some_and(|input| line::is_cut_by_mistake(&command, input)) {
+            self.warn("the command ends at the first %, also in quotes, and the rest is its input. For a percent sign, write \\%");
+        }
+        let input = input.unwrap_or_default();
+        let name = options.name.clone().unwrap_or_else(|| self.namer.name(&when, rest, &command));
+        if let Some(owner) = self.names.owner(&name).filter(|_| options.name.is_some()) {
+            let first = self.jobs[owner].line;
+            return Err(format!("the job in line {first} has the name {name:?} too. Give each job its own"));
+        }
         let variables = Variables { above: self.variables.len(), ..Variables::default() };
         let label = if self.keep_commands { label::whole(&command) } else { label::without_secrets(&command) };
         let (file, line) = (self.file.clone(), self.number);
@@ -303,11 +333,11 @@ impl Parser {
         if let Some(ttl) = job.options.ttl {
             self.client.lock(job.name.as_str()).ttl(ttl).build().map_err(|error| error.to_string())?;
         }
-        self.jobs.push(job);
+        self.jobs.push(Job { name: self.names.take(job.name, self.jobs.len()), ..job });
         Ok(())
     }
 
-    fn check_command(&mut self, command: &str, input: &str) -> Result<(), String> {
+    fn check_command(&mut self, command: &str) -> Result<(), String> {
         let mut words = command.split_whitespace();
         let first = words.next().ok_or("the schedule has no command. Write five fields and then the command")?;
         if first.starts_with('-') {
@@ -321,8 +351,8 @@ impl Parser {
                  `tenure cron` as that user"
             ));
         }
-        if !input.is_empty() && command.trim_end_matches(['"', '\'']).ends_with('+') {
-            self.warn("the command ends at the first %, and the rest is its input. For a format of `date`, write \\%");
+        if command.contains("# tenure:") || command.contains("#tenure:") {
+            self.warn("`# tenure:` is ignored behind a command. Move it above the line");
         }
         Ok(())
     }
@@ -330,20 +360,5 @@ impl Parser {
     fn is_program(&self, word: &str) -> bool {
         let path = self.value("PATH").map(Into::into).or_else(|| std::env::var_os("PATH"));
         std::env::split_paths(&path.unwrap_or("/usr/bin:/bin".into())).any(|folder| folder.join(word).is_file())
-    }
-
-    /// Cron runs each of two equal lines, so the second one gets a number.
-    fn unique(&mut self, name: String, options: &Options) -> Result<String, String> {
-        let (first, lines) = self.names.entry(name.clone()).or_insert((self.number, 0));
-        *lines += 1;
-        let (first, numbered) = (*first, format!("{name}-{lines}"));
-        if first == self.number {
-            return Ok(name);
-        }
-        if options.name.is_some() {
-            return Err(format!("the job in line {first} has the name {name:?} too. Give each job its own"));
-        }
-        self.warn(format!("this line repeats line {first}. Both run, and this one has the name {numbered}"));
-        self.unique(numbered, options)
     }
 }

@@ -8,7 +8,7 @@ use clap::{ArgMatches, Command};
 
 use crate::shared::store::without_password;
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Options {
     /// The words of the comment without `zone` and `on_failure`. They include `name`, if the comment has it.
     pub(crate) words: Vec<String>,
