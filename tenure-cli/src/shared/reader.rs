@@ -72,8 +72,7 @@ impl<'a> Reader<'a> {
         match within(reader.plan.timeout, reader.connect()).await {
             Err(failure) if failure.code == USAGE => return Err(failure),
             Err(failure) => out.error(&format!("{}; trying again later", failure.message), None),
-            Ok(None) => out.say("there is no such store yet"),
-            Ok(Some(_)) => {}
+            Ok(_) => {}
         }
         Ok(reader)
     }
@@ -102,10 +101,7 @@ impl<'a> Reader<'a> {
         Sample { contents, began, took, next_read: began + took + self.plan.pause.max(rest * took) }
     }
 
-    async fn read_while_up<L: From<LockInfo>>(&self, client: Option<Client>) -> Result<Contents<L>> {
-        let Some(client) = client else {
-            return Ok(Contents { locks: Ok(Vec::new()), skipped: 0, jobs: Ok(Vec::new()) });
-        };
+    async fn read_while_up<L: From<LockInfo>>(&self, client: Client) -> Result<Contents<L>> {
         let pings = async {
             loop {
                 clock::sleep(PING_PAUSE).await;
@@ -119,14 +115,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A client whose store has just answered; `None` for a file that does not exist yet.
-    async fn connect(&mut self) -> Result<Option<Client>> {
+    /// A client whose store has just answered.
+    async fn connect(&mut self) -> Result<Client> {
         if let Some(client) = &self.client {
-            ping(client).await?;
-        } else if let Some(opened) = self.store.open_existing().await? {
-            self.client = Some(Client::builder(opened.store().clone()).op_timeout(OP_TIMEOUT).build()?);
+            return ping(client).await.map(|()| client.clone());
         }
-        Ok(self.client.clone())
+        let store = self.store.open_to_monitor().await?.store().clone();
+        Ok(self.client.insert(Client::builder(store).op_timeout(OP_TIMEOUT).build()?).clone())
     }
 
     async fn contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {

@@ -166,6 +166,14 @@ impl Choice {
         }
     }
 
+    /// Opens the store to judge its health. A missing file must not pass for a store in which all is well.
+    pub(crate) async fn open_to_monitor(&self) -> Result<Client> {
+        self.open_existing().await?.ok_or_else(|| {
+            let fix = "Check the path. If the file was removed, restart the programs that use it";
+            Failure::new(STORE, format!("{} does not exist. {fix}", self.name().store))
+        })
+    }
+
     /// `TENURE_STORE` for the command that runs under a lock; `None` if it finds the store in the same way as we did.
     ///
     /// A password from --store stays out of it: child processes inherit the environment, and logs often show it. Without the

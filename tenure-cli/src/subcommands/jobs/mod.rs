@@ -79,9 +79,11 @@ pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<
     if !options.check || store.is_default() {
         out.say(&format!("using {}", store.name()));
     }
+    if options.check {
+        return list::check(&store.open_to_monitor().await?, out).await;
+    }
     let client = open_to_read(store, out).await?;
     match &options.action {
-        None if options.check => return list::check(&client, out).await,
         None => list::list(&client, out).await,
         Some(Action::History { name }) => history::history(&client, name, out).await,
         Some(Action::Retry { name, after }) => change::retry(&client, name, *after, out).await,

@@ -54,11 +54,7 @@ pub(super) struct Hold {
 
 impl Board {
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
-        self.down = match (&sample.contents, &client) {
-            (Err(failure), _) => Some(failure.message.clone()),
-            (Ok(_), None) => Some("its file does not exist yet. Check the path, if somebody has used it".to_owned()),
-            (Ok(_), Some(_)) => None,
-        };
+        self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {

@@ -124,6 +124,12 @@ fn check_is_silent_if_all_is_well_and_has_a_line_for_each_job_in_trouble() {
 }
 
 #[test]
+fn check_fails_for_a_file_that_is_not_there() {
+    let (code, said) = jobs(&Store::sqlite(), "--check");
+    assert!(code == 69 && said.contains("does not exist"), "{code}: {said}");
+}
+
+#[test]
 fn on_failure_gets_the_cause_after_the_release_and_changes_no_exit_code() {
     let store = Store::sqlite();
     let hook = format!(

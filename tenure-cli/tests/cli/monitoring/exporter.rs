@@ -68,6 +68,8 @@ impl Exporter {
 #[test]
 fn the_exporter_counts_holders_and_waiters() {
     for store in [Store::sqlite(), Store::redis()] {
+        // This creates the SQLite file.
+        assert_eq!(store.code(&["run", "alpha", "--", "true"]), 0);
         let exporter = Exporter::start(&store, &["--max-locks", "2"]);
         assert_eq!(exporter.scrape()["tenure_store_locks"], 0.0);
         let _holders = [store.hold(&["alpha"]), store.hold(&["be\"ta\\"]), store.hold(&["gamma", "-s"])];
@@ -294,6 +296,18 @@ fn becomes(exporter: &Exporter, up: f64, why: &str) {
         let figures = exporter.scrape();
         figures["tenure_store_up"] == up && figures.contains_key("tenure_store_locks")
     });
+}
+
+#[test]
+fn a_file_is_down_while_it_does_not_exist() {
+    let store = Store::sqlite();
+    let exporter = Exporter::start(&store, &[]);
+    assert_eq!(exporter.scrape()["tenure_store_up"], 0.0);
+    assert_eq!(store.code(&["run", "x", "--", "true"]), 0);
+    becomes(&exporter, 1.0, "the file exists");
+    std::fs::remove_file(store.path("locks.db")).unwrap();
+    eventually("the file is gone", || exporter.scrape()["tenure_store_up"] == 0.0);
+    assert_eq!(exporter.scrape()["tenure_store_up"], 0.0);
 }
 
 #[test]
