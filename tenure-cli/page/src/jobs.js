@@ -1,40 +1,42 @@
 // Jobs: their row in the overview, and the history and the actions on the page of one job.
 
 /** @import { Columns } from "./parts.js" */
-/** @import { Bar, History, Job, Pause, Picture, Run } from "./state.js" */
+/** @import { Bar, Gap, History, Job, Pause, Picture, Run } from "./state.js" */
 import { block, element } from "./dom.js";
 import { duration, link, localTime, relative, section, table } from "./parts.js";
 
 /** The colour of each result. @type {Record<string, string>} */
-const TONES = { succeeded: "good", running: "info", failed: "bad", interrupted: "bad" };
+const TONES = { succeeded: "good", running: "info", failed: "bad", interrupted: "bad", missed: "warn" };
 /** A strip has room for this many runs, so that the bars of all jobs line up. */
 const PLACES = 20;
+/** A slot is late if no machine has begun it after this time. */
+const LATE_MS = 5000;
 
 /** @type {Columns<Job>} */
 const STATE_COLUMNS = {
   State: state,
   "Last run": (job) => job.unreadable ?? (job.last_run && [...lastRun(job.last_run, job.read_at), failure(job)]),
   "Last success": (job) => (job.last_success ? relative(job.last_success, job.read_at) : !job.unreadable && "never"),
-  "Next slot": (job) => job.next_slot && !job.paused && relative(job.next_slot, job.read_at),
+  "Next slot": nextSlot,
 };
 
 /** @type {Columns<Job>} */
 export const JOB_COLUMNS = {
-  Job: (job) => [link(job.name), element("div.muted", job.schedule)],
+  Job: (job) => [link(job.name), origin(job), element("div.muted", job.schedule)],
   State: state,
   Runs: (job) => job.strip.length > 0 && [strip("svg.strip", job.strip), element("small.muted", range(job.strip))],
   ...STATE_COLUMNS,
 };
 
-/** @type {Columns<Run>} */
-const RUN_COLUMNS = {
-  Slot: (run) => element("span.whole", localTime(run.slot)),
-  Result: (run) => badge(run.result),
-  Attempt: (run) => `${run.attempt} of ${Math.max(run.attempt, run.attempts)}`,
-  Machine: (run) => run.host,
-  Started: (run) => element("span.whole", localTime(run.started)),
-  Took: (run) => run.duration_ms !== null && duration(run.duration_ms),
-  Cause: (run) => run.cause && element("span.bad", run.cause),
+/** @type {Columns<Run | Gap>} */
+const HISTORY_COLUMNS = {
+  Slot: (row) => ("slot" in row ? (row.triggered ? badge("triggered", "info") : time(row.slot)) : gapSlots(row)),
+  Result: (row) => badge(row.result),
+  Attempt: (row) => "slot" in row && !row.triggered && `${row.attempt} of ${Math.max(row.attempt, row.attempts)}`,
+  Machine: (row) => "slot" in row && row.host,
+  Started: (row) => "slot" in row && time(row.started),
+  Took: (row) => "slot" in row && row.duration_ms !== null && duration(row.duration_ms),
+  Cause: (row) => row.cause && element(`span.${TONES[row.result] ?? "muted"}`, row.cause),
 };
 
 /**
@@ -47,18 +49,51 @@ export function jobSections(job, { history, latest_slot }, canChange) {
   const times = durations(job.strip);
   const longest = times.length > 0 && `longest: ${duration(Math.max(...times))}`;
   const ends = [element("small", "older"), element("small", longest), element("small", "latest")];
+  const overdue = job.overdue && !job.blocked && `No machine has begun the slot of ${localTime(job.next_slot)}, or any later one.`;
   return [
     section("Job", job.schedule, [
+      origin(job),
       ...table({ rows: [job], total: 1, error: null }, STATE_COLUMNS, ""),
+      overdue && element("p.bad", overdue),
       canChange && actions(job, describeSlot(latest_slot, job)),
     ]),
     job.last_failure && section("Latest failure", "", latestFailure(job.last_failure, history)),
-    job.last_run &&
+    Boolean(job.last_run || history?.gaps.length) &&
       section("Runs", "a taller bar is a longer run, and a failure reaches below the others", [
         ...(job.strip.length > 0 ? [strip("svg.strip.large", job.strip), element("div.spread.muted", ends)] : []),
-        ...(history ? table(history.runs, RUN_COLUMNS, "") : [element("p.muted", "Reading the history…")]),
+        ...(history ? historyTable(history) : [element("p.muted", "Reading the history…")]),
       ]),
   ];
+}
+
+/** @param {History} history */
+function historyTable({ runs, gaps }) {
+  /** @type {(Run | Gap)[]} */
+  const rows = [...runs.rows];
+  for (const gap of [...gaps].reverse()) rows.splice(gap.newer_runs, 0, gap);
+  return table({ rows, total: rows.length, error: runs.error }, HISTORY_COLUMNS, "");
+}
+
+/** @param {Gap} gap */
+function gapSlots({ first, last, slots }) {
+  return [time(first), slots !== 1 && element("div.muted", [`${slots?.toLocaleString() ?? "many"} slots, up to `, time(last)])];
+}
+
+/** @param {string} when */
+function time(when) {
+  return element("span.time", localTime(when));
+}
+
+/** @param {Job} job */
+function origin({ source }) {
+  return source && element("div", [element("code", source.command), " ", element("small.muted.place", `${source.file}:${source.line}`)]);
+}
+
+/** @param {Job} job */
+function nextSlot({ next_slot, paused, overdue, blocked, read_at }) {
+  if (!next_slot || paused) return null;
+  const isLate = (overdue && !blocked) || Date.parse(read_at) - Date.parse(next_slot) > LATE_MS;
+  return [relative(next_slot, read_at), " ", isLate && badge("late", overdue ? "bad" : "warn")];
 }
 
 /**
@@ -70,7 +105,8 @@ function describeSlot(slot, { last_run: run, read_at }) {
   if (!slot) return "That is the latest scheduled time, however old it is, and even if it has succeeded.";
   const age = duration(Math.max(0, Date.parse(read_at) - Date.parse(slot)));
   const result = run?.result === "succeeded" ? "has succeeded already" : run?.result === "running" ? "is running" : "has failed";
-  return `That is the slot of ${localTime(slot)} (${age} ago), which ${run?.slot === slot ? result : "has never run"}.`;
+  const other = run?.triggered && run.slot > slot ? "may have run already" : "has never run";
+  return `That is the slot of ${localTime(slot)} (${age} ago), which ${run?.slot === slot ? result : other}.`;
 }
 
 /** @param {Job} job @param {string} slot */
@@ -78,7 +114,8 @@ function actions({ name, paused, unreadable, fence }, slot) {
   const data = { "data-name": name, "data-fence": fence ?? "", "data-slot": slot };
   /** @param {string} label @param {string} action */
   const button = (label, action) => element("button", label, { "data-action": action, ...data });
-  return !unreadable && element("div.actions", [button("Retry…", "retry"), paused ? button("Resume", "resume") : button("Pause…", "pause")]);
+  const ofState = paused ? [button("Resume", "resume")] : [button("Pause…", "pause"), button("Run now…", "trigger")];
+  return !unreadable && element("div.actions", [button("Retry…", "retry"), ...ofState]);
 }
 
 /** @param {Run} run @param {History | null} history */
@@ -122,7 +159,7 @@ function lastRun(run, now) {
     relative(run.started, now),
     ` on ${run.host}`,
     run.duration_ms !== null && `, took ${duration(run.duration_ms)}`,
-    run.attempts > 1 && `, attempt ${run.attempt} of ${Math.max(run.attempt, run.attempts)}`,
+    run.triggered ? ", triggered" : run.attempts > 1 && `, attempt ${run.attempt} of ${Math.max(run.attempt, run.attempts)}`,
   ];
 }
 

@@ -7,11 +7,15 @@ import { details, overview } from "./views.js";
 
 const POLL_MS = 1000;
 const TIMEOUT_MS = 15_000;
+/** Longer than the limit in `ui/changes.rs`. */
+const CHANGE_TIMEOUT_MS = 23_000;
 const FIRST_ROWS = 15;
+const REASON_MAX = 200;
 
 /** @param {string} id */
 const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 const search = /** @type {HTMLInputElement} */ (byId("search"));
+const reason = /** @type {HTMLInputElement} */ (byId("reason"));
 const main = byId("main");
 const route = () => new URLSearchParams(location.hash.slice(1));
 
@@ -30,7 +34,8 @@ let shown = null;
 async function ask(method, path) {
   const token = sessionStorage.getItem("token");
   const headers = new Headers(token && /^[!-~]+$/.test(token) ? { Authorization: `Bearer ${token}` } : {});
-  const response = await fetch(path, { method, headers, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
+  const signal = AbortSignal.timeout(method === "POST" ? CHANGE_TIMEOUT_MS : TIMEOUT_MS);
+  const response = await fetch(path, { method, headers, signal }).catch(() => {
     throw new Error("tenure ui does not answer. Check that it still runs.");
   });
   byId("login").hidden = response.status !== 401;
@@ -104,6 +109,8 @@ function navigate() {
  * @param {Record<string, string>} parameters
  */
 async function change(action, parameters) {
+  byId("outcome").classList.remove("bad");
+  update(byId("outcome"), action === "trigger" ? "Waiting for a machine to begin the run…" : "Making the change…");
   const outcome = await ask("POST", `api/${action}?${new URLSearchParams(parameters)}`).catch((error) => error);
   byId("outcome").classList.toggle("bad", outcome instanceof Error);
   update(byId("outcome"), outcome instanceof Error ? outcome.message : outcome);
@@ -139,6 +146,8 @@ main.addEventListener("click", ({ target }) => {
   } else if (action === "break") {
     // The handle names the holder of this moment. If the lock passes on while the dialog is open, the server breaks nothing.
     confirmChange(action, `This takes the lock “${name}” away from ${who}.`, { lock: name, handle });
+  } else if (action === "trigger") {
+    confirmChange(action, `This runs “${name}” once, in addition to its schedule.`, { job: name });
   } else if (action === "retry") {
     confirmChange(action, `This allows the latest slot of “${name}” one more attempt. ${slot}`, { job: name, after: fence });
   } else if (action === "pause") {
@@ -148,6 +157,21 @@ main.addEventListener("click", ({ target }) => {
   }
 });
 
+/** @param {string} fault Why the dialog does not accept the reason; empty if it does. */
+function showReasonFault(fault) {
+  update(byId("reason-fault"), fault);
+  reason.setAttribute("aria-invalid", String(fault !== ""));
+}
+
+byId("pause").addEventListener("submit", (event) => {
+  const { length } = [...reason.value.trim()];
+  if (length > 0 && length <= REASON_MAX) return;
+  event.preventDefault();
+  const tooLong = `The reason has ${length} characters. Shorten it to ${REASON_MAX}.`;
+  showReasonFault(length > 0 ? tooLong : "Give a reason, so that others know why the job is paused.");
+  reason.focus();
+});
+for (const type of ["input", "reset"]) byId("pause").addEventListener(type, () => showReasonFault(""));
 byId("pause-cancel").addEventListener("click", () => /** @type {HTMLDialogElement} */ (byId("pause")).close());
 
 search.addEventListener("input", () => {

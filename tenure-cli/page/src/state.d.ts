@@ -74,6 +74,7 @@ export interface Job {
   retry_pending: boolean;
   read_at: string;
   unreadable?: string | null;
+  source: { file: string; line: number; command: string } | null;
   /** The fence of the last run. */
   fence: string | null;
   /** The oldest run is first. */
@@ -93,12 +94,27 @@ export interface Pause {
 export interface History {
   /** The newest run is first. */
   runs: List<Run>;
+  /** The newest gap is first. */
+  gaps: Gap[];
   /** The end of the output of the latest failure. */
   output: string | null;
 }
 
+/** Slots that did not run. */
+export interface Gap {
+  first: string;
+  last: string;
+  /** `null` if there were more than were counted. */
+  slots: number | null;
+  result: "missed" | "skipped";
+  cause: string;
+  /** The gap's place among the runs. */
+  newer_runs: number;
+}
+
 export interface Run {
   slot: string;
+  triggered: boolean;
   attempt: number;
   attempts: number;
   host: string;

@@ -10,10 +10,11 @@ import { duration, link, localTime, section, table } from "./parts.js";
 export function overview(picture, isSearch) {
   const noLocks = isSearch ? "No lock matches." : "No lock is held or waited for.";
   const noJobs = isSearch ? "No job matches." : "No job has run yet. Start one with: tenure run --every 1h NAME -- COMMAND";
+  const locks = section("Locks", "most waiters first", table(picture.locks, LOCK_COLUMNS, noLocks));
+  const jobs = section("Jobs", "failed and overdue first, then paused, then by the latest failure", table(picture.jobs, JOB_COLUMNS, noJobs));
   return [
     totals(picture),
-    section("Locks", "most waiters first", table(picture.locks, LOCK_COLUMNS, noLocks)),
-    section("Jobs", "failed and overdue first, then paused, then by the latest failure", table(picture.jobs, JOB_COLUMNS, noJobs)),
+    ...(picture.totals.troubled > 0 ? [jobs, locks] : [locks, jobs]),
     element("div.pair", [timeline(picture), contended(picture)]),
     picture.leaders.total > 0 && section("Leaders", "", table(picture.leaders, LEADER_COLUMNS, "")),
   ];

@@ -5,7 +5,9 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer, request } from "node:http";
+import { tmpdir } from "node:os";
 import process from "node:process";
 import { createInterface } from "node:readline";
 import { after, test } from "node:test";
@@ -88,6 +90,7 @@ test("a failed job comes first, with its exit code", async () => {
   }
   await section("Jobs").getByText("exit code 3").waitFor();
   assert.deepEqual(await section("Jobs").getByRole("link").allTextContents(), ["report", "backup"]);
+  assert.equal(await page.getByRole("region").first().getAttribute("aria-label"), "Jobs");
 });
 
 test("the keyboard retries a job, and its failure stays after the success, with its output as text", async () => {
@@ -114,7 +117,7 @@ test("the strip says what its duration means", async () => {
 });
 
 test("Cancel is the first button of each dialog, and closes it", async () => {
-  for (const name of ["Retry…", "Pause…"]) {
+  for (const name of ["Retry…", "Pause…", "Run now…"]) {
     await page.getByRole("button", { name }).click();
     const first = page.getByRole("dialog").getByRole("button").first();
     assert.equal(await first.textContent(), "Cancel");
@@ -127,7 +130,12 @@ test("Cancel is the first button of each dialog, and closes it", async () => {
 test("the keyboard pauses a job with a reason, and resumes it", async () => {
   await section("Jobs").getByRole("link", { name: "backup" }).press("Enter");
   await page.getByRole("button", { name: "Pause…" }).press("Enter");
-  await page.keyboard.type("dropped");
+  await page.keyboard.type(" \n");
+  await page.getByRole("dialog").getByText("Give a reason").waitFor();
+  await screenshot("no-reason");
+  await page.keyboard.insertText("x".repeat(201));
+  await page.keyboard.press("Enter");
+  await page.getByRole("dialog").getByText("Shorten it to 200").waitFor();
   await page.keyboard.press("Escape");
   await page.keyboard.press("Enter");
   await page.keyboard.type("<i>new</i> disk / rack");
@@ -255,6 +263,37 @@ test("a long list shows more rows on request", async () => {
   await page.goto(`${address}#q=order`);
   await page.getByText("15 of 16").getByRole("button").click();
   await section("Locks").getByRole("link").nth(15).waitFor();
+});
+
+test("a line of a crontab is found by its command, and runs on request", async () => {
+  const folder = mkdtempSync(`${tmpdir()}/tenure-`);
+  writeFileSync(`${folder}/shop`, "@every 365d true --all secret\n");
+  await start("cron", "--tz=UTC", `${folder}/shop`);
+  rmSync(folder, { recursive: true });
+  await page.goto(`${address}#q=--all`);
+  await section("Jobs").getByRole("link", { name: "shop/true" }).click();
+  await section("Job").getByText(`true --all … ${folder}/shop:1`).waitFor();
+  await page.getByRole("button", { name: "Run now…" }).click();
+  await page.getByRole("button", { name: "Run the job" }).click();
+  await page.getByText("has begun on").waitFor();
+  await section("Runs").getByText("triggered").waitFor();
+});
+
+test("a tablet gets tables, with a late slot marked and missed slots between the runs", async () => {
+  const tick = () => execFileSync(TENURE, ["run", "--every=200ms", "tick", "--", "true"]);
+  tick();
+  await page.setViewportSize({ width: 768, height: 1024 });
+  await page.goto(`${address}#`);
+  await section("Jobs").getByRole("row", { name: "tick" }).getByText("late", { exact: true }).waitFor();
+  assert.ok(await section("Jobs").getByRole("columnheader", { name: "Next slot" }).isVisible());
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 768);
+  await screenshot("tablet");
+  tick();
+  await page.goto(`${address}#lock=tick`);
+  await section("Runs").getByText("succeeded").nth(1).waitFor();
+  assert.deepEqual(await section("Runs").locator(".badge").allTextContents(), ["succeeded", "missed", "succeeded"]);
+  await section("Job").getByText("No machine has begun the slot").waitFor();
+  await page.setViewportSize({ width: 1280, height: 800 });
 });
 
 test("in an outage the last picture stays, with its age", async () => {

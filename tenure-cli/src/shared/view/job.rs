@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use tenure::job::internals::Schedule;
-use tenure::job::{History, JobInfo, PauseInfo, RunInfo};
+use tenure::job::{Gap, History, JobInfo, PauseInfo, RunInfo, Source};
 
 use crate::shared::clock::{ms, timestamp};
 
@@ -23,6 +23,14 @@ pub(crate) struct JobJson {
     retry_pending: bool,
     read_at: String,
     unreadable: Option<String>,
+    source: Option<SourceJson>,
+}
+
+#[derive(Serialize)]
+struct SourceJson {
+    file: String,
+    line: u32,
+    command: String,
 }
 
 #[derive(Serialize)]
@@ -40,6 +48,7 @@ pub(crate) struct RunJson {
     error: Option<String>,
     /// The error, or the reason why the run counts as interrupted.
     cause: Option<String>,
+    triggered: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     output: Option<String>,
 }
@@ -56,6 +65,22 @@ struct PauseJson {
 pub(crate) struct HistoryJson {
     runs: Vec<RunJson>,
     last_failure: Option<RunJson>,
+    gaps: Vec<GapJson>,
+    overdue_since: Option<String>,
+    source: Option<SourceJson>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct GapJson {
+    first: String,
+    last: String,
+    slots: Option<u64>,
+    result: &'static str,
+    reason: &'static str,
+    /// The reason in words.
+    cause: String,
+    /// The gap's place among the runs.
+    newer_runs: usize,
 }
 
 impl From<&JobInfo> for JobJson {
@@ -74,6 +99,7 @@ impl From<&JobInfo> for JobJson {
             retry_pending: job.retry_pending,
             read_at: timestamp(job.read_at),
             unreadable: job.unreadable.clone(),
+            source: job.source.as_ref().map(SourceJson::from),
         }
     }
 }
@@ -93,6 +119,7 @@ impl From<&RunInfo> for RunJson {
             exit_code: run.exit_code,
             error: run.error.clone(),
             cause: run.cause().map(str::to_owned),
+            triggered: run.triggered,
             output: run.output.clone(),
         }
     }
@@ -105,11 +132,56 @@ impl From<&PauseInfo> for PauseJson {
     }
 }
 
-impl From<&History> for HistoryJson {
-    fn from(history: &History) -> Self {
-        let last_failure = history.last_failure.as_ref().map(RunJson::from);
-        Self { runs: history.runs.iter().map(RunJson::from).collect(), last_failure }
+impl From<&Source> for SourceJson {
+    fn from(source: &Source) -> Self {
+        Self { file: source.file.clone(), line: source.line, command: source.command.clone() }
     }
+}
+
+impl HistoryJson {
+    pub(crate) fn new(job: &JobInfo, history: &History) -> Self {
+        Self {
+            runs: history.runs.iter().map(RunJson::from).collect(),
+            last_failure: history.last_failure.as_ref().map(RunJson::from),
+            gaps: GapJson::all(history),
+            overdue_since: overdue_since(job).map(timestamp),
+            source: job.source.as_ref().map(SourceJson::from),
+        }
+    }
+}
+
+impl GapJson {
+    pub(crate) fn all(history: &History) -> Vec<Self> {
+        let json = |gap: &Gap| Self {
+            first: timestamp(gap.first),
+            last: timestamp(gap.last),
+            slots: gap.slots,
+            result: gap_result(gap),
+            reason: gap.reason.as_str(),
+            cause: gap.reason.to_string(),
+            newer_runs: newer_runs(gap, &history.runs),
+        };
+        history.gaps.iter().map(json).collect()
+    }
+}
+
+pub(crate) fn gap_result(gap: &Gap) -> &'static str {
+    if gap.reason.is_skipped() { "skipped" } else { "missed" }
+}
+
+/// How many of the runs come before the gap in a list that begins with the newest.
+pub(crate) fn newer_runs(gap: &Gap, runs: &[RunInfo]) -> usize {
+    runs.iter().take_while(|run| run.slot >= gap.last).count()
+}
+
+/// The first slot that an overdue job has not begun.
+pub(crate) fn overdue_since(job: &JobInfo) -> Option<SystemTime> {
+    job.next_slot.filter(|_| job.overdue && !job.blocked)
+}
+
+/// `crontab:4: manage.py clearsessions`.
+pub(crate) fn source_text(job: &JobInfo) -> Option<String> {
+    job.source.as_ref().map(|source| format!("{}:{}: {}", source.file, source.line, source.command))
 }
 
 /// The slot that a retry would run now; `None` if we cannot read the stored schedule.
@@ -120,5 +192,6 @@ pub(crate) fn latest_slot(job: &JobInfo) -> Option<SystemTime> {
     let when = if when.starts_with("every ") { format!("@{when}") } else { when.to_owned() };
     let schedule = Schedule::cron(&when, Some(zone)).ok().filter(|read| read.to_string() == job.schedule)?;
     let (slot, _) = schedule.around(job.read_at.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64).ok()?;
-    Some(UNIX_EPOCH + Duration::from_micros(slot)).max(job.last_run.as_ref().map(|run| run.slot))
+    Some(UNIX_EPOCH + Duration::from_micros(slot))
+        .max(job.last_run.as_ref().filter(|run| !run.triggered).map(|run| run.slot))
 }

@@ -1,4 +1,4 @@
-//! `tenure jobs retry`, `pause`, `resume` and `forget`.
+//! `tenure jobs trigger`, `retry`, `pause`, `resume` and `forget`.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,8 +10,17 @@ use tenure::{Client, Error, ErrorKind, Fence};
 use super::unknown;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::Output;
-use crate::shared::view::job::latest_slot;
+use crate::shared::view::job::{RunJson, latest_slot};
 use crate::shared::{clock, duration};
+
+pub(super) async fn trigger(client: &Client, name: &str, out: Output) -> Result<()> {
+    let run = match client.job(name).trigger().await {
+        Ok(run) => run,
+        Err(error) => return Err(refusal(client, name, error).await),
+    };
+    let text = format!("{name} has begun on {}. `tenure jobs history` shows its result", run.host);
+    report(&json!({ "name": name, "run": RunJson::from(&run) }), &text, out)
+}
 
 pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: Output) -> Result<()> {
     let job = client.job(name);
@@ -35,7 +44,7 @@ pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: 
     })?;
     let when = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
-        None => "`tenure cron` or a program makes it within a minute; otherwise start the job's `tenure run` line",
+        None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",
     };
     let slot = latest_slot(&info);
     let text = format!("the latest slot of {name} may have one more attempt. {}. {when}", describe(slot, &info));
@@ -49,6 +58,7 @@ fn describe(slot: Option<SystemTime>, info: &JobInfo) -> String {
     };
     let age = Duration::from_secs(info.read_at.duration_since(slot).unwrap_or_default().as_secs());
     let past = match info.last_run.as_ref().filter(|run| run.slot == slot) {
+        None if info.last_run.as_ref().is_some_and(|run| run.triggered && run.slot > slot) => "may have run already",
         None => "has never run",
         Some(run) if run.result == RunResult::Succeeded => "has succeeded already",
         Some(_) => "has failed",

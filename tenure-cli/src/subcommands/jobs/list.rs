@@ -10,7 +10,7 @@ use crate::shared::duration;
 use crate::shared::exit::{FOUND, Result};
 use crate::shared::output::{Output, json, printable, table};
 use crate::shared::reader::is_troubled;
-use crate::shared::view::job::JobJson;
+use crate::shared::view::job::{JobJson, overdue_since, source_text};
 
 const BLOCKED: &str = "its last run had a clock in the future, so nothing starts before `tenure jobs forget`";
 
@@ -22,7 +22,9 @@ pub(super) async fn list(client: &Client, out: Output) -> Result<()> {
         out.say("no job has run: see --every and --cron in `tenure run --help`");
         Ok(())
     } else {
-        let header = ["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
+        let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
+        // Only the jobs of a crontab have a source. The table leaves out cells that have no heading.
+        header.extend(jobs.iter().any(|job| job.source.is_some()).then_some("COMMAND"));
         out.print(&(), &table(&header, &jobs.iter().map(row).collect::<Vec<_>>()))
     }
 }
@@ -43,13 +45,13 @@ pub(super) async fn check(client: &Client, out: Output) -> Result<u8> {
 
 fn trouble(job: &JobInfo) -> String {
     let failure = job.last_run.as_ref().filter(|_| job.has_failed());
-    let missed = job.next_slot.filter(|_| job.overdue && !job.blocked);
     let parts = [
         job.unreadable.clone(),
         job.blocked.then(|| format!("blocked: {BLOCKED}")),
-        missed.map(|slot| format!("overdue: its slot was {}", relative(job, slot))),
+        overdue_since(job).map(|slot| format!("overdue: its slot was {}", relative(job, slot))),
         failure.map(|run| format!("{} (on {}, {})", outcome(job, run), run.host, relative(job, run.started))),
         pause(job),
+        source_text(job).map(|source| format!("from {source}")),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
@@ -77,6 +79,7 @@ fn row(job: &JobInfo) -> Vec<String> {
         job.last_success.map(|time| relative(job, time)),
         job.next_slot.map(next),
         remarks.into_iter().flatten().reduce(|all, remark| format!("{all}; {remark}")),
+        source_text(job),
     ];
     cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
 }
@@ -90,8 +93,13 @@ fn relative(job: &JobInfo, time: SystemTime) -> String {
 
 /// `failed (attempt 2 of 3): exit code 1`, or `running, after a failure: exit code 1`.
 fn outcome(job: &JobInfo, run: &RunInfo) -> String {
-    let attempt =
-        if run.attempts > 1 { format!(" (attempt {} of {})", run.attempt, run.attempts) } else { String::new() };
+    let attempt = if run.triggered {
+        " (triggered)".to_owned()
+    } else if run.attempts > 1 {
+        format!(" (attempt {} of {})", run.attempt, run.attempts)
+    } else {
+        String::new()
+    };
     let previous = job.previous_failure.as_ref().map(|cause| format!(", after a failure: {cause}"));
     let cause = run.cause().map(|cause| format!(": {cause}")).or(previous).unwrap_or_default();
     format!("{}{attempt}{cause}", run.result.as_str())

@@ -18,7 +18,7 @@ use crate::shared::store::{Choice, open_to_read};
 /// The most names that are suggested for an unknown one.
 const SUGGESTIONS: usize = 3;
 
-/// List the jobs; show a job's history; retry, pause or resume it
+/// List the jobs; show a job's history; trigger, retry, pause or resume it
 #[derive(Debug, Args)]
 #[command(after_help = help!("help.txt"))]
 pub(crate) struct Jobs {
@@ -32,8 +32,13 @@ pub(crate) struct Jobs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the latest attempts of a job, and its latest failure
+    /// Show the latest attempts of a job, its missed and skipped slots, and its latest failure
     History {
+        /// The job's name
+        name: String,
+    },
+    /// Run a job now, on a machine that keeps its schedule; exit with 75 if none begins it within 10s
+    Trigger {
         /// The job's name
         name: String,
     },
@@ -86,6 +91,7 @@ pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<
     match &options.action {
         None => list::list(&client, out).await,
         Some(Action::History { name }) => history::history(&client, name, out).await,
+        Some(Action::Trigger { name }) => change::trigger(&client, name, out).await,
         Some(Action::Retry { name, after }) => change::retry(&client, name, *after, out).await,
         Some(Action::Pause { name, reason, duration }) => change::pause(&client, name, reason, *duration, out).await,
         Some(Action::Resume { name }) => change::resume(&client, name, out).await,

@@ -11,8 +11,8 @@ use crate::shared::output::Output;
 use crate::shared::view::lock::who;
 use crate::shared::{clock, duration, identity};
 
-/// How long a change may take. The page waits a little longer.
-pub(super) const LIMIT: Duration = Duration::from_secs(12);
+/// How long a change may take. A trigger waits about 10 s for a machine. The page waits a little longer.
+pub(super) const LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) const GONE: &str = "Nothing was broken: this holder no longer has the lock.";
 
@@ -21,6 +21,7 @@ pub(super) type Answer = (StatusCode, String);
 
 pub(super) enum Change {
     Break(Holder),
+    Trigger,
     /// `after` is the fence of the last run that the user saw, so that a second click cannot allow a second attempt.
     Retry {
         after: Option<Fence>,
@@ -47,6 +48,9 @@ impl Change {
         };
         match error.kind() {
             ErrorKind::Invalid => (StatusCode::BAD_REQUEST, format!("Nothing was changed: {error}")),
+            ErrorKind::Timeout if matches!(self, Self::Trigger) => {
+                (StatusCode::CONFLICT, format!("The job has not begun: {error}"))
+            }
             ErrorKind::Denied => (
                 StatusCode::FORBIDDEN,
                 format!(
@@ -68,6 +72,7 @@ impl Change {
                 let is_broken = client.break_holder(name, holder).await?;
                 is_broken.then(|| format!("Took the lock “{name}” away from {}.", who(holder))).ok_or(GONE)
             }
+            Self::Trigger => Ok(format!("“{name}” has begun on {}.", client.job(name).trigger().await?.host)),
             Self::Retry { after } => retry(&client.job(name), name, *after).await?,
             Self::Pause { reason, length } => {
                 client.job(name).pause(reason, *length).await?;
@@ -87,6 +92,7 @@ impl Change {
             Self::Break(holder) => {
                 (json!({ "event": "broken", "holder": who(holder) }), format!("broke {name}, held by {}", who(holder)))
             }
+            Self::Trigger => (json!({ "event": "triggered" }), format!("triggered {name}")),
             Self::Retry { .. } => (json!({ "event": "retry-allowed" }), format!("allowed a retry of {name}")),
             Self::Pause { reason, .. } => {
                 (json!({ "event": "paused", "reason": reason }), format!("paused {name}: {reason}"))

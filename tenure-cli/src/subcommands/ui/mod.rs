@@ -46,7 +46,7 @@ pub(crate) struct Ui {
     #[arg(long)]
     allow_break: bool,
 
-    /// Let the page retry, pause and resume jobs; needs the token
+    /// Let the page trigger, retry, pause and resume jobs; needs the token
     #[arg(long)]
     allow_job_changes: bool,
 

@@ -80,7 +80,7 @@ impl Routes<'_> {
             self.access.check_call(request.headers(), clock::now())?;
         }
         match (path, request.method()) {
-            ("/api/break" | "/api/retry" | "/api/pause" | "/api/resume", method) => match *method {
+            ("/api/break" | "/api/trigger" | "/api/retry" | "/api/pause" | "/api/resume", method) => match *method {
                 Method::POST => self.change(path, request).await,
                 _ => Ok(wrong_method("POST")),
             },
@@ -149,6 +149,7 @@ impl Routes<'_> {
         }
         let given = |name| Some(parameter(request, name)).filter(|value| !value.is_empty());
         let change = match path {
+            "/api/trigger" => Change::Trigger,
             "/api/retry" => {
                 let after = given("after").map(|fence| fence.parse().map(Fence::new)).transpose();
                 Change::Retry {

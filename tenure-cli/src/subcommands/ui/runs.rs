@@ -1,4 +1,5 @@
-//! The latest runs of each job. A history takes about eight reads of the store, so it is only read again after its job has run.
+//! The latest runs of each job. A history takes about eight reads of the store, so it is only read again after its job has run,
+//! or while a page shows all of it.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -24,6 +25,8 @@ pub(super) struct Runs {
     by_job: HashMap<String, Entry>,
     /// The jobs that a page has shown since the last sample. Their histories are read first.
     shown: RefCell<HashSet<String>>,
+    /// Those of them whose own page is open. It lists missed slots, which are recorded without a run.
+    opened: RefCell<HashSet<String>>,
 }
 
 pub(super) struct Entry {
@@ -59,12 +62,16 @@ impl Runs {
         self.shown.borrow_mut().insert(job.name.clone());
     }
 
+    pub(super) fn mark_as_opened(&self, job: &JobInfo) {
+        self.opened.borrow_mut().insert(job.name.clone());
+    }
+
     /// The jobs whose histories the next sample reads: first those on a page, and then those that were read longest ago.
     pub(super) fn due<'a>(&self, jobs: &'a [JobInfo]) -> Vec<&'a JobInfo> {
-        let shown = self.shown.take();
-        let is_due =
+        let (shown, opened) = (self.shown.take(), self.opened.take());
+        let has_run =
             |job: &&JobInfo| job.last_run.is_some() && !self.of(job).is_some_and(|entry| entry.is_current(job));
-        let mut due: Vec<&JobInfo> = jobs.iter().filter(is_due).collect();
+        let mut due: Vec<&JobInfo> = jobs.iter().filter(|job| has_run(job) || opened.contains(&job.name)).collect();
         due.sort_by_cached_key(|job| (!shown.contains(&job.name), self.of(job).map(|entry| entry.read_at)));
         due.truncate(PER_SAMPLE.max(jobs.len() / 8));
         due
@@ -83,7 +90,9 @@ impl Runs {
 
     /// Forgets all other jobs.
     pub(super) fn retain(&mut self, jobs: &[JobInfo]) {
-        let names: HashSet<&String> = jobs.iter().filter(|job| job.last_run.is_some()).map(|job| &job.name).collect();
+        // A job that was forgotten and stored again must not show its old runs.
+        let is_same = |job: &&JobInfo| job.last_run.is_some() || self.list(job).is_empty();
+        let names: HashSet<&String> = jobs.iter().filter(is_same).map(|job| &job.name).collect();
         self.by_job.retain(|name, _| names.contains(name));
     }
 }

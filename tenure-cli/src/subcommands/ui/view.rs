@@ -15,7 +15,7 @@ use crate::shared::clock::{self, ms, timestamp};
 use crate::shared::exit::Failure;
 use crate::shared::output::brief;
 use crate::shared::reader::is_troubled;
-use crate::shared::view::job::{JobJson, RunJson, latest_slot};
+use crate::shared::view::job::{GapJson, JobJson, RunJson, latest_slot};
 use crate::shared::view::lock::{kind_text, who};
 
 /// The most rows of a list.
@@ -83,11 +83,12 @@ fn list<T>(items: &[T], most: usize, error: Option<&Failure>, row: impl Fn(&T) -
 }
 
 /// The texts of a job that a search looks through, besides its name.
-fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> [&'a str; 5] {
+fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> [&'a str; 7] {
     let host = job.last_run.as_ref().map(|run| run.host.as_str());
     let (failure, pause) = (runs.last_failure(job), job.paused.as_ref());
     let (cause, output) = (failure.and_then(|run| run.cause()), failure.and_then(|run| run.output.as_deref()));
-    [host, cause, output, pause.map(|_| "paused"), pause.map(|pause| pause.reason.as_str())]
+    let (file, command) = job.source.as_ref().map(|source| (source.file.as_str(), source.command.as_str())).unzip();
+    [file, command, host, cause, output, pause.map(|_| "paused"), pause.map(|pause| pause.reason.as_str())]
         .map(Option::unwrap_or_default)
 }
 
@@ -105,10 +106,12 @@ fn job_json(job: &JobInfo, runs: &Runs) -> Value {
 
 /// `None` until the history was read.
 fn history_json(job: &JobInfo, runs: &Runs) -> Option<Value> {
-    let error = runs.of(job)?.history.as_ref().err();
+    runs.mark_as_opened(job);
+    let history = runs.of(job)?.history.as_ref();
+    let (gaps, error) = (history.map(GapJson::all).unwrap_or_default(), history.err());
     let rows: Vec<RunJson> = runs.list(job).iter().map(RunJson::from).collect();
     let output = runs.last_failure(job).and_then(|run| run.output.as_ref());
-    Some(json!({ "runs": { "total": rows.len(), "rows": rows, "error": error }, "output": output }))
+    Some(json!({ "runs": { "total": rows.len(), "rows": rows, "error": error }, "gaps": gaps, "output": output }))
 }
 
 fn lock_json(lock: &Lock, entries: usize) -> Value {

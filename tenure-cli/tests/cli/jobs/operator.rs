@@ -1,4 +1,4 @@
-//! `tenure jobs history`, `retry`, `pause`, `resume` and `--check`, and the options of `run` that serve an operator.
+//! `tenure jobs history`, `trigger`, `retry`, `pause`, `resume` and `--check`, and the options of `run` that serve an operator.
 
 use serde_json::Value;
 
@@ -56,12 +56,49 @@ fn a_retry_names_its_slot_and_says_whether_it_has_run() {
 }
 
 #[test]
+fn a_triggered_run_is_shown_with_the_line_of_its_job() {
+    let store = Store::sqlite();
+    store.script("manage.py", "true");
+    std::fs::write(store.path("tab"), "# tenure: x\n@every 8783h ./manage.py bill hunter\n").unwrap();
+    let _cron = store.start(&["cron", "--tz=UTC", "tab"]);
+    eventually("the job is stored", || job(&store)["source"]["line"] == 2);
+    let (code, said) = jobs(&store, "trigger x");
+    assert!(code == 0 && said.contains("x has begun on"), "{said}");
+    eventually("it has run", || job(&store)["last_run"]["result"] == "succeeded");
+    assert_eq!(history(&store)["runs"][0]["triggered"], true);
+    for (_, shown) in [jobs(&store, ""), jobs(&store, "history x")] {
+        assert!(shown.contains("tab:2: manage.py bill …\n") && shown.contains("triggered"), "{shown}");
+    }
+}
+
+#[test]
+fn the_history_has_the_slots_that_did_not_run_among_the_runs() {
+    let store = Store::sqlite();
+    for time in ["01:00", "04:00", "05:30", "06:00"] {
+        let machine = super::Machine::at(&format!("2025-06-01T{time}:10Z"));
+        assert_eq!(machine.run(&store, "--every 1h --late 5m", "true").0, 0);
+    }
+    let (json, shown) = (history(&store), jobs(&store, "history x").1);
+    let rows = shown.lines().filter_map(|line| line.strip_prefix("2025-06-01T"));
+    let column = shown.lines().find_map(|line| line.find("RESULT")).unwrap() - "2025-06-01T".len();
+    let rows: Vec<_> = rows.map(|row| (&row[..2], row[column..].split(": ").next().unwrap())).collect();
+    let missed = "missed 2 slots, up to 2025-06-01T03:00:00Z";
+    assert_eq!(
+        rows,
+        [("06", "succeeded"), ("05", "skipped"), ("04", "succeeded"), ("02", missed), ("01", "succeeded")]
+    );
+    assert!(shown.starts_with("OVERDUE: no machine has begun the slot 2025-06-01T07:00:00Z"), "{shown}");
+    assert!(json["gaps"][0]["reason"] == "too-late" && json["gaps"][1]["newer_runs"] == 2, "{json}");
+    assert_eq!(json["overdue_since"], job(&store)["next_slot"]);
+}
+
+#[test]
 fn a_part_of_a_name_gets_up_to_three_suggestions() {
     let store = Store::sqlite();
     for name in ["a", "shop/backup.sh-1", "shop/backup.sh-2", "shop/backup.sh-3", "shop/backup.sh-4"] {
         assert_eq!(store.code(&["run", name, "--every=8783h", "--", "true"]), 0);
     }
-    for action in ["history", "retry", "pause", "resume"] {
+    for action in ["history", "trigger", "retry", "pause", "resume"] {
         let (code, said) = jobs(&store, &format!("{action} backup.sh"));
         assert!(code == 64 && said.matches("\"shop/backup.sh-").count() == 3 && !said.contains("\"a\""), "{said}");
     }
@@ -82,7 +119,7 @@ fn output_is_only_stored_on_request_and_is_passed_on_whole() {
 #[test]
 fn a_paused_job_says_why_it_is_skipped_and_runs_after_a_resume() {
     let store = Store::sqlite();
-    for action in ["history", "retry", "pause", "resume"] {
+    for action in ["history", "trigger", "retry", "pause", "resume"] {
         let (code, said) = jobs(&store, &format!("{action} x"));
         assert!(code == 64 && said.contains("there is no job \"x\""), "{action}: {said}");
     }

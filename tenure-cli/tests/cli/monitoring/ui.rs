@@ -192,7 +192,7 @@ fn jobs_change_only_with_the_flag_and_the_token_and_by_a_post_of_the_page() {
         (Ui::start(&store, &[ONCE, "--allow-break"]), Ui::start(&store, &[ONCE, "--allow-job-changes", "--match=x"]));
     let token = format!("Host: localhost\r\nAuthorization: Bearer {}", ui.token.as_ref().unwrap());
     let fence = ui.job("x")["fence"].as_str().unwrap().to_owned();
-    for action in ["retry", "pause", "resume"] {
+    for action in ["trigger", "retry", "pause", "resume"] {
         let request = format!("POST /api/{action}?job=x&reason=why&after={fence}");
         assert_eq!(other.call(&request).0, 403);
         assert_eq!(ui.send(&request, "Host: localhost").0, 401);
@@ -215,6 +215,7 @@ fn jobs_change_only_with_the_flag_and_the_token_and_by_a_post_of_the_page() {
     assert_eq!(ui.call("POST /api/pause?job=x&reason=new+disk&for=1h").0, 200);
     eventually("it is paused", || ui.job("x")["paused"]["reason"] == "new disk");
     assert!(ui.job("x")["paused"]["until"].is_string());
+    assert_eq!(ui.call("POST /api/trigger?job=x").0, 400);
     assert_eq!([(); 2].map(|()| ui.call("POST /api/resume?job=x").0), [200, 409]);
     eventually("it is resumed", || ui.job("x")["paused"].is_null());
 }
