@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use tenure::{Client, Result};
+use tenure::{Client, Result, WorkError};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -18,11 +18,14 @@ async fn main() -> Result<()> {
 
 pub(crate) async fn clean_up(client: &Client, shutdown: impl Future) -> Result<()> {
     let job = client.job("cleanup").every(Duration::from_secs(1)).attempts(3);
-    job.run_until(shutdown, async |run| {
-        println!("slot {:?}, attempt {}, fence {}", run.slot(), run.attempt(), run.fence());
-        Ok(())
-    })
-    .await?;
+    let cleaning = job.start(async move |run| {
+        println!("slot {}, attempt {}, fence {}", run.slot_id(), run.attempt(), run.fence());
+        Ok::<_, WorkError>(())
+    })?;
+    tokio::select! {
+        _ = shutdown => cleaning.stop().await?,
+        ended = cleaning.wait() => ended?,
+    }
     println!("{:#?}", job.info().await?);
     Ok(())
 }

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use tenure::leader::Leadership;
-use tenure::{Client, Result};
+use tenure::{Client, Result, WorkError};
 use tokio::time::sleep;
 
 #[tokio::main]
@@ -22,16 +22,18 @@ async fn main() -> Result<()> {
 
 pub(crate) async fn lead(client: &Client, shutdown: impl Future) -> Result<()> {
     let election = client.leader("scheduler").address("10.0.0.7:8080");
-    election
-        .run_until(shutdown, async |term| {
-            loop {
-                tokio::select! {
-                    () = term.ending() => return Ok(()),
-                    () = sleep(Duration::from_secs(1)) => println!("working with fence {}", term.fence()),
-                }
+    let leading = election.start(async move |term| {
+        loop {
+            tokio::select! {
+                () = term.ending() => return Ok::<_, WorkError>(()),
+                () = sleep(Duration::from_secs(1)) => println!("working with fence {}", term.fence()),
             }
-        })
-        .await?;
+        }
+    })?;
+    tokio::select! {
+        _ = shutdown => leading.stop().await?,
+        ended = leading.wait() => ended?,
+    }
     client.close().await;
     Ok(())
 }

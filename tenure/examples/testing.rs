@@ -39,14 +39,22 @@ async fn paying_stops_if_the_lock_is_lost() -> Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn paying_fails_during_an_outage_and_works_after_it() -> Result<()> {
+    let store = tenure::testing::TestStore::new();
+    let client = store.builder().build()?;
+    store.set_down(true);
+    assert!(pay(&client).await.is_err_and(|error| error.is_transient()));
+    store.set_down(false);
+    pay(&client).await
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_job_runs_four_times_an_hour() -> Result<()> {
     let job = tenure::testing::builder().build()?.job("cleanup").every(Duration::from_secs(900));
-    let mut runs = 0;
-    let work = |_| {
-        runs += 1;
-        async { Ok(()) }
-    };
-    job.run_until(sleep(Duration::from_secs(3_601)), work).await?;
-    assert_eq!(runs, 4);
-    Ok(())
+    let (sender, mut slots) = tokio::sync::mpsc::unbounded_channel();
+    let cleaning = job.start(async move |run| sender.send(run.slot_id()))?;
+    sleep(Duration::from_secs(3_601)).await;
+    assert_eq!(slots.len(), 4);
+    assert_eq!(slots.recv().await.unwrap(), "2025-01-01T00:15:00Z");
+    cleaning.stop().await
 }

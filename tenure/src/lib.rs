@@ -28,7 +28,7 @@
 //! | take several locks, all or none | [`Client::lock_all`] |
 //! | learn that a lock is lost | [`Guard::protect`], [`Guard::lost`] |
 //! | keep a lock after the process ends | [`Lease`] |
-//! | run a job once per period, or elect a leader | [`Client::job`], [`Client::leader`] |
+//! | run a job once per period, or elect a leader | [`Client::job`] or [`Client::leader`], and then [`start`](job::Job::start) |
 //! | go on while the store is down | [`fallback`](ClientBuilder::fallback), [`store::Breaker`] |
 //! | keep others out until a transaction on Postgres has ended | `Guard::verify` |
 //! | write to Redis only while the lock is held | [`Guard::begin_transaction`] |
@@ -96,6 +96,7 @@ pub use client::wait::Wait;
 #[allow(unused_imports, unreachable_pub)]
 pub use deprecated::in_root::*;
 pub use hold::hold::HoldState;
+pub use leader::{Started, WorkError};
 pub use record::Txid;
 pub use telemetry::event::{Event, EventKind, Events};
 pub use telemetry::metrics::{Histogram, Metrics};

@@ -1,10 +1,16 @@
 //! For the tests of your own code: locks, jobs and leaders in memory, on a clock that can be paused.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
 
 use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
 use crate::client::client::{Client, ClientBuilder};
-use crate::store::Memory;
+use crate::record::{Notification, Op, Reply, RequestId};
+use crate::store::{Capabilities, HoldListener, Memory, Note, NoteStore, NoteWatch, Snapshot, Store, Watch};
 
 /// A builder for clients of a new memory store. They follow the clock of the present tokio runtime, so a paused test covers
 /// hours in a moment. Their wall clock begins at 2025-01-01 00:00 UTC, and their random numbers are the same in each run.
@@ -23,10 +29,125 @@ use crate::store::Memory;
 /// # }
 /// ```
 pub fn builder() -> ClientBuilder {
-    let env = Env::steady();
-    let mut builder = Client::builder(Arc::new(Memory::on(env.clone())));
-    builder.env = env;
-    // Otherwise idle jobs would poll the store, and a simulated month would take long.
-    builder.note_watch = Some(Arc::new(crate::store::NoteWatch::shared_by_all()));
-    builder
+    TestStore::new().builder()
+}
+
+/// The store behind [`builder`], for a test that needs an outage. Clones share the store.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> tenure::Result<()> {
+/// let store = tenure::testing::TestStore::new();
+/// let client = store.builder().build()?;
+/// store.set_down(true);
+/// assert!(client.lock("invoice-42").try_lock().await.is_err_and(|error| error.is_transient()));
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct TestStore {
+    builder: ClientBuilder,
+    store: Arc<Switched>,
+}
+
+impl TestStore {
+    /// An empty store that is up.
+    pub fn new() -> Self {
+        let env = Env::steady();
+        let store = Arc::new(Switched { memory: Memory::on(env.clone()), is_down: AtomicBool::new(false) });
+        let mut builder = Client::builder(store.clone());
+        builder.env = env;
+        // Otherwise idle jobs would poll the store, and a simulated month would take long.
+        builder.note_watch = Some(Arc::new(NoteWatch::shared_by_all()));
+        Self { builder, store }
+    }
+
+    /// A builder for a client of this store, with the clocks that [`builder`] describes.
+    pub fn builder(&self) -> ClientBuilder {
+        self.builder.clone()
+    }
+
+    /// Begins or ends an outage, in which every request of every client fails with [`ErrorKind::Unavailable`]. The store keeps its
+    /// data, and its locks still expire.
+    pub fn set_down(&self, is_down: bool) {
+        self.store.is_down.store(is_down, Relaxed);
+    }
+}
+
+impl Default for TestStore {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// A memory store that can be switched off.
+#[derive(Debug)]
+struct Switched {
+    memory: Memory,
+    is_down: AtomicBool,
+}
+
+impl Switched {
+    fn reach(&self) -> Result<&Memory> {
+        if self.is_down.load(Relaxed) {
+            return Err(Error::new(ErrorKind::Unavailable, "the test store is down until `set_down(false)`"));
+        }
+        Ok(&self.memory)
+    }
+}
+
+#[async_trait]
+impl Store for Switched {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.reach()?.apply(key, op).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.reach()?.read(key).await
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        self.reach()?.scan().await
+    }
+
+    fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        self.memory.watch(key, id)
+    }
+
+    fn listen(&self, listener: Weak<dyn HoldListener>) -> bool {
+        self.memory.listen(listener)
+    }
+
+    async fn notify(&self, key: &Key, notification: Notification) {
+        if let Ok(memory) = self.reach() {
+            memory.notify(key, notification).await;
+        }
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.memory.capabilities()
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl NoteStore for Switched {
+    async fn get(&self, key: &Key) -> Result<Option<Note>> {
+        self.reach()?.get(key).await
+    }
+
+    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        self.reach()?.raise(key, note).await
+    }
+
+    async fn list(&self) -> Result<Vec<Key>> {
+        self.reach()?.list().await
+    }
+
+    async fn remove(&self, key: &Key) -> Result<()> {
+        self.reach()?.remove(key).await
+    }
 }

@@ -17,6 +17,7 @@ mod register;
 #[doc(hidden)]
 #[deprecated(note = "use `Quorum::ring`")]
 mod ring;
+mod run_with;
 #[doc(hidden)]
 #[deprecated(note = "use `ClientBuilder::on_event` or `Client::events`")]
 pub mod sink;

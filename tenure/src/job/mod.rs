@@ -37,7 +37,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::FusedFuture;
 use tenure_fence::Fence;
-use tokio::sync::Mutex;
 
 pub use self::gaps::{Gap, GapReason};
 pub use self::history::History;
@@ -59,8 +58,10 @@ use crate::client::client::Client;
 use crate::client::guard::Guard;
 use crate::client::info::time;
 use crate::client::lock::Lock;
+pub use crate::leader::started::Started;
+use crate::leader::started::{BoxedWork, catch_panics};
 pub use crate::leader::work::{IntoWorkError, WorkError};
-use crate::leader::work::{call, exclusive};
+use crate::leader::work::{exclusive, log_end};
 
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
@@ -74,15 +75,16 @@ pub mod internals {
 }
 
 impl Client {
-    /// The job of that name. Give it a schedule, and run it on every machine.
+    /// The job of that name. Give it a schedule, and [start](Job::start) it on every machine.
     ///
     /// ```no_run
     /// # async fn example(client: tenure::Client) -> tenure::Result<()> {
     /// let job = client.job("cleanup").every(std::time::Duration::from_secs(900));
-    /// job.run(async |run| {
-    ///     println!("cleaning up for {:?} with fence {}", run.slot(), run.fence());
-    ///     Ok(())
-    /// }).await
+    /// job.start(async move |run| {
+    ///     println!("cleaning up for {} with fence {}", run.slot_id(), run.fence());
+    ///     Ok::<_, tenure::WorkError>(())
+    /// })?;
+    /// # Ok(())
     /// # }
     /// ```
     pub fn job(&self, name: impl Into<Arc<str>>) -> Job {
@@ -118,7 +120,7 @@ impl Client {
 /// Of the client's options it uses `ttl`, `max_hold`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others, and the
 /// owner: with an owner or a fallback, runs could overlap.
 #[derive(Clone, Debug)]
-#[must_use = "nothing runs before `run` or `run_once`"]
+#[must_use = "nothing runs before `start`, `run` or `run_once`"]
 pub struct Job {
     client: Client,
     name: Arc<str>,
@@ -195,18 +197,61 @@ impl Job {
         self
     }
 
-    /// Keeps the schedule for ever, also through outages, and runs `work` for each slot that this machine gets. The work is dropped
-    /// if the lock is lost. Failures are recorded, and logged by `tracing`.
+    /// Keeps the schedule in the background, also through outages, and runs `work` for each slot that this machine gets. The work is
+    /// dropped if the lock is lost. An error or a panic of the work is a failed attempt, which is recorded, and logged by `tracing`.
     ///
     /// A new job, or one whose schedule has changed, begins with the next slot. Otherwise the latest slot is caught up if it was
     /// missed.
     ///
-    /// The closure can borrow from the code around it. If it has to own or change a value, or has an error type of its own, use
-    /// [`run_with`](Self::run_with).
+    /// **Each run calls a clone of `work`**, so keep state that changes in an `Arc`. A value without `Clone`, such as the receiver
+    /// of a channel, needs an `Arc<tokio::sync::Mutex<_>>`. If the closure ends in `Ok(())`, name its error type there.
+    ///
+    /// ```no_run
+    /// use std::sync::Arc;
+    /// use std::sync::atomic::{AtomicU64, Ordering};
+    ///
+    /// # async fn example(job: tenure::job::Job, file: String) -> tenure::Result<()> {
+    /// let runs = Arc::new(AtomicU64::new(0));
+    /// let counting = job.start(async move |_| {
+    ///     let earlier = runs.fetch_add(1, Ordering::Relaxed);
+    ///     tokio::fs::write(&file, format!("{earlier} earlier runs")).await?;
+    ///     Ok::<_, tenure::WorkError>(())
+    /// })?;
+    /// // At the shutdown:
+    /// counting.stop().await
+    /// # }
+    /// ```
+    ///
+    /// The work runs in the caller's tokio runtime. If the caller has none, it runs in the runtime of [`block_on`](crate::block_on).
     ///
     /// # Errors
     ///
-    /// Those that waiting cannot help with, such as [`ErrorKind::Invalid`], [`ErrorKind::Unsupported`] and [`ErrorKind::Closed`].
+    /// [`ErrorKind::Invalid`] for a wrong name, schedule, zone or other option, [`ErrorKind::Unsupported`] if the store has no
+    /// notes, and [`ErrorKind::Closed`] if the client is closed. It does not ask the store. If a [lasting error](Self::run) ends the
+    /// schedule later, it is logged, and [`Started::wait`] returns it.
+    pub fn start<W, F, E>(&self, work: W) -> Result<Started>
+    where
+        W: FnOnce(Run) -> F + Clone + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<WorkError>,
+    {
+        self.start_boxed(catch_panics(work))
+    }
+
+    fn start_boxed(&self, work: BoxedWork<Run>) -> Result<Started> {
+        let (job, built) = (self.clone(), self.build()?);
+        Started::spawn(&self.client, "job", &self.name, move |stop| async move {
+            job.keep_schedule(built, stop, work).await
+        })
+    }
+
+    /// Keeps the schedule as [`start`](Self::start) does, but in the caller's task, so that the work can borrow local variables.
+    ///
+    /// Write the closure as `async |run| { …; Ok(()) }`, without `move`. If it has to own its values, use `start`.
+    ///
+    /// # Errors
+    ///
+    /// Only lasting errors, which it also logs, such as [`ErrorKind::Invalid`], [`ErrorKind::Unsupported`] and [`ErrorKind::Closed`].
     /// [`ErrorKind::Denied`] at once if the store has never accepted this client, and otherwise after a minute: a new password may
     /// be on its way.
     ///
@@ -224,8 +269,8 @@ impl Job {
         self.run_until(pending::<()>(), work).await
     }
 
-    /// The same until `shutdown` completes. A run that has begun is finished first. If the store is down then, it gets 5 s to take
-    /// the result.
+    /// Like [`run`](Self::run), until `shutdown` completes. A run that has begun is finished first. If the store is down then, the
+    /// job tries for 5 s to record the result.
     ///
     /// # Errors
     ///
@@ -234,11 +279,23 @@ impl Job {
     /// # Cancel safety
     ///
     /// As [`run`](Self::run).
-    pub async fn run_until<F>(&self, shutdown: impl Future, mut work: impl FnMut(Run) -> F) -> Result<()>
+    pub async fn run_until<F>(&self, shutdown: impl Future, work: impl FnMut(Run) -> F) -> Result<()>
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let (plan, lock) = self.build()?;
+        let result = async { self.keep_schedule(self.build()?, shutdown, work).await }.await;
+        result.inspect_err(|error| log_end(&self.client, "job", &self.name, error))
+    }
+
+    async fn keep_schedule<F>(
+        &self,
+        (plan, lock): (Plan, Lock),
+        shutdown: impl Future,
+        mut work: impl FnMut(Run) -> F,
+    ) -> Result<()>
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
         let (mut scheduler, mut shutdown) = (Scheduler::new(&plan), pin!(shutdown.map(drop).fuse()));
         let closing = &self.client.client.closing;
         let _schedule = closing.wait_for(self.client.options.op_timeout);
@@ -263,53 +320,6 @@ impl Job {
             }
         }
         Ok(())
-    }
-
-    /// Like [`run`](Self::run), for an async closure that owns or changes its state, and for any [error type](IntoWorkError). It takes
-    /// the job by value, so its future can be spawned.
-    ///
-    /// ```no_run
-    /// # async fn example(client: tenure::Client, name: String) {
-    /// let job = client.job("cleanup").every(std::time::Duration::from_secs(900));
-    /// let mut runs = 0;
-    /// tokio::spawn(job.run_with(async move |_| {
-    ///     runs += 1;
-    ///     tokio::fs::write(&name, format!("{runs} runs")).await
-    /// }));
-    /// # }
-    /// ```
-    ///
-    /// If the closure ends in `Ok(())`, name its error type there: `Ok::<_, Box<dyn Error>>(())`. Pass this future directly to
-    /// `spawn`. If you await it inside a spawned task, the compiler may say that an implementation of `Send` is not general enough, for
-    /// example if the closure captures a reference or an `Arc<dyn Trait>`.
-    ///
-    /// # Errors
-    ///
-    /// As [`run`](Self::run).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`run`](Self::run).
-    pub async fn run_with<E: IntoWorkError<M>, M>(self, work: impl AsyncFnMut(Run) -> Result<(), E>) -> Result<()> {
-        self.run_until_with(pending::<()>(), work).await
-    }
-
-    /// Like [`run_until`](Self::run_until), for the closures that [`run_with`](Self::run_with) takes.
-    ///
-    /// # Errors
-    ///
-    /// As [`run`](Self::run).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`run`](Self::run).
-    pub async fn run_until_with<E: IntoWorkError<M>, M>(
-        self,
-        shutdown: impl Future,
-        work: impl AsyncFnMut(Run) -> Result<(), E>,
-    ) -> Result<()> {
-        let work = Mutex::new(work);
-        self.run_until(shutdown, |run| call(&work, run)).await
     }
 
     /// Tries the current slot once, for programs with a scheduler of their own. This machine's clock chooses the slot, so call it

@@ -85,6 +85,13 @@ impl Run {
         self.slot
     }
 
+    /// The scheduled time as text in UTC, such as `2026-03-29T00:30:00Z`. The command passes the same text as `TENURE_SLOT`.
+    ///
+    /// Together with the job's name, it can serve as an idempotency key. It has a fraction only if the slot is not on a whole second.
+    pub fn slot_id(&self) -> String {
+        jiff::Timestamp::try_from(self.slot).unwrap_or(jiff::Timestamp::MAX).to_string()
+    }
+
     /// The number of this attempt, from 1.
     pub fn attempt(&self) -> u32 {
         self.attempt

@@ -5,6 +5,7 @@
 
 mod campaign;
 mod observe;
+pub(crate) mod started;
 pub(crate) mod work;
 
 use std::future::pending;
@@ -15,11 +16,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::FusedFuture;
 use tenure_fence::Fence;
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Notify, watch};
 
 use self::campaign::{Campaign, TermEnd};
 pub use self::observe::{Changes, Leader, Leadership};
-use self::work::call;
+pub use self::started::Started;
+use self::started::{BoxedWork, catch_panics};
+use self::work::log_end;
 pub use self::work::{IntoWorkError, WorkError};
 use crate::base::duration::within;
 use crate::base::error::Result;
@@ -43,11 +46,13 @@ impl Client {
     /// # let client = tenure::open("memory:").await?;
     /// # let shutdown = tokio::time::sleep(std::time::Duration::from_millis(10));
     /// let election = client.leader("scheduler").address("10.0.0.7:8080");
-    /// election.run_until(shutdown, async |term| {
+    /// let leading = election.start(async move |term| {
     ///     println!("leading with fence {}", term.fence());
     ///     term.ending().await;
-    ///     Ok(())
-    /// }).await?;
+    ///     Ok::<_, tenure::WorkError>(())
+    /// })?;
+    /// shutdown.await;
+    /// leading.stop().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -64,12 +69,12 @@ impl Client {
     }
 }
 
-/// An election. Each call of [`run`](Self::run) is a candidate of its own.
+/// An election. Each call of [`start`](Self::start) or [`run`](Self::run) is a candidate of its own.
 ///
 /// Of the client's options it uses `ttl`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others, and the owner: they
 /// would allow two leaders, end the campaign, or delay the hand-over.
 #[derive(Clone, Debug)]
-#[must_use = "nobody campaigns before `run`"]
+#[must_use = "nobody campaigns before `start` or `run`"]
 pub struct Election {
     client: Client,
     name: Arc<str>,
@@ -105,18 +110,47 @@ impl Election {
         self
     }
 
-    /// Campaigns for ever, also through outages of the store, and runs `work` in each term.
+    /// Campaigns in the background, also through outages of the store, and runs `work` in each term.
     ///
     /// The work has ended or was dropped before the lock is released or expires. If it returns by itself, the candidate steps down,
-    /// and campaigns again after about a second. With each failure in a row, that pause doubles, up to a minute. Failures are
-    /// logged by `tracing`.
+    /// and campaigns again after about a second. With each failure in a row, that pause doubles, up to a minute. An error or a
+    /// panic of the work is a failure, and is logged by `tracing`.
     ///
-    /// The closure can borrow from the code around it. If it has to own or change a value, or has an error type of its own, use
-    /// [`run_with`](Self::run_with).
+    /// Each term calls a clone of `work`. [`Job::start`](crate::job::Job::start) says how to write the closure, and in which runtime
+    /// it runs. [`Client::leader`] has an example.
     ///
     /// # Errors
     ///
-    /// Those that waiting cannot help with, such as [`Invalid`](crate::ErrorKind::Invalid) and [`Closed`](crate::ErrorKind::Closed).
+    /// [`Invalid`](crate::ErrorKind::Invalid) for a wrong name or option, and [`Closed`](crate::ErrorKind::Closed) if the client is
+    /// closed. It does not ask the store. If a [lasting error](Self::run) ends the campaign later, it is logged, and
+    /// [`Started::wait`] returns it.
+    pub fn start<W, F, E>(&self, work: W) -> Result<Started>
+    where
+        W: FnOnce(Term) -> F + Clone + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<WorkError>,
+    {
+        self.start_boxed(catch_panics(work))
+    }
+
+    fn start_boxed(&self, work: BoxedWork<Term>) -> Result<Started> {
+        self.build()?;
+        let election = self.clone();
+        Started::spawn(
+            &self.client,
+            "candidate",
+            &self.name,
+            move |stop| async move { election.campaign(stop, work).await },
+        )
+    }
+
+    /// Campaigns as [`start`](Self::start) does, but in the caller's task, so that the work can borrow local variables.
+    ///
+    /// Write the closure as `async |term| { …; Ok(()) }`, without `move`. If it has to own its values, use `start`.
+    ///
+    /// # Errors
+    ///
+    /// Only lasting errors, which it also logs, such as [`Invalid`](crate::ErrorKind::Invalid) and [`Closed`](crate::ErrorKind::Closed).
     /// [`Denied`](crate::ErrorKind::Denied) at once if the store has never accepted this client, and otherwise after a minute: a new
     /// password may be on its way.
     ///
@@ -134,7 +168,7 @@ impl Election {
         self.run_until(pending::<()>(), work).await
     }
 
-    /// The same until `shutdown` completes. Then a leader ends its work, hands over at once, and returns.
+    /// Like [`run`](Self::run), until `shutdown` completes. Then a leader ends its work, hands over at once, and returns.
     ///
     /// # Errors
     ///
@@ -143,13 +177,27 @@ impl Election {
     /// # Cancel safety
     ///
     /// As [`run`](Self::run).
-    pub async fn run_until<F>(&self, shutdown: impl Future, mut work: impl FnMut(Term) -> F) -> Result<()>
+    pub async fn run_until<F>(&self, shutdown: impl Future, work: impl FnMut(Term) -> F) -> Result<()>
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let mut campaign = Campaign::new(self, &[])?;
+        let result = self.campaign(shutdown, work).await;
+        result.inspect_err(|error| log_end(&self.client, "candidate", &self.name, error))
+    }
+
+    /// Checks the options, and returns the candidate and its grace.
+    fn build(&self) -> Result<(Campaign<'_>, Duration)> {
+        let campaign = Campaign::new(self, &[])?;
         let grace = self.grace.unwrap_or(self.ttl / 5);
         within("grace", grace, (Duration::ZERO, self.ttl / 2))?;
+        Ok((campaign, grace))
+    }
+
+    async fn campaign<F>(&self, shutdown: impl Future, mut work: impl FnMut(Term) -> F) -> Result<()>
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
+        let (mut campaign, grace) = self.build()?;
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let (closing, op_timeout) = (&self.client.client.closing, self.client.options.op_timeout);
         let _campaign = closing.wait_for(op_timeout);
@@ -168,40 +216,6 @@ impl Election {
             }
         }
         Ok(())
-    }
-
-    /// Like [`run`](Self::run), for an async closure that owns or changes its state, and for any [error type](IntoWorkError). It takes
-    /// the election by value, so its future can be spawned. Keep a clone for [`step_down`](Self::step_down).
-    ///
-    /// [`Job::run_with`](crate::job::Job::run_with) has an example, and says how to write the closure.
-    ///
-    /// # Errors
-    ///
-    /// As [`run`](Self::run).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`run`](Self::run).
-    pub async fn run_with<E: IntoWorkError<M>, M>(self, work: impl AsyncFnMut(Term) -> Result<(), E>) -> Result<()> {
-        self.run_until_with(pending::<()>(), work).await
-    }
-
-    /// Like [`run_until`](Self::run_until), for the closures that [`run_with`](Self::run_with) takes.
-    ///
-    /// # Errors
-    ///
-    /// As [`run`](Self::run).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`run`](Self::run).
-    pub async fn run_until_with<E: IntoWorkError<M>, M>(
-        self,
-        shutdown: impl Future,
-        work: impl AsyncFnMut(Term) -> Result<(), E>,
-    ) -> Result<()> {
-        let work = Mutex::new(work);
-        self.run_until(shutdown, |term| call(&work, term)).await
     }
 
     /// Runs the work of one term. It is gone when this returns.

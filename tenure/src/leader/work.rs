@@ -4,8 +4,6 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
-
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind};
 use crate::client::client::Client;
@@ -15,7 +13,7 @@ use crate::client::lock::options::Options;
 /// The error of your work. `?` converts any error that is `Send + Sync` to it, and `.into()` any text.
 pub type WorkError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An error that `run_with` accepts from the work of a job or a leader: every type that implements [`std::error::Error`],
+/// An error that the deprecated `run_with` accepts from the work of a job or a leader: every type that implements [`std::error::Error`],
 /// `Box<dyn Error>` with or without `Send + Sync`, `anyhow::Error`, and text.
 ///
 /// The compiler infers `Marker`. It only keeps the implementations from overlapping.
@@ -54,13 +52,18 @@ pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }
 
-/// Calls an async closure that may change its state. The futures of an `FnMut` can only share it, so it is in a mutex. Nobody waits
-/// for that mutex, because one call has ended or was dropped before the next one begins.
-pub(crate) async fn call<A, E: IntoWorkError<M>, M>(
-    work: &Mutex<impl AsyncFnMut(A) -> Result<(), E>>,
-    argument: A,
-) -> Result<(), WorkError> {
-    work.lock().await(argument).await.map_err(E::into_work_error)
+/// Logs the error that ends a job's schedule or a campaign, because the program might never read the result of a spawned task.
+pub(crate) fn log_end(client: &Client, role: &str, name: &str, error: &Error) {
+    if is_from_close(client, error) {
+        tracing::info!(lock = name, %error, "the {role} has stopped in this process");
+    } else {
+        tracing::error!(lock = name, %error, "the {role} has stopped in this process");
+    }
+}
+
+/// Whether the program has caused the error by [`Client::close`], which is a normal shutdown.
+pub(super) fn is_from_close(client: &Client, error: &Error) -> bool {
+    error.kind() == ErrorKind::Closed && client.client.check_open().is_err()
 }
 
 /// A lock with one holder, which is renewed and handed over in order, whatever the client's defaults are.

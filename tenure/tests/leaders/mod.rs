@@ -2,6 +2,8 @@
 //!
 //! These tests are part of the test program `jobs`, because each further program costs link time.
 
+mod started;
+
 use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
