@@ -11,7 +11,7 @@ use rustix::process::{WaitOptions, waitpid};
 use tenure::record::RequestId;
 
 use super::exec;
-use super::limit_mark::{self, Reach};
+use super::limit_mark;
 use super::processes::{self, Processes};
 use crate::shared::exit::Failure;
 use crate::shared::output::Output;
@@ -43,8 +43,8 @@ impl Child {
             process.process_group(0);
         }
         // A group of the command's own needs no mark, so the mark of an outer `tenure` stays then.
-        if let Some(reach) = is_daemon.then_some(Reach::Machine).or(has_terminal.then_some(Reach::Group)) {
-            process.env(limit_mark::VARIABLE, limit_mark::value(&request.to_string(), reach).to_string());
+        if is_daemon || has_terminal {
+            process.env(limit_mark::VARIABLE, limit_mark::value(&request.to_string()).to_string());
         }
         if let Some([stdout, stderr]) = streams {
             process.stdout(stdout).stderr(stderr);
@@ -57,7 +57,7 @@ impl Child {
             .envs([processes::mark(request)])
             .spawn()?;
         let pid = Pid::from_raw(child.id() as i32);
-        let processes = Processes::new(pid, if has_terminal { getpgrp() } else { pid }, request);
+        let processes = Processes::new(pid, if has_terminal { getpgrp() } else { pid }, request, is_daemon);
         Ok(Self { processes, program: command[0].to_string_lossy().into_owned() })
     }
 

@@ -3,29 +3,15 @@
 //! The mark is the value of the soft limit for file locks. Linux does not enforce that limit, children inherit it, and /proc shows
 //! it. A process has only one such mark, so an inner `tenure` may replace that of an outer one.
 
-use std::hash::Hasher;
-
 use nix::unistd::Pid;
 use siphasher::sip::SipHasher;
 
 /// Takes the mark to the helper that becomes the command.
 pub(super) const VARIABLE: &str = "TENURE_LIMIT_MARK";
 
-/// Where a process with the mark counts as the command's.
-#[derive(Clone, Copy)]
-pub(super) enum Reach {
-    /// Only in the command's process group. A server that a script starts with service(8) is meant to outlive the script.
-    Group,
-    /// Everywhere, because no process of a daemon may outlive it.
-    Machine,
-}
-
 /// The mark of a request. It is positive also for programs that read it as a signed number.
-pub(super) fn value(request: &str, reach: Reach) -> u64 {
-    let mut hasher = SipHasher::new();
-    hasher.write(request.as_bytes());
-    hasher.write_u8(reach as u8);
-    hasher.finish() >> 1
+pub(super) fn value(request: &str) -> u64 {
+    SipHasher::new().hash(request.as_bytes()) >> 1
 }
 
 /// Gives this process the mark in [`VARIABLE`]. Under a hard limit that fails, and only the environment marks the process.

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp};
 use tenure::record::RequestId;
 
-use super::limit_mark::{self, Reach};
+use super::limit_mark;
 
 /// The variable with the ids of all requests that a process runs under.
 const REQUESTS: &str = "TENURE_REQUESTS";
@@ -25,6 +25,9 @@ pub(crate) struct Processes {
     pub(crate) group: Pid,
     /// The id of the request that was granted the lock.
     request: String,
+    /// Only for a daemon does the second mark count outside of the group. A server that a script starts with service(8) is meant
+    /// to outlive the script.
+    is_daemon: bool,
     /// Whether [`are_gone`](Self::are_gone) has seen that no process of the group runs. Its id may belong to others then.
     has_group_ended: Cell<bool>,
 }
@@ -36,8 +39,8 @@ pub(crate) fn mark(request: RequestId) -> (&'static str, String) {
 }
 
 impl Processes {
-    pub(crate) fn new(command: Pid, group: Pid, request: impl ToString) -> Self {
-        Self { command, group, request: request.to_string(), has_group_ended: Cell::new(false) }
+    pub(crate) fn new(command: Pid, group: Pid, request: impl ToString, is_daemon: bool) -> Self {
+        Self { command, group, request: request.to_string(), is_daemon, has_group_ended: Cell::new(false) }
     }
 
     fn has_own_group(&self) -> bool {
@@ -110,7 +113,7 @@ impl Processes {
 
     /// The command's processes in the group. Without /proc, only its own process is known.
     fn members(&self) -> impl Iterator<Item = Pid> {
-        let members = all().filter(|pid| self.is_member(*pid));
+        let members = all(self.command).filter(|pid| self.is_member(*pid));
         members.chain(cfg!(not(target_os = "linux")).then_some(self.command))
     }
 
@@ -124,21 +127,21 @@ impl Processes {
             return pid == self.command && self.has_started(pid);
         }
         let mut ancestors = successors(Some(pid), |pid| stat(*pid).map(|(_, parent)| parent));
-        ancestors.any(|pid| pid == self.command || self.has_started(pid) || self.has_mark(pid, Reach::Group))
+        ancestors.any(|pid| pid == self.command || self.has_started(pid) || self.has_mark(pid))
     }
 
     /// All others.
     fn others(&self) -> impl Iterator<Item = Pid> {
-        all().filter(|pid| !self.is_member(*pid) && self.has_started(*pid))
+        all(self.command).filter(|pid| !self.is_member(*pid) && self.has_started(*pid))
     }
 
     fn has_started(&self, pid: Pid) -> bool {
-        requests(pid).contains(&self.request) || self.has_mark(pid, Reach::Machine)
+        requests(pid).contains(&self.request) || self.is_daemon && self.has_mark(pid)
     }
 
     /// Whether the process has our second mark, runs, and may get our signals. Every user can read and copy that mark.
-    fn has_mark(&self, pid: Pid, reach: Reach) -> bool {
-        limit_mark::of(pid) == Some(limit_mark::value(&self.request, reach))
+    fn has_mark(&self, pid: Pid) -> bool {
+        limit_mark::of(pid) == Some(limit_mark::value(&self.request))
             && stat(pid).is_some_and(|(state, _)| state != "Z")
             && kill(pid, None).is_ok()
     }
@@ -153,9 +156,13 @@ fn requests(pid: Pid) -> Vec<String> {
 }
 
 /// All processes of the machine. Only known on Linux.
-fn all() -> impl Iterator<Item = Pid> {
+///
+/// The ids from `command` on come first. Its processes are usually among them, so KILL does not wait for a search of all others.
+fn all(command: Pid) -> impl Iterator<Item = Pid> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|process| process.file_name().to_str()?.parse().ok().map(Pid::from_raw))
+    let pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok().map(Pid::from_raw));
+    let (later, earlier): (Vec<_>, Vec<_>) = pids.partition(|pid| *pid >= command);
+    later.into_iter().chain(earlier)
 }
 
 /// The state of a process, and its parent. Only known on Linux.

@@ -56,7 +56,8 @@ pub(crate) async fn run_command(
     ]);
     environment.extend(store.url_for_command().map(|url| ("TENURE_STORE", url)));
     // Before the command, which could start other processes and be killed at once.
-    let watchdog = if options.on_lost == OnLost::Kill { Watchdog::start(store, guard).ok() } else { None };
+    let watchdog =
+        if options.on_lost == OnLost::Kill { Watchdog::start(store, guard, options.is_daemon).ok() } else { None };
     // A Ctrl-C from before the command starts does not reach it.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true });

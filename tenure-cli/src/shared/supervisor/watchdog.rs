@@ -31,6 +31,8 @@ pub(crate) const NAME: &str = "__watchdog";
 
 /// The variable with the id of the granted request.
 const REQUEST: &str = "TENURE_REQUEST";
+/// The variable that says whether the command is a daemon.
+const IS_DAEMON: &str = "TENURE_IS_DAEMON";
 
 /// The watchdog's process, as `tenure run` sees it.
 #[derive(Debug)]
@@ -40,7 +42,7 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(crate) fn start(store: &Choice, guard: &Guard) -> io::Result<Self> {
+    pub(crate) fn start(store: &Choice, guard: &Guard, is_daemon: bool) -> io::Result<Self> {
         let mut process = Command::new(this_program()?)
             .arg0("tenure")
             .arg(NAME)
@@ -48,6 +50,7 @@ impl Watchdog {
             .env("TENURE_STORE", store.absolute_url())
             .env("TENURE_NAME", guard.name())
             .env(REQUEST, guard.id().to_string())
+            .env(IS_DAEMON, is_daemon.to_string())
             .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -121,7 +124,8 @@ pub(crate) fn run() -> ExitCode {
         if let Some((_, last)) = orders[..length].split_last_chunk() {
             let last = u128::from_ne_bytes(*last);
             let [command, group] = [last >> 96, last >> 64].map(|pid| Pid::from_raw(pid as i32));
-            let processes = Processes::new(command, group, std::env::var(REQUEST).unwrap_or_default());
+            let is_daemon = std::env::var(IS_DAEMON).is_ok_and(|value| value == "true");
+            let processes = Processes::new(command, group, std::env::var(REQUEST).unwrap_or_default(), is_daemon);
             order = Some((processes, Duration::from_micros(last as u64)));
         }
     }

@@ -84,8 +84,9 @@ impl Log {
         Ok(writer)
     }
 
-    /// The same for the stdout of a `tenure run`. If the run announces an attempt there, this logs the start and sends the attempt.
-    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Began>)> {
+    /// The same for the stdout of a `tenure run`. If the run announces an attempt there, this logs the start and sends the attempt
+    /// with the time of its start.
+    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<(Began, Instant)>)> {
         let ((reader, writer), (sender, receiver)) = (io::pipe()?, oneshot::channel());
         let (name, printer) = (name.to_owned(), self.printer.clone());
         thread::Builder::new().spawn(move || {
@@ -94,7 +95,7 @@ impl Log {
             match serde_json::from_slice(&first) {
                 Ok(began) => {
                     printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
-                    let _ = sender.send(began);
+                    let _ = sender.send((began, clock::now()));
                     first.clear();
                 }
                 Err(_) => drop(sender),

@@ -46,11 +46,13 @@ pub(super) async fn run(
     log: &Log,
     signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<Ended> {
-    let (ends, start) = (signal(SignalKind::child())?, clock::now());
+    let ends = signal(SignalKind::child())?;
     let ((stdout, began), stderr) = (log.stdout_of_run(&job.name)?, log.pipe(&job.name, Stream::Stderr)?);
     let child = command(job, zone, slot, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn()?;
-    let ended = Ended { status: wait(child, ends, signals).await?, began: began.await.ok() };
-    if let Some(began) = ended.began {
+    let status = wait(child, ends, signals).await?;
+    let (began, start) = began.await.ok().unzip();
+    let ended = Ended { status, began };
+    if let Some((began, start)) = ended.began.zip(start) {
         log.run_ended(&job.name, began, ended.status, clock::now() - start);
     }
     Ok(ended)

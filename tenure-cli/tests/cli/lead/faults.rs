@@ -48,7 +48,7 @@ fn a_worker_without_its_environment_does_not_outlive_the_lock_of_a_holder_that_i
         let store = Store::sqlite();
         store.script("worker", "sleep 0.2; echo $$ > pid; while [ -e pid ]; do sleep 0.1; done");
         let script = format!("cd '{}'; echo $PPID > holder; {wrapper} ./worker & wait", store.dir.path().display());
-        let holder = store.tenure(&[subcommand, "x", SHORT[0], "--", "sh", "-c", &script]);
+        let holder = store.tenure(&[subcommand, "x", SHORT[0], "--grace=2s", "--", "sh", "-c", &script]);
         // The terminal stays open, so the worker gets no HUP.
         let _pty = Pty::start(&through(&["sh", "-c", "\"$@\"; read line", "sh"], &holder));
         let [worker, holder] = ["pid", "holder"].map(|file| number_in(&store.path(file)));

@@ -16,10 +16,15 @@ fn leaves_no_lock(line: &str) {
     let mut running =
         Running::start(command.env("TENURE_STORE", proxy.url()).stdout(Stdio::piped()).stderr(Stdio::piped()));
     eventually("the store has granted it", || {
-        store.counts("x").0 == 1 || running.child().try_wait().unwrap().is_some()
+        // No reply passes while we look, however long that takes.
+        proxy.silence(true);
+        let is_granted = store.counts("x").0 == 1;
+        proxy.silence(is_granted);
+        is_granted || running.child().try_wait().unwrap().is_some()
     });
     proxy.refuse(true);
     proxy.cut();
+    proxy.silence(false);
     proxy.delay(Duration::ZERO);
     thread::sleep(Duration::from_secs(3));
     proxy.refuse(false);
