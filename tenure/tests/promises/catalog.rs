@@ -320,6 +320,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "Each slot of a job is run by one machine.";
             leaders::one_client_serves_a_lock_a_job_and_a_leader_together:
                 "One client with the default options serves a lock, a job and a leader together.";
+            leaders::a_started_job_and_leader_go_on_after_a_panic_until_they_are_stopped:
+                "After `start`, a job and a leader go on after a panic of their work, and `stop` releases their locks.";
             jobs::a_slot_is_started_as_often_as_its_attempts_allow:
                 "A slot that fails is started as often as `attempts` allows, and the failure is recorded.";
             jobs::a_failure_stays_in_the_history_after_a_success:

@@ -1,14 +1,15 @@
 //! Leader election.
 
 use std::cell::{Cell, RefCell};
+use std::panic::resume_unwind;
 
 use futures_util::future::{join_all, try_join_all};
-use tenure::Result;
 use tenure::leader::{Leadership, Term};
-use tokio::sync::Notify;
+use tenure::{Result, WorkError};
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use crate::world::{World, ms, patiently, queued, soon};
+use crate::world::{World, eventually, ms, patiently, queued, soon};
 
 pub(crate) async fn one_candidate_leads_at_a_time_and_hands_over_at_its_shutdown(world: &World) -> Result<()> {
     let (clients, name) = (join_all((0..3).map(|_| world.client())).await, world.name());
@@ -36,7 +37,6 @@ pub(crate) async fn one_candidate_leads_at_a_time_and_hands_over_at_its_shutdown
     Ok(())
 }
 
-/// The program of the README, with a shorter period.
 pub(crate) async fn one_client_serves_a_lock_a_job_and_a_leader_together(world: &World) -> Result<()> {
     let client = patiently(async || tenure::open(&world.deployment.url()).await).await?;
     let guard = client.lock(world.name()).await?;
@@ -60,6 +60,31 @@ pub(crate) async fn one_client_serves_a_lock_a_job_and_a_leader_together(world: 
         ended = async { tokio::try_join!(cleaning, leading) } => panic!("both run for ever, but: {ended:?}"),
         _ = soon("the job runs and the leader leads", async { tokio::join!(has_run.notified(), has_led.notified()) }) => Ok(()),
     }
+}
+
+pub(crate) async fn a_started_job_and_leader_go_on_after_a_panic_until_they_are_stopped(world: &World) -> Result<()> {
+    async fn panic_at_first(calls: watch::Sender<u32>) -> Result<(), WorkError> {
+        calls.send_modify(|calls| *calls += 1);
+        if *calls.borrow() == 1 {
+            // Unlike `panic!`, this prints nothing.
+            resume_unwind(Box::new("on purpose"));
+        }
+        Ok(())
+    }
+    let (client, job, election) = (world.client().await, world.name(), world.name());
+    let ((run, runs), (lead, terms)) = (watch::channel(0), watch::channel(0));
+    let cleaning = client.job(&*job).every(ms(500)).start(|_| panic_at_first(run))?;
+    let leading = client.leader(&*election).start(async move |term| {
+        panic_at_first(lead).await?;
+        term.ending().await;
+        Ok::<_, WorkError>(())
+    })?;
+    for (started, mut calls, name) in [(cleaning, runs, job), (leading, terms, election)] {
+        soon("the work is called again", calls.wait_for(|calls| *calls > 1)).await.expect("the task goes on");
+        soon("it stops", started.stop()).await?;
+        eventually("its lock is free", async || Ok(!client.info(&name).await?.is_locked())).await?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn observers_see_the_leader_and_its_successor(world: &World) -> Result<()> {
