@@ -1,6 +1,7 @@
 //! Runs the programs, several of each at once.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ fn run(program: &str, url: (&str, String)) -> Vec<String> {
     lines
 }
 
-/// All five migrate the empty database at once. Each pays, and leads after the one before it has got Ctrl-C.
+/// All five migrate the empty database at once. Each pays, and leads after the one before it has got SIGTERM.
 #[test]
 fn the_shop_pays_an_order_once_and_hands_its_lead_over() {
     let server = testkit::Postgres::start_fast();
@@ -38,14 +39,74 @@ fn the_shop_pays_an_order_once_and_hands_its_lead_over() {
     let mut paid = 0;
     for _ in 0..10 {
         match lines.recv_timeout(Duration::from_secs(60)).expect("each process prints two lines") {
-            (id, line) if line == "this process leads" => {
-                assert!(Command::new("sh").args(["-c", &format!("kill -INT {id}")]).status().unwrap().success());
-            }
+            (id, line) if line == "this process leads" => terminate(id),
             (_, line) => paid += u32::from(line == "paid by this process: true"),
         }
     }
     assert_eq!(paid, 1);
     assert!(processes.into_iter().all(|mut process| process.wait().unwrap().success()));
+}
+
+fn terminate(id: u32) {
+    assert!(Command::new("sh").args(["-c", &format!("kill -TERM {id}")]).status().unwrap().success());
+}
+
+/// The program `service`, which is killed if its test fails.
+struct Service {
+    process: std::process::Child,
+    address: String,
+}
+
+impl Service {
+    /// Starts it, and waits until it leads.
+    fn start(store: &str) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
+        let mut process =
+            command.env("TENURE_STORE", store).env("LISTEN", "127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.as_mut().unwrap()).lines().map(Result::unwrap);
+        let address = lines.find_map(|line| Some(line.strip_prefix("listening on ")?.to_owned())).unwrap();
+        assert!(lines.any(|line| line == "this process leads"));
+        Self { process, address }
+    }
+
+    /// The status of a request to pay that order.
+    fn pay(&self, order: u64) -> u16 {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        write!(stream, "POST /orders/{order}/pay HTTP/1.0\r\n\r\n").unwrap();
+        std::io::read_to_string(stream).unwrap().split(' ').nth(1).unwrap().parse().unwrap()
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[tokio::test]
+async fn the_service_answers_409_for_a_busy_lock_and_gives_up_its_lead_at_sigterm() {
+    let server = testkit::Redis::start();
+    let (mut service, client) = (Service::start(&server.url()), tenure::open(&server.url()).await.unwrap());
+    let _busy = client.lock("order-2").await.unwrap();
+    assert_eq!((service.pay(1), service.pay(2)), (200, 409));
+    terminate(service.process.id());
+    assert!(service.process.wait().unwrap().success());
+    assert_eq!(client.leader("mailer").current().await.unwrap(), None);
+}
+
+#[test]
+fn the_service_answers_503_in_an_outage() {
+    let mut server = testkit::Redis::start();
+    let service = Service::start(&server.url());
+    server.kill();
+    assert_eq!(service.pay(1), 503);
+}
+
+#[test]
+fn the_page_on_the_service_shows_the_whole_program() {
+    let program = format!("```rust\n{}```", include_str!("../src/bin/service.rs"));
+    assert!(include_str!("../../docs/service.md").contains(&program));
 }
 
 fn page() -> &'static str {

@@ -3,7 +3,7 @@ use std::time::Duration;
 use sqlx::PgPool;
 use tenure::Client;
 use tenure::store::Postgres;
-use tokio::signal::ctrl_c;
+use tokio::signal::unix::{SignalKind, signal};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -33,18 +33,22 @@ async fn main() -> Result<(), Error> {
 
     println!("paid by this process: {}", pay(&locks, &pool, 7).await?);
 
-    let job = locks.job("cleanup").every(Duration::from_secs(60));
-    let cleaning = job.run_until(ctrl_c(), async |_| {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let cleaning = locks.job("cleanup").every(Duration::from_secs(60)).start(async move |_| {
         sqlx::query("DELETE FROM orders WHERE cancelled").execute(&pool).await?;
-        Ok(())
-    });
-    let election = locks.leader("mailer");
-    let leading = election.run_until(ctrl_c(), async |term| {
+        Ok::<_, Error>(())
+    })?;
+    let leading = locks.leader("mailer").start(async move |term| {
         println!("this process leads");
         term.ending().await;
-        Ok(())
-    });
-    tokio::try_join!(cleaning, leading)?;
-    locks.close().await;
-    Ok(())
+        Ok::<_, Error>(())
+    })?;
+    let ended = tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        _ = tokio::signal::ctrl_c() => Ok(()),
+        ended = cleaning.wait() => ended,
+        ended = leading.wait() => ended,
+    };
+    locks.close().await; // stops the job and the leader
+    Ok(ended?)
 }
