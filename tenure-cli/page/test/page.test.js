@@ -280,7 +280,7 @@ test("a line of a crontab is found by its command, and runs on request", async (
 });
 
 test("a tablet gets tables, with a late slot marked and missed slots between the runs", async () => {
-  const tick = () => execFileSync(TENURE, ["run", "--every=200ms", "tick", "--", "true"]);
+  const tick = () => execFileSync(TENURE, ["run", "--every=200ms", "--wait=1m", "tick", "--", "true"]);
   tick();
   await page.setViewportSize({ width: 768, height: 1024 });
   await page.goto(`${address}#`);
@@ -291,7 +291,8 @@ test("a tablet gets tables, with a late slot marked and missed slots between the
   tick();
   await page.goto(`${address}#lock=tick`);
   await section("Runs").getByText("succeeded").nth(1).waitFor();
-  assert.deepEqual(await section("Runs").locator(".badge").allTextContents(), ["succeeded", "missed", "succeeded"]);
+  // If the first run outlasts a slot, the missed slots have two reasons.
+  assert.match((await section("Runs").locator(".badge").allTextContents()).join(), /^succeeded(,missed){1,2},succeeded$/);
   await section("Job").getByText("No machine has begun the slot").waitFor();
   await page.setViewportSize({ width: 1280, height: 800 });
 });
