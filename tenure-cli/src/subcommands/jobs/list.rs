@@ -23,9 +23,16 @@ pub(super) async fn list(client: &Client, out: Output) -> Result<()> {
         Ok(())
     } else {
         let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
-        // Only the jobs of a crontab have a source. The table leaves out cells that have no heading.
-        header.extend(jobs.iter().any(|job| job.source.is_some()).then_some("COMMAND"));
-        out.print(&(), &table(&header, &jobs.iter().map(row).collect::<Vec<_>>()))
+        let mut rows: Vec<_> = jobs.iter().map(row).collect();
+        if jobs.iter().any(|job| job.source.is_some()) {
+            // The result stays last, because one long cause would widen every row.
+            let column = header.len() - 1;
+            header.insert(column, "COMMAND");
+            for (row, job) in rows.iter_mut().zip(&jobs) {
+                row.insert(column, source_text(job).unwrap_or_else(|| "-".to_owned()));
+            }
+        }
+        out.print(&(), &table(&header, &rows))
     }
 }
 
@@ -79,7 +86,6 @@ fn row(job: &JobInfo) -> Vec<String> {
         job.last_success.map(|time| relative(job, time)),
         job.next_slot.map(next),
         remarks.into_iter().flatten().reduce(|all, remark| format!("{all}; {remark}")),
-        source_text(job),
     ];
     cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
 }

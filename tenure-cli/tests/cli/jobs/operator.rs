@@ -60,14 +60,17 @@ fn a_triggered_run_is_shown_with_the_line_of_its_job() {
     let store = Store::sqlite();
     store.script("manage.py", "true");
     std::fs::write(store.path("tab"), "# tenure: x\n@every 8783h ./manage.py bill hunter\n").unwrap();
-    let _cron = store.start(&["cron", "--tz=UTC", "tab"]);
+    let _cron = Running::start(&mut store.line("cron -q --tz=UTC tab"));
     eventually("the job is stored", || job(&store)["source"]["line"] == 2);
     let (code, said) = jobs(&store, "trigger x");
     assert!(code == 0 && said.contains("x has begun on"), "{said}");
     eventually("it has run", || job(&store)["last_run"]["result"] == "succeeded");
     assert_eq!(history(&store)["runs"][0]["triggered"], true);
     for (_, shown) in [jobs(&store, ""), jobs(&store, "history x")] {
-        assert!(shown.contains("tab:2: manage.py bill …\n") && shown.contains("triggered"), "{shown}");
+        assert!(
+            shown.contains("tab:2: manage.py bill …") && !shown.contains("hunter") && shown.contains("triggered"),
+            "{shown}"
+        );
     }
 }
 
