@@ -87,7 +87,9 @@ impl Attempt<'_> {
             // The job was forgotten and scheduled again. Writing the pages that we read before would restore its history.
             history = Pages::default();
         }
-        history.add(client, key, &run, output).await;
+        if let Err(error) = history.add(client, key, &run, output).await {
+            tracing::warn!(lock = key.as_str(), %error, "the next attempt will add this one to the job's history");
+        }
         Ok(())
     }
 }

@@ -91,6 +91,20 @@ where
     Ok(None)
 }
 
+/// The same for a write to the job's history. The job goes on without its history, so only an outage of the whole store is an error.
+pub(super) async fn write_history<T, F>(client: &Client, job: &Key, write: impl Fn() -> F) -> Result<Option<T>>
+where
+    F: Future<Output = Result<T>>,
+{
+    let error = match unless_its_server_is_down(client, job, write).await {
+        Ok(None) => "its server is down".to_owned(),
+        Err(error) if !error.is_transient() => error.to_string(),
+        written => return written,
+    };
+    tracing::warn!(lock = job.as_str(), %error, "the job's history may be incomplete");
+    Ok(None)
+}
+
 /// Whether a read decides something, or is only shown. The second kind needs no right to write.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Purpose {

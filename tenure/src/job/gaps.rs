@@ -10,7 +10,8 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::companion::{Companion, Part, Purpose, fits, unless_its_server_is_down};
+use super::clock::MAX_SKEW;
+use super::companion::{Companion, Part, Purpose, fits, write_history};
 use super::pause::Pause;
 use super::plan::Plan;
 use super::schedule::Schedule;
@@ -200,15 +201,12 @@ pub(super) async fn record(
     let complete = |old: &Gaps| {
         let mut new = old.clone().without(state.run.as_ref());
         // A gap in the future was recorded with a wrong clock, and would hide all gaps before it.
-        new.entries.retain(|entry| entry.last <= next.saturating_add(super::clock::MAX_SKEW.as_micros() as Micros));
+        new.entries.retain(|entry| entry.last <= next.saturating_add(MAX_SKEW.as_micros() as Micros));
         reasons.iter().try_for_each(|(end, reason)| new.add(schedule, first, *end, *reason)).ok()?;
         (new != *old).then_some(new)
     };
     let write = || async {
         Companion::read(client, key, Part::Gaps, Purpose::Decide).await?.update(client, key, complete).await
     };
-    if unless_its_server_is_down(client, key, write).await?.is_none() && (first < present || skipped.is_some()) {
-        tracing::warn!(lock = key.as_str(), "slots that did not run are missing in the job's history");
-    }
-    Ok(())
+    write_history(client, key, write).await.map(drop)
 }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::companion::{Companion, PAGES, Part, Purpose, fit, fits};
+use super::companion::{Companion, PAGES, Part, Purpose, fit, fits, write_history};
 use super::gaps::{self, Gap};
 use super::info::{RunInfo, observe};
 use super::state::{MAX_TEXT, ROUNDS, Record, contended, shorten};
@@ -92,15 +92,17 @@ impl Pages {
         self.entries().any(|entry| entry.covers(run))
     }
 
-    /// Adds an attempt that no longer runs, unless it is there. A job goes on without its history, so an error is only logged.
-    pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) {
-        if let Err(error) = self.try_add(client, key, run, output).await {
-            self.0.clear();
-            tracing::warn!(lock = key.as_str(), %error, "an attempt is missing in the job's history");
-        }
+    /// The pages, after adding the attempt before ours. Our attempt is about to replace it in the job's state.
+    pub(super) async fn with_previous(client: &Client, key: &Key, run: &Record) -> Result<Self> {
+        let add = || async {
+            let mut pages = Self::default();
+            pages.add(client, key, run, None).await.map(|()| pages)
+        };
+        Ok(write_history(client, key, add).await?.unwrap_or_default())
     }
 
-    async fn try_add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
+    /// Adds an attempt that no longer runs, unless it is there.
+    pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
         if self.0.is_empty() {
             *self = Self::read(client, key, Purpose::Decide).await?;
         }

@@ -293,7 +293,7 @@ impl<'a> Slot<'a> {
                 Err(skipped) => return Ok(Err(skipped)),
             };
             if let Some(previous) = &stored.run {
-                history.add(client, key, previous, None).await;
+                history = repeat(client, patience, || Pages::with_previous(client, key, previous)).await?;
             }
             let run = self.record(&next, guard);
             let since = if next.retries > 0 { stored.timetable.since } else { 0 };

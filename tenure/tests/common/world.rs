@@ -1,5 +1,6 @@
 //! One store, the machines that use it, and a log of their work.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -38,7 +39,7 @@ impl World {
     pub(crate) fn builder(&self, ahead: i64) -> (ClientBuilder, Arc<Link>) {
         let env = Env::simulated(self.env.bits() as u64);
         env.skew((self.env.wall() - env.wall()) as i64 + ahead * 1_000_000);
-        let link = Arc::new(Link { memory: self.memory.clone(), fault: Mutex::new(Fault::None) });
+        let link = Arc::new(Link { memory: self.memory.clone(), fault: Mutex::new(Fault::None), requests: 0.into() });
         (Client::builder(link.clone()).env(env), link)
     }
 
@@ -49,6 +50,10 @@ impl World {
 
     pub(crate) fn client(&self) -> Client {
         self.machine(0).0
+    }
+
+    pub(crate) fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_micros(self.env.wall())
     }
 
     pub(crate) fn below(&self, limit: usize) -> usize {
@@ -77,11 +82,16 @@ pub(crate) enum Fault {
 pub(crate) struct Link {
     memory: Memory,
     fault: Mutex<Fault>,
+    requests: AtomicUsize,
 }
 
 impl Link {
     pub(crate) fn set(&self, fault: Fault) {
         *self.fault.lock().unwrap() = fault;
+    }
+
+    pub(crate) fn requests(&self) -> usize {
+        self.requests.load(Relaxed)
     }
 
     fn fault(&self) -> Fault {
@@ -90,6 +100,7 @@ impl Link {
 
     async fn pass<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::time::sleep(Duration::from_millis(if let Fault::Delay(ms) = self.fault() { ms } else { 1 })).await;
+        self.requests.fetch_add(1, Relaxed);
         match self.fault() {
             Fault::Refuse => Err(Error::new(ErrorKind::Unavailable, "the test refuses")),
             Fault::Deny => Err(Error::new(ErrorKind::Denied, "the test denies")),

@@ -1,6 +1,7 @@
 //! A job's history, and the notes that hold it.
 
 use std::future::pending;
+use std::time::Duration;
 
 use serde_json::Value;
 use tenure::job::RunResult;
@@ -8,9 +9,10 @@ use tenure::store::{Note, NoteStore};
 use tenure::{ErrorKind, Key};
 
 use crate::support::{fail, history, info, minutely, once};
-use crate::world::{World, second, secs, sleep};
+use crate::world::{Fault, World, second, secs, sleep};
 
-/// Checks that a client of 5b34e3f can read each note, and finds nothing wrong with those that are no job. Returns their number.
+/// Checks that a client of 5b34e3f can read each note, and finds nothing wrong with those that are no job. Returns their number,
+/// without the one note that all jobs share.
 async fn notes(world: &World) -> usize {
     let keys = world.memory.list().await.unwrap();
     for key in &keys {
@@ -27,7 +29,7 @@ async fn notes(world: &World) -> usize {
         let is_harmless = run.is_null() && number(&state["overdue"]) > 4 * u128::from(world.env.wall());
         assert_eq!(is_harmless, key.as_str().starts_with("tenure-job:"), "{state}");
     }
-    keys.len()
+    keys.iter().filter(|key| !key.as_str().starts_with("tenure-job:*:")).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,13 +99,24 @@ async fn jobs_with_the_longest_names_have_their_own_data_and_forget_removes_all_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_is_forgotten_during_a_run_keeps_only_that_run() {
-    let world = World::new(1);
-    let job = minutely(&world.client()).attempts(2);
-    fail(job.clone(), "a secret").await;
-    drop(job.run_once(async |_| Ok(job.forget().await?)).await.unwrap());
-    let kept = history(&world).await;
-    assert_eq!((kept.runs.len(), kept.last_failure), (1, None));
+async fn a_job_that_is_forgotten_at_any_moment_of_a_run_leaves_nothing() {
+    for delay in (400..2_000).step_by(30).chain([5_000]) {
+        let world = World::new(1);
+        let (job, (client, link)) = (minutely(&world.client()).attempts(2), world.machine(0));
+        fail(job.clone(), "a secret").await;
+        link.set(Fault::Delay(40));
+        let work = async |_| {
+            sleep(if delay < 5_000 { 1 } else { 20 }).await;
+            Err("no luck".into())
+        };
+        let forget = async {
+            tokio::time::sleep(Duration::from_millis(delay)).await;
+            job.forget().await
+        };
+        let far = minutely(&client).attempts(2);
+        drop(tokio::try_join!(far.run_once(work), forget).unwrap());
+        assert_eq!(notes(&world).await, 0, "after {delay} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]
 
+mod accounting;
 #[cfg(feature = "calendar")]
 mod calendar;
 mod closures;
@@ -16,3 +17,5 @@ mod support;
 mod truth;
 #[path = "../common/world.rs"]
 mod world;
+#[cfg(feature = "calendar")]
+mod zone_data;

@@ -1,10 +1,12 @@
-//! An operator retries, pauses and resumes a job.
+//! An operator retries, triggers, pauses and resumes a job.
+
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tenure::ErrorKind;
-use tenure::job::Skip;
+use tenure::job::{RunResult, Skip};
 
-use crate::support::{Starts, fail, info, minutely, once, schedule, work};
+use crate::support::{Starts, fail, history, info, minutely, once, schedule, work};
 use crate::world::{Fault, World, second, secs, sleep};
 
 #[tokio::test(start_paused = true)]
@@ -17,9 +19,9 @@ async fn schedulers_make_exactly_one_more_attempt_for_each_retry() {
         for retries in 1..=2 {
             join_all([job(), job()].iter().map(|job| job.retry())).await.into_iter().for_each(Result::unwrap);
             assert!(info(&world).await.retry_pending);
-            sleep(62).await;
-            assert_eq!(log.all().len() as u32, regular + retries, "it begins within a minute");
-            sleep(300).await;
+            sleep(3).await;
+            assert_eq!(log.all().len() as u32, regular + retries, "it begins within 3 s");
+            sleep(359).await;
         }
         assert_eq!(log.all(), (1..=regular + 2).map(|attempt| (3_600, attempt)).collect::<Vec<_>>());
         let job = info(&world).await;
@@ -100,7 +102,7 @@ async fn a_paused_job_starts_nothing_is_not_overdue_and_catches_up_after_its_pau
         if duration.is_none() {
             assert!(job.resume().await.unwrap());
         }
-        sleep(if duration.is_none() { 61 } else { 11 }).await;
+        sleep(if duration.is_none() { 3 } else { 11 }).await;
         assert_eq!(log.all(), [(3_600, 1), (10_800, 1)]);
         assert_eq!((info(&world).await.paused, job.resume().await.unwrap()), (None, false));
     }
@@ -146,15 +148,102 @@ async fn an_unknown_or_running_job_and_a_bad_pause_are_refused() {
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(why), "{error}");
     };
     is_refused(job.retry().await, "no job");
+    is_refused(job.trigger().await.map(drop), "no job");
     is_refused(job.pause("", None).await, "no job");
     is_refused(job.resume().await.map(drop), "no job");
     assert_eq!(job.history().await.unwrap(), None);
     let _machine = schedule(job.clone(), &log, 0);
     sleep(62).await;
     is_refused(job.retry().await, "is running");
+    is_refused(job.trigger().await.map(drop), "is running");
     is_refused(job.pause("", Some(secs(0))).await, "too short");
     is_refused(job.pause("", Some(secs(u64::MAX))).await, "too long");
     is_refused(job.pause(&"a".repeat(201), None).await, "at most 200");
     is_refused(job.pause(&"\0".repeat(200), None).await, "at most 200");
     job.pause(&"é".repeat(200), None).await.unwrap();
+    sleep(10).await;
+    is_refused(job.trigger().await.map(drop), "is paused");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_work_starts_after_a_pause_has_returned_and_the_job_was_shown_as_idle() {
+    // With the longer round trip, a start takes longer than a pause waits.
+    for (round_trip, step) in [40, 1_900].into_iter().flat_map(|round_trip| (0..16).map(move |step| (round_trip, step)))
+    {
+        let (world, log) = (World::new(1), Starts::new());
+        let hourly = |client: tenure::Client| client.job("x").every(secs(3_600)).attempts(2);
+        let (job, (client, link)) = (hourly(world.client()), world.machine(0));
+        fail(job.clone(), "first").await;
+        link.set(Fault::Delay(round_trip));
+        let operator = async {
+            tokio::time::sleep(Duration::from_millis(round_trip * step + 10)).await;
+            job.pause("", None).await.unwrap();
+            (info(&world).await.last_run.unwrap().result == RunResult::Running, log.all())
+        };
+        let far = hourly(client);
+        let (outcome, (is_running, starts)) = tokio::join!(far.run_once(work(&log, 0)), operator);
+        assert!(is_running || log.all() == starts, "{round_trip} ms, step {step}: {outcome:?}");
+        job.resume().await.unwrap();
+        drop(job.run_once(work(&log, 0)).await.unwrap());
+        assert_eq!(log.all().len(), 1, "the pause has cost the slot its attempt: {round_trip} ms, step {step}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_starts_one_run_and_uses_up_no_slot() {
+    for failures in [0, 1] {
+        let (world, log) = (World::new(1), Starts::new());
+        let _machines = [(); 3].map(|()| schedule(minutely(&world.client()).attempts(2), &log, failures));
+        let (operator, mut expected) = (world.client().job("x"), Vec::new());
+        // Before the first slot, twice between two slots, and so late that the run delays a slot.
+        for time in [10, 80, 95, 116] {
+            sleep(time - second(world.now())).await;
+            let (one, other) = tokio::try_join!(operator.trigger(), operator.trigger()).unwrap();
+            assert!(one.triggered && one.fence == other.fence && second(one.slot) <= time + 3, "{one:?}");
+            expected.push((second(one.slot), 1));
+        }
+        sleep(30).await;
+        expected.extend([60, 120].into_iter().flat_map(|slot| (1..=failures + 1).map(move |attempt| (slot, attempt))));
+        expected.sort();
+        assert_eq!(log.all(), expected);
+        let kept = history(&world).await;
+        assert_eq!(kept.runs.iter().rev().map(|run| (second(run.slot), run.attempt)).collect::<Vec<_>>(), expected);
+        assert_eq!((kept.runs.iter().filter(|run| run.triggered).count(), kept.gaps), (4, vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_that_no_machine_takes_is_an_error_and_starts_nothing_later() {
+    let (world, log) = (World::new(1), Starts::new());
+    let job = minutely(&world.client());
+    once(job.clone()).await.unwrap();
+    let error = job.trigger().await.unwrap_err();
+    assert!(error.is_timeout() && error.to_string().contains("no machine has taken"), "{error}");
+    // This caller dies.
+    assert!(tokio::time::timeout(secs(1), job.trigger()).await.is_err());
+    sleep(10).await;
+    job.run_until(sleep(20), work(&log, 0)).await.unwrap();
+    assert_eq!(log.all(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_jobs_share_one_poll_and_a_change_wakes_only_its_own_job() {
+    let world = World::new(1);
+    let ((client, link), logs) = (world.machine(0), [(); 100].map(|()| Starts::new()));
+    let job = |client: &tenure::Client, n: usize| client.job(format!("job-{n}")).every(secs(3_600));
+    let tasks: Vec<_> = logs.iter().enumerate().map(|(n, log)| schedule(job(&client, n), log, 0)).collect();
+    sleep(1).await;
+    // The scheduler that polls ends, so another one has to take over.
+    tasks[0].abort();
+    let (before, operator) = (link.requests(), world.client());
+    job(&operator, 7).retry().await.unwrap();
+    sleep(20).await;
+    assert_eq!(logs[7].all().len(), 1);
+    assert!(link.requests() - before < 50, "{}", link.requests() - before);
+    // These are more changes than the note lists.
+    for n in 8..100 {
+        job(&operator, n).retry().await.unwrap();
+    }
+    sleep(3).await;
+    assert!(logs[8..].iter().all(|log| log.all().len() == 1));
 }

@@ -10,7 +10,7 @@ use tenure::{ErrorKind, Result};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::support::history;
+use crate::support::{gaps, history};
 use crate::world::{Fault, Link, Log, World, second, secs, sleep};
 
 /// The periods of the job's two versions, in seconds. Each slot of the second is also one of the first.
@@ -71,7 +71,7 @@ impl Site {
     }
 
     fn now(&self) -> u64 {
-        second(UNIX_EPOCH + Duration::from_micros(self.world.env.wall()))
+        second(self.world.now())
     }
 
     async fn deploy(&mut self) {
@@ -202,18 +202,18 @@ impl Site {
         assert!(triggered.len() <= self.triggers, "too many triggered runs");
         assert!(starts.last().is_some_and(|start| second(start.0) > end), "the job no longer runs");
 
-        let (gaps, shown) = (history(&self.world).await.gaps, self.shown.iter().filter(|time| is_slot(**time)));
+        let (gaps, shown) = (gaps(&self.world).await, self.shown.iter().filter(|time| is_slot(**time)));
         let ran: BTreeSet<u64> = shown.copied().map(second).collect();
         let period = |time: u64| PERIODS[usize::from(self.first_rollout.is_some_and(|rollout| time >= rollout))];
         for slot in (self.due_from + 1..=end).filter(|time| time.is_multiple_of(period(*time))) {
-            let is_in_gap = gaps.iter().any(|gap| (second(gap.first)..=second(gap.last)).contains(&slot));
+            let is_in_gap = gaps.iter().any(|gap| (gap.0..=gap.1).contains(&slot));
             assert!(ran.contains(&slot) || is_in_gap, "the slot {slot} has vanished: {ran:?}, {gaps:?}");
         }
         // Old gaps are joined, so only their count shows whether they have each slot once.
-        if let (None, Some(last)) = (self.first_rollout, gaps.first()) {
-            let slots = (second(gaps[gaps.len() - 1].first)..=second(last.last)).step_by(PERIODS[0] as usize);
+        if let (None, Some(last)) = (self.first_rollout, gaps.last()) {
+            let slots = (gaps[0].0..=last.1).step_by(PERIODS[0] as usize);
             let missing = slots.filter(|slot| !ran.contains(slot)).count() as u64;
-            assert_eq!(gaps.iter().map(|gap| gap.slots).sum::<Option<u64>>(), Some(missing), "{ran:?}, {gaps:?}");
+            assert_eq!(gaps.iter().map(|gap| gap.2).sum::<u64>(), missing, "{ran:?}, {gaps:?}");
         }
     }
 }

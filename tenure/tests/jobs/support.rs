@@ -1,7 +1,7 @@
 //! A job, its work, and ways to run and to read it.
 
 use futures_util::future::BoxFuture;
-use tenure::job::{History, Job, JobInfo, Outcome, Run, Skip, WorkError};
+use tenure::job::{GapReason, History, Job, JobInfo, Outcome, Run, Skip, WorkError};
 use tenure::{Client, Result};
 use tokio::task::JoinHandle;
 
@@ -50,4 +50,10 @@ pub(crate) async fn fail(job: Job, cause: &str) {
 pub(crate) async fn history(world: &World) -> History {
     let job = world.client().job("x");
     tokio::spawn(async move { job.history().await }).await.unwrap().unwrap().unwrap()
+}
+
+/// The first slot, the last slot, the number of slots and the reason of each gap, the oldest first.
+pub(crate) async fn gaps(world: &World) -> Vec<(u64, u64, u64, GapReason)> {
+    let gaps = history(world).await.gaps.into_iter().rev();
+    gaps.map(|gap| (second(gap.first), second(gap.last), gap.slots.unwrap_or(0), gap.reason)).collect()
 }

@@ -91,7 +91,7 @@ const RING_SPREADS_JOBS: &Exception = &Exception {
     stores: &[Ring],
     during: Some(Incident::MinorityDown),
     effect: Effect::NotKept,
-    text: "On a ring, a job's history and pause may be unavailable while any server is down.",
+    text: "On a ring, a job's history, pause and triggers may be unavailable while any server is down.",
 };
 const FORGETTING_NEEDS_ALL: &Exception = &Exception {
     stores: &[RedisQuorum, PostgresQuorum],
@@ -328,6 +328,10 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A failure and its cause stay in a job's history after a success.", except RING_SPREADS_JOBS;
             jobs::a_retry_allows_exactly_one_more_attempt:
                 "A retry allows exactly one more attempt, however many operators and machines race.";
+            jobs::a_slot_that_did_not_run_is_in_the_history:
+                "A slot that did not run is in the job's history.", except RING_SPREADS_JOBS;
+            jobs::a_trigger_starts_one_run_and_uses_up_no_slot:
+                "A trigger starts one run, and uses up no slot.", except RING_SPREADS_JOBS;
             jobs::a_paused_job_starts_nothing_until_it_is_resumed:
                 "A paused job starts nothing until it is resumed.", except RING_SPREADS_JOBS;
             jobs::a_job_is_listed_until_it_is_forgotten:

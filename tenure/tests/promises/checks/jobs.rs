@@ -8,7 +8,7 @@ use tenure::job::{Job, Outcome, RunResult, Skip};
 use tenure::{Client, Result};
 use tokio::sync::Notify;
 
-use crate::world::{World, ms, soon};
+use crate::world::{World, eventually, ms, soon};
 
 /// A job whose slot does not change during a check, in all but one of about a million runs.
 pub(crate) fn rare_job(client: &Client, name: &str) -> Job {
@@ -113,5 +113,41 @@ pub(crate) async fn a_paused_job_starts_nothing_until_it_is_resumed(world: &Worl
     assert_eq!(pause.reason, "the database moves");
     assert!(operator.resume().await?);
     assert!(matches!(job.run_once(async |_| Ok(())).await?, Outcome::Succeeded));
+    Ok(())
+}
+
+pub(crate) async fn a_slot_that_did_not_run_is_in_the_history(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let job = ours.job(&*name).every(ms(100)).timeout(ms(60_000));
+    assert!(matches!(job.run_once(async |_| Ok(())).await?, Outcome::Succeeded));
+    tokio::time::sleep(ms(400)).await;
+    assert!(matches!(job.run_once(async |_| Ok(())).await?, Outcome::Succeeded));
+    let history = theirs.job(&*name).history().await?.expect("the job is stored");
+    let (second, first) = (history.runs[0].slot, history.runs[1].slot);
+    let missed: Option<u64> = history.gaps.iter().filter(|gap| gap.first > first).map(|gap| gap.slots).sum();
+    assert_eq!(first + ms(100) * (1 + missed.unwrap() as u32), second, "{history:?}");
+    Ok(())
+}
+
+pub(crate) async fn a_trigger_starts_one_run_and_uses_up_no_slot(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let (jobs, operator) = ([&ours, &theirs].map(|client| rare_job(client, &name)), world.client().await.job(&*name));
+    let (runs, is_over) = (Cell::new(0), Notify::new());
+    let work = |_| {
+        runs.set(runs.get() + 1);
+        async { Ok(()) }
+    };
+    let machines = try_join_all(jobs.iter().map(|job| job.run_until(is_over.notified(), work)));
+    let trigger = async {
+        eventually("the job is stored", async || Ok(operator.info().await?.is_some())).await?;
+        let is_taken = async || match operator.trigger().await {
+            Err(error) if error.is_timeout() => Ok(false),
+            run => run.map(|run| run.triggered),
+        };
+        eventually("a machine takes the trigger", is_taken).await.inspect(|()| is_over.notify_waiters())
+    };
+    tokio::try_join!(machines, trigger)?;
+    assert_eq!(runs.get(), 1);
+    assert!(matches!(jobs[0].run_once(work).await?, Outcome::Succeeded));
     Ok(())
 }

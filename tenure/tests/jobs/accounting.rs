@@ -1,0 +1,169 @@
+//! Each slot that does not run is in the history with its reason, and one machine raises the alert.
+
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
+
+use tenure::job::GapReason::{Busy, NotStarted, Paused, ScheduleChanged, StoreFailed, TooLate, Various};
+use tracing::field::Field;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+
+use crate::support::{Starts, gaps, minutely, once, schedule};
+use crate::world::{Fault, World, secs, sleep};
+
+/// The messages that this thread logs as errors.
+#[derive(Clone, Default)]
+struct Alerts(Arc<Mutex<Vec<String>>>);
+
+impl<S: tracing::Subscriber> Layer<S> for Alerts {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            if *event.metadata().level() == tracing::Level::ERROR && field.name() == "message" {
+                self.0.lock().unwrap().push(format!("{value:?}"));
+            }
+        });
+    }
+}
+
+impl Alerts {
+    fn collect() -> (Self, DefaultGuard) {
+        // With only one subscriber, `tracing` lets the first thread that logs a line turn that line off for all threads.
+        std::mem::forget(tracing::Dispatch::new(tracing_subscriber::registry()));
+        let alerts = Self::default();
+        (alerts.clone(), tracing::subscriber::set_default(tracing_subscriber::registry().with(alerts)))
+    }
+
+    #[track_caller]
+    fn assert_are(&self, parts: &[&str]) {
+        let all = std::mem::take(&mut *self.0.lock().unwrap());
+        assert!(all.len() == parts.len() && all.iter().zip(parts).all(|(text, part)| text.contains(part)), "{all:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn downtime_an_outage_and_a_held_lock_each_leave_a_gap_and_raise_one_alert() {
+    let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+    once(minutely(&world.client())).await.unwrap();
+    sleep(190).await;
+    let machines = [(); 3].map(|()| world.machine(0));
+    let _tasks = machines.each_ref().map(|(client, _)| schedule(minutely(client), &log, 0));
+    sleep(20).await;
+    alerts.assert_are(&["the slot 2025-01-01T00:01:00Z did not begin in time, because no machine started"]);
+
+    for (fault, time) in [(Fault::Refuse, 160), (Fault::None, 20)] {
+        machines.iter().for_each(|(_, link)| link.set(fault));
+        sleep(time).await;
+    }
+    alerts.assert_are(&["the store failed"]);
+
+    let by_hand = world.client().lock("x").await.unwrap();
+    sleep(300).await;
+    alerts.assert_are(&["had the job's lock"]);
+    assert_eq!(gaps(&world).await, [(60, 120, 2, NotStarted), (240, 300, 2, StoreFailed), (420, 600, 4, Busy)]);
+    by_hand.release().await.unwrap();
+    sleep(20).await;
+    assert_eq!(log.all(), [(180, 1), (360, 1), (660, 1)]);
+    alerts.assert_are(&[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_machine_raises_the_alert_while_its_run_hangs() {
+    let (world, (alerts, _guard)) = (World::new(1), Alerts::collect());
+    let job = minutely(&world.client());
+    let work = |_| async {
+        sleep(200).await;
+        Ok(())
+    };
+    let _task = tokio::spawn(async move { job.run(work).await });
+    sleep(178).await;
+    alerts.assert_are(&[]);
+    sleep(5).await;
+    alerts.assert_are(&["an earlier run"]);
+    sleep(90).await;
+    alerts.assert_are(&[]);
+    assert_eq!(gaps(&world).await, [(120, 180, 2, Busy)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_raises_one_alert_without_waiting_for_the_next_slot() {
+    let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+    let job = || world.client().job("x").every(secs(3_600));
+    assert!(tokio::time::timeout(secs(1), job().run_once(|_| std::future::pending())).await.is_err());
+    let _tasks = [(); 3].map(|()| schedule(job(), &log, 0));
+    sleep(200).await;
+    alerts.assert_are(&["was interrupted"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_leaves_a_gap_without_the_slot_that_is_caught_up_and_raises_no_alert() {
+    for is_scheduled in [true, false] {
+        let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+        let job = minutely(&world.client());
+        once(job.clone()).await.unwrap();
+        job.pause("", None).await.unwrap();
+        let _early = is_scheduled.then(|| schedule(job.clone(), &log, 0));
+        sleep(610).await;
+        assert_eq!(gaps(&world).await, Vec::from_iter(is_scheduled.then_some((60, 600, 10, Paused))));
+        job.resume().await.unwrap();
+        let _late = schedule(job.clone(), &log, 0);
+        for time in [3, 60] {
+            sleep(time).await;
+            assert_eq!(gaps(&world).await, [(60, 540, 9, Paused)]);
+        }
+        alerts.assert_are(&[]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_excuses_the_slots_that_it_skips_but_not_a_job_that_never_starts() {
+    let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+    let job = minutely(&world.client()).late(secs(10));
+    once(job.clone()).await.unwrap();
+    sleep(200).await;
+    let _task = schedule(job, &log, 0);
+    sleep(60).await;
+    assert_eq!(gaps(&world).await, [(60, 120, 2, NotStarted), (180, 180, 1, TooLate)]);
+    let _by_hand = world.client().lock("x").await.unwrap();
+    sleep(300).await;
+    alerts.assert_are(&[]);
+    sleep(300).await;
+    alerts.assert_are(&["had the job's lock"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_slots_of_an_old_schedule_are_counted_by_that_schedule() {
+    let (world, log) = (World::new(1), Starts::new());
+    once(minutely(&world.client())).await.unwrap();
+    sleep(200).await;
+    let _task = schedule(world.client().job("x").every(secs(3_600)), &log, 0);
+    sleep(1).await;
+    assert_eq!(gaps(&world).await, [(60, 120, 2, NotStarted), (180, 180, 1, ScheduleChanged)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_gaps_are_joined_and_keep_their_count() {
+    let world = World::new(1);
+    let job = minutely(&world.client());
+    for round in 0..=40 {
+        once(job.clone()).await.unwrap();
+        if round % 2 == 0 {
+            job.pause("", Some(secs(180))).await.unwrap();
+        }
+        sleep(180).await;
+    }
+    let gaps = gaps(&world).await;
+    assert!((10..20).contains(&gaps.len()), "{gaps:?}");
+    assert_eq!((gaps[0].0, gaps[0].3, gaps.iter().map(|gap| gap.2).sum()), (60, Various, 80_u64));
+}
+
+#[cfg(feature = "calendar")]
+#[tokio::test(start_paused = true)]
+async fn up_to_a_thousand_slots_of_a_cron_expression_are_counted() {
+    let job = tenure::testing::builder().build().unwrap().job("x").cron("0 * * * *").time_zone("Europe/Berlin");
+    for hours in [1_001, 90_000, 0] {
+        once(job.clone()).await.unwrap();
+        sleep(hours * 3_600).await;
+    }
+    let gaps = job.history().await.unwrap().unwrap().gaps;
+    assert_eq!(gaps.iter().map(|gap| gap.slots).collect::<Vec<_>>(), [None, Some(1_000)]);
+}
