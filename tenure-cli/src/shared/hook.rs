@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use tenure::job::internals::Alert;
 
 use crate::shared::attempt::slot_name;
 use crate::shared::process::exec;
@@ -23,6 +24,12 @@ pub(crate) struct FailedAttempt {
     pub(crate) attempt: u32,
     pub(crate) attempts: u32,
     pub(crate) cause: String,
+}
+
+impl From<Alert> for FailedAttempt {
+    fn from(Alert { slot, attempt, attempts, cause, .. }: Alert) -> Self {
+        Self { slot, attempt, attempts, cause }
+    }
 }
 
 /// Runs the hook of the job `name`, and sends it each signal of `next_signal`. The error is the cause of the hook's own failure.

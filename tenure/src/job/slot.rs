@@ -47,7 +47,7 @@ pub struct Slot<'a> {
     /// How far the caller's clock is behind the store's. The caller is expected to start the next slot that much later.
     pub(super) behind: Duration,
     /// Why the caller could not run the slots before this one.
-    pub(super) obstacle: GapReason,
+    pub obstacle: GapReason,
     /// Whether the caller has come for a trigger, and not for this slot.
     pub is_triggered: bool,
 }

@@ -12,7 +12,7 @@ const LARGEST_SHIFT: Micros = 3 * 3_600_000_000;
 
 /// Our slot for a stored slot, if it is another time.
 fn shifted(plan: &Plan, stored: Micros) -> Option<Micros> {
-    plan.schedule.nearest(stored).ok().filter(|ours| (1..=LARGEST_SHIFT).contains(&ours.abs_diff(stored)))
+    plan.schedule.nearest(stored).ok().filter(|ours| (1_000_000..=LARGEST_SHIFT).contains(&ours.abs_diff(stored)))
 }
 
 /// The slot of the latest attempt, if the schedule has stayed the same since.
@@ -45,5 +45,7 @@ pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
 
 /// Our last slot before a new schedule counts, if that is not the stored one.
 pub(super) fn since(plan: &Plan, state: &State) -> Option<Micros> {
-    differs(plan, state).then(|| shifted(plan, state.timetable.since))?
+    let timetable = Some(&state.timetable).filter(|timetable| timetable.since > 1 && plan.schedule.has_zone())?;
+    let before_next = shifted(plan, timetable.next).and_then(|next| Some(plan.schedule.around(next - 1).ok()?.0));
+    shifted(plan, timetable.since).max(before_next)
 }

@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
+use tenure::job::internals::{Plan, Schedule, Scheduler};
 use tenure::job::{Job, JobInfo, Outcome, Run, RunResult, Skip};
 use tenure::store::{Note, NoteStore};
 use tenure::{Client, ErrorKind, Key};
@@ -244,4 +245,29 @@ async fn a_paused_test_does_not_wake_a_job_in_each_second() {
     });
     counted.await.unwrap();
     assert!(polls < 5_000, "{polls}");
+}
+
+/// The machines poll the lock here, as those of `tenure cron` do.
+#[tokio::test(start_paused = true)]
+async fn the_second_attempt_goes_to_an_idle_machine_and_not_to_the_one_that_has_failed() {
+    for length in [1, 7, 33, 100, 101, 102, 103] {
+        let (world, log) = (World::new(1), crate::world::Log::new());
+        let machine = async |start: u64| {
+            sleep(start).await;
+            let client = world.client();
+            let plan = Plan::new(&client, "x", Schedule::every(secs(300), None).unwrap(), 2, None).unwrap();
+            let mut scheduler = Scheduler::new(&plan);
+            loop {
+                let slot = scheduler.due_and_free(drop).await.unwrap();
+                let guard = client.lock("x").await.unwrap();
+                let attempt = slot.begin(&guard).await.unwrap().unwrap();
+                log.begin(start);
+                sleep(length).await;
+                attempt.end(Some("disk full"), None, None).await.unwrap();
+                scheduler.failed(&slot);
+            }
+        };
+        assert!(tokio::time::timeout(secs(550), join_all([machine(0), machine(301)])).await.is_err());
+        assert_eq!(log.all(), [0, 301], "runs of {length} s");
+    }
 }

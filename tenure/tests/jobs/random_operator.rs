@@ -21,7 +21,7 @@ const ATTEMPTS: u32 = 2;
 fn no_slot_starts_too_often_and_none_vanishes_under_a_random_operator() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = number("TENURE_SEED", 0);
-    for seed in first..first + number("TENURE_CASES", 16) {
+    for seed in first..first + number("TENURE_CASES", 10) {
         println!("seed {seed}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {

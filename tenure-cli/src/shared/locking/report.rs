@@ -44,6 +44,8 @@ pub(crate) enum Event {
     Acquired { fence: u64, waited_ms: u64, deadline_ms: u64 },
     /// The store has another schedule for the job.
     OtherSchedule { message: String },
+    /// Slots before ours were missed.
+    Overdue { message: String },
     /// The job's slot is not ours to run.
     Skipped { slot: String, reason: String },
     /// An attempt at the job's slot is ours.
@@ -217,7 +219,9 @@ impl Event {
             Event::Acquired { fence, waited_ms, .. } => {
                 format!("acquired {name} with fence {fence} after {}", time(waited_ms))
             }
-            Event::OtherSchedule { message } | Event::DoubtfulSchedule { message } => message.clone(),
+            Event::OtherSchedule { message } | Event::DoubtfulSchedule { message } | Event::Overdue { message } => {
+                message.clone()
+            }
             Event::FarFromSlot { slot, late_ms } => format!(
                 "{name} was started {} after its slot {slot}; if cron started it, give --tz the time zone that cron uses",
                 time(late_ms)

@@ -10,15 +10,18 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use nix::sys::signal::Signal;
-use tenure::job::JobInfo;
 use tenure::job::internals::{Notice, Schedule, Scheduler, Slot};
+use tenure::job::{GapReason, JobInfo};
 use tenure::{Client, ErrorKind};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
+use super::alerts::Alerts;
 use super::crontab::Job;
 use super::log::Log;
-use super::process;
+use super::process::{self, Ended};
 use crate::shared::clock;
+use crate::shared::exit::USAGE;
+use crate::shared::hook::FailedAttempt;
 use crate::shared::store::Choice;
 
 /// The pause after an error that a person has to correct. The other jobs go on.
@@ -41,17 +44,20 @@ pub(super) struct Jobs<'a> {
     futures: FuturesUnordered<LocalBoxFuture<'a, String>>,
     /// Each looks for pauses among the jobs that a reload has removed.
     pause_checks: FuturesUnordered<LocalBoxFuture<'a, ()>>,
+    hooks: FuturesUnordered<LocalBoxFuture<'a, ()>>,
 }
 
 impl<'a> Jobs<'a> {
     pub(super) fn new(shared: &'a Shared<'a>) -> Self {
-        Self { shared, lines: BTreeMap::new(), futures: FuturesUnordered::new(), pause_checks: FuturesUnordered::new() }
+        let (lines, futures, pause_checks, hooks) = Default::default();
+        Self { shared, lines, futures, pause_checks, hooks }
     }
 
     /// Goes on with these jobs. A run that has begun is not disturbed.
     pub(super) fn replace(&mut self, jobs: Vec<Job>) {
         let mut jobs: BTreeMap<String, Job> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
         let mut removed = Vec::new();
+        reload_zones();
         for (name, line) in &self.lines {
             let new = jobs.remove(name).map(Rc::new);
             if new.is_none() && line.borrow().is_some() {
@@ -87,10 +93,16 @@ impl<'a> Jobs<'a> {
 
     /// Drives the jobs until none is left. Nothing is lost if the future is dropped.
     pub(super) async fn keep(&mut self) {
-        while !self.futures.is_empty() || !self.pause_checks.is_empty() {
+        loop {
+            self.hooks.extend(self.shared.alerts.take().map(FutureExt::boxed_local));
+            if self.futures.is_empty() && self.pause_checks.is_empty() && self.hooks.is_empty() {
+                return;
+            }
             tokio::select! {
                 Some(name) = self.futures.next() => drop(self.lines.remove(&name)),
                 Some(()) = self.pause_checks.next() => {}
+                Some(()) = self.hooks.next() => {}
+                () = self.shared.alerts.added.notified() => {}
                 () = self.shared.end_of_outage() => {}
             }
         }
@@ -102,6 +114,7 @@ pub(super) struct Shared<'a> {
     client: Client,
     store: &'a Choice,
     log: &'a Log,
+    alerts: Alerts<'a>,
     /// One permit for each run that --parallel allows.
     room: Semaphore,
     reported_wait: Cell<Option<Instant>>,
@@ -119,6 +132,7 @@ impl<'a> Shared<'a> {
             client,
             store,
             log,
+            alerts: Alerts::new(store, log),
             room: Semaphore::new(parallel.into()),
             reported_wait,
             running,
@@ -133,17 +147,25 @@ impl<'a> Shared<'a> {
         let mut reported = None;
         loop {
             let Some(job) = wanted.borrow_and_update().clone() else { return };
-            let Err(error) = self.keep_schedule(&job, &mut wanted).await else { continue };
-            let message = format!("{} cannot run, and is tried again each minute: {error}", job.name);
-            if reported.replace(message.clone()).as_ref() != Some(&message) {
-                self.log.say("error", Some(&job.name), &message);
+            let Err(error) = self.keep_schedule(&job, &mut wanted, &mut reported).await else { continue };
+            let cause = format!("cannot run, and is tried again each minute: {error}");
+            if reported.replace(cause.clone()).as_ref() != Some(&cause) {
+                self.log.say("error", Some(&job.name), &format!("{} {cause}", job.name));
+                // The store cannot choose one machine for this alert, and the error may be only ours.
+                let failed = FailedAttempt { slot: clock::wall(), attempt: 0, attempts: job.options.attempts, cause };
+                self.alerts.add(wanted.borrow().clone().unwrap_or(job), failed);
             }
             clock::timeout(AFTER_ERROR, wanted.changed()).await;
         }
     }
 
-    /// Runs the job's slots until its line changes in a way that needs another scheduler.
-    async fn keep_schedule(&self, first: &Job, wanted: &mut watch::Receiver<Wanted>) -> tenure::Result<()> {
+    /// Runs the job's slots until its line changes in a way that needs another scheduler. A run clears the error that was `reported`.
+    async fn keep_schedule(
+        &self,
+        first: &Job,
+        wanted: &mut watch::Receiver<Wanted>,
+        reported: &mut Option<String>,
+    ) -> tenure::Result<()> {
         let timing =
             |job: &Job| (job.schedule.to_string(), job.is_machine_zone, job.options.attempts, job.options.late);
         let has_changed = |job: &Wanted| job.as_deref().map(timing) != Some(timing(first));
@@ -154,15 +176,36 @@ impl<'a> Shared<'a> {
         };
         let plan = first.plan(&self.client, schedule)?;
         let mut scheduler = Scheduler::new(&plan);
+        let latest = wanted.clone();
+        let report = |notice| self.report(&first.name, latest.borrow().clone(), notice);
         loop {
+            let line = wanted.borrow_and_update().clone();
+            let Some(job) = line.as_ref().filter(|_| !has_changed(&line)) else { return Ok(()) };
+            scheduler.describe(&job.file, job.line as u32, &job.label);
             let (slot, _room) = tokio::select! {
                 biased;
-                _ = wanted.wait_for(has_changed) => return Ok(()),
-                due = self.due_with_room(&first.name, &mut scheduler) => due?,
+                _ = wanted.changed() => continue,
+                due = self.due_with_room(&job.name, &mut scheduler, report) => due?,
             };
-            let Some(job) = wanted.borrow().clone() else { return Ok(()) };
-            self.attempt(&job, &zone, &slot).await;
-            scheduler.ended(&slot);
+            let watch = async {
+                tokio::select! {
+                    // A job that has left the file is meant to stop.
+                    _ = wanted.wait_for(Option::is_none) => {}
+                    never = scheduler.watch(&slot, GapReason::Busy, report) => match never {},
+                }
+                std::future::pending().await
+            };
+            let ended = tokio::select! {
+                biased;
+                ended = self.attempt(job, &zone, &slot) => ended,
+                never = watch => never,
+            };
+            *reported = None;
+            match ended.map(|ended| (ended.began.is_some(), ended.status.success())) {
+                Some((false, true)) => scheduler.busy(&slot),
+                Some((true, false)) => scheduler.failed(&slot),
+                _ => scheduler.ended(&slot),
+            }
         }
     }
 
@@ -206,7 +249,7 @@ impl<'a> Shared<'a> {
     async fn stored(&self, name: &str) -> Option<JobInfo> {
         loop {
             match self.client.job(name).info().await {
-                Err(error) if error.is_transient() => self.report(name, Notice::Waits(error)),
+                Err(error) if error.is_transient() => self.report(name, None, Notice::Waits(error)),
                 Err(error) if error.kind() == ErrorKind::Overloaded => {}
                 info => return info.ok()?,
             }
@@ -222,13 +265,18 @@ impl<'a> Shared<'a> {
         &self,
         name: &str,
         scheduler: &mut Scheduler<'p>,
+        report: impl Fn(Notice),
     ) -> tenure::Result<(Slot<'p>, Option<SemaphorePermit<'_>>)> {
         loop {
-            let mut slot = scheduler.due_and_free(|notice| self.report(name, notice)).await?;
+            let mut slot = scheduler.due_and_free(&report).await?;
             if let Ok(room) = self.room.try_acquire() {
                 return Ok((slot, Some(room)));
             }
-            let room = self.wait_for_room(name).await;
+            slot.obstacle = GapReason::NoRoom;
+            let room = tokio::select! {
+                room = self.wait_for_room(name) => room,
+                never = scheduler.watch(&slot, slot.obstacle, &report) => match never {},
+            };
             // The slot that we have waited for may be too late now, while a later one is not.
             slot.catch_up(clock::wall())?;
             // Another machine has often taken the slot meanwhile, and a request costs less than a process.
@@ -254,24 +302,35 @@ impl<'a> Shared<'a> {
         permit.await
     }
 
-    async fn attempt(&self, job: &Job, zone: &str, slot: &Slot<'_>) {
+    /// `None` if no process could start.
+    async fn attempt(&self, job: &Job, zone: &str, slot: &Slot<'_>) -> Option<Ended> {
         let name = &job.name;
         self.running.borrow_mut().insert(name.clone());
-        let end = process::run(job, zone, slot.time(), self.store, self.log, self.signals.subscribe()).await;
+        let end = process::run(job, zone, slot, self.store, self.log, self.signals.subscribe()).await;
         self.running.borrow_mut().remove(name);
         // `tenure run` reports its own failures. If one of these three signals kills it, the signal has killed its command first.
         let is_unreported = |signal: &Signal| ![Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].contains(signal);
-        let message = match end.map(|end| Signal::try_from(end.status.signal()?).ok().filter(is_unreported)) {
-            Ok(None) => return,
-            Ok(Some(signal)) => format!("the `tenure run` of {name} was killed by {signal}"),
-            Err(error) => format!("cannot start {name}: {error}"),
-        };
-        self.log.say("error", Some(name), &message);
+        let error = |message: String| self.log.say("error", Some(name), &message);
+        let end = end.map_err(|cause| error(format!("cannot start {name}: {cause}"))).ok()?;
+        if let Some(signal) = end.status.signal().and_then(|signal| Signal::try_from(signal).ok()).filter(is_unreported)
+        {
+            error(format!("the `tenure run` of {name} was killed by {signal}"));
+        }
+        // The run has refused our slot, so it may have read newer zone data.
+        if end.began.is_none() && end.status.code() == Some(USAGE.into()) {
+            reload_zones();
+        }
+        Some(end)
     }
 
-    fn report(&self, name: &str, notice: Notice) {
+    fn report(&self, name: &str, line: Wanted, notice: Notice) {
         match notice {
-            Notice::Alert(alert) => self.log.say("overdue", Some(name), &alert.message),
+            Notice::Alert(alert) => {
+                self.log.say(if alert.attempt == 0 { "overdue" } else { "interrupted" }, Some(name), &alert.message);
+                if let Some(job) = line {
+                    self.alerts.add(job, alert.into());
+                }
+            }
             Notice::OtherSchedule(message) => self.log.say("other-schedule", Some(name), &message),
             Notice::Waits(error) if !error.is_transient() => {
                 self.log.say("waiting", Some(name), &format!("{name} waits: {error}"));
@@ -294,4 +353,9 @@ impl<'a> Shared<'a> {
             self.log.say("store-up", None, "the store answers again");
         }
     }
+}
+
+/// Otherwise the schedules see an update of the zone data only after five minutes.
+fn reload_zones() {
+    jiff::tz::db().reset();
 }

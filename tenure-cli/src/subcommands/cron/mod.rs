@@ -6,9 +6,11 @@
 //!     ├── with --check: print them, and exit             check.rs
 //!     ├── connect, reload on HUP, and stop on TERM       daemon.rs
 //!     ├── for each job: wait until a slot is due         jobs.rs, by the library's scheduler
+//!     ├── for an overdue job: run --on-failure           alerts.rs
 //!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, log.rs
 //! ```
 
+mod alerts;
 mod check;
 mod crontab;
 mod daemon;

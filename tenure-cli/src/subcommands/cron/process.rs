@@ -8,10 +8,11 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, User};
+use tenure::job::internals::Slot;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::sync::watch;
 
@@ -41,7 +42,7 @@ pub(super) struct Ended {
 pub(super) async fn run(
     job: &Job,
     zone: &str,
-    slot: SystemTime,
+    slot: &Slot<'_>,
     store: &Choice,
     log: &Log,
     signals: watch::Receiver<Option<Signal>>,
@@ -89,16 +90,7 @@ async fn wait(
 /// Runs the line's `--on-failure`, if it has one, as a run would. The error is the cause of the hook's own failure.
 ///
 /// If the future is dropped, the hook goes on without its time limit.
-#[allow(dead_code, reason = "the jobs do not call it yet")]
-pub(super) async fn hook(
-    job: &Job,
-    slot: SystemTime,
-    attempt: u32,
-    attempts: u32,
-    cause: &str,
-    store: &Choice,
-    log: &Log,
-) -> Result<(), String> {
+pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
     let prepare = |hook: &mut Command| {
         let shell = set_surroundings(hook, job, store)?;
@@ -106,14 +98,14 @@ pub(super) async fn hook(
         hook.stdout(log.pipe(&job.name, Stream::Stdout)?).stderr(log.pipe(&job.name, Stream::Stderr)?);
         Ok(())
     };
-    hook::run(&job.name, &FailedAttempt { slot, attempt, attempts, cause: cause.to_owned() }, prepare, pending).await
+    hook::run(&job.name, failed, prepare, pending).await
 }
 
-fn command(job: &Job, zone: &str, slot: SystemTime, store: &Choice) -> io::Result<Command> {
-    let slot = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
+fn command(job: &Job, zone: &str, slot: &Slot<'_>, store: &Choice) -> io::Result<Command> {
+    let time = slot.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
-    run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot, "--from-cron"]);
-    run.args(&job.options.words);
+    run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &time, "--from-cron"]);
+    run.args(slot.is_triggered.then_some("--triggered")).args(&job.options.words);
     if job.options.name.is_none() {
         run.arg(&job.name);
     }

@@ -152,6 +152,10 @@ pub(super) struct Job {
     /// For `tenure cron`: leave the terminal, announce the attempt on stdout, and kill the command after ALRM
     #[arg(long, hide = true, requires = "exact_slot")]
     pub(super) from_cron: bool,
+
+    /// For `tenure cron`: make the run that `tenure jobs trigger` has asked for
+    #[arg(long, hide = true, requires = "exact_slot")]
+    pub(super) triggered: bool,
 }
 
 impl Job {

@@ -37,30 +37,42 @@ pub(super) struct Due<'a> {
 }
 
 impl<'a> Due<'a> {
-    /// Stops unless the slot is still to be run, and this machine can run it.
+    /// Chooses the slot.
     pub(super) async fn find(
         plan: &'a Plan,
         options: &Job,
         started: SystemTime,
         patience: Duration,
-        reporter: Reporter<'_>,
     ) -> Result<Self, Stop> {
-        let (slot, started) = match options.exact_slot {
+        let (mut slot, started) = match options.exact_slot {
             Some(slot) => (Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(slot), patience).await?, None),
             None => (Slot::of_caller(plan, started, clock::wall(), patience).await?, Some(started)),
         };
+        slot.is_triggered = options.triggered;
+        Ok(Self { slot, started, is_other_schedule: false })
+    }
+
+    /// Reports that earlier slots were missed, unless another machine or `tenure cron` does.
+    pub(super) async fn report_missed(&self, reporter: Reporter<'_>) -> Option<FailedAttempt> {
+        self.started?;
+        let alert = self.slot.missed().await?;
+        reporter.say_at(Level::Error, &Event::Overdue { message: alert.message.clone() });
+        Some(alert.into())
+    }
+
+    /// Stops unless the slot is still to be run, and this machine can run it.
+    pub(super) async fn check(&mut self, patience: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
         let mut warning = None;
-        let checked = slot.check(patience, |message| warning = started.and(Some(message))).await;
-        let due = Self { slot, started, is_other_schedule: warning.is_some() };
+        let checked = self.slot.check(patience, |message| warning = self.started.and(Some(message))).await;
+        self.is_other_schedule = warning.is_some();
         if let Some(message) = warning {
             reporter.say(&Event::OtherSchedule { message });
         }
         if let Some(skipped) = checked? {
-            return Err(due.skip(skipped, reporter).await);
+            return Err(self.skip(skipped, reporter).await);
         }
         // Otherwise a machine that can start nothing would use up the attempts of the others.
-        child::probe()?;
-        Ok(due)
+        Ok(child::probe()?)
     }
 
     /// Claims the next attempt at the latest slot, unless another machine has dealt with it while we waited.

@@ -178,9 +178,18 @@ impl Steps<'_> {
 
     async fn find_slot<'p>(&mut self, plan: Option<&'p Plan>) -> Result<Option<Due<'p>>, Stop> {
         let Some(plan) = plan else { return Ok(None) };
-        let Timing { started, outage, .. } = self.timing;
-        let due = Due::find(plan, &self.options.job, started, outage.unwrap_or_default(), self.reporter);
-        unless_signalled(&mut self.signals, due).await?.map(Some)
+        let (job, patience) = (&self.options.job, self.timing.outage.unwrap_or_default());
+        let mut due =
+            unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.started, patience)).await??;
+        // A line without a hook must not take the alert from one that has a hook.
+        if job.on_failure.is_some()
+            && let Some(missed) = unless_signalled(&mut self.signals, due.report_missed(self.reporter)).await?
+            && let Some(signal) = self.run_hook(&missed).await
+        {
+            return Err(Stop::End(End::Signal(signal as i32)));
+        }
+        unless_signalled(&mut self.signals, due.check(patience, self.reporter)).await??;
+        Ok(Some(due))
     }
 
     async fn acquire(&mut self, client: &Client, lock: &Lock) -> Result<Guard, Stop> {

@@ -1,5 +1,6 @@
 //! `tenure cron`: `files.rs` tests how it reads a crontab, `commands.rs` what a command gets, and `daemon.rs` its life.
 
+mod alerts;
 mod commands;
 mod daemon;
 mod debian;
