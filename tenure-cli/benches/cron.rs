@@ -41,7 +41,7 @@ fn tenure(url: &str) -> Command {
 }
 
 fn cron(url: &str, file: &Path) -> Process {
-    Process(tenure(url).arg("cron").arg(file).spawn().unwrap())
+    Process(tenure(url).args(["cron", "-q"]).arg(file).spawn().unwrap())
 }
 
 /// The number after `name` in a text with one value in each line.
