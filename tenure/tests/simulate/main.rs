@@ -4,6 +4,7 @@
 //! | file | |
 //! | --- | --- |
 //! | `scenario.rs` | what is drawn from a seed, from calm weather to disaster |
+//! | `aimed.rs` | a second scenario for some seeds, which aims at a rare situation |
 //! | `play.rs` | plays a scenario to its end |
 //! | `task.rs`, `lock_all.rs`, `leases.rs` | what the tasks do |
 //! | `network.rs`, `store.rs` | the network between the clients and the store, which is the real [`Memory`](tenure::store::Memory) or a quorum of them |
@@ -46,6 +47,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
+mod aimed;
 mod history;
 mod hold_view;
 mod leases;
@@ -81,9 +83,10 @@ fn every_promise_is_kept_in_every_weather() {
             if n >= seeds || failed.lock().unwrap().is_some() {
                 break;
             }
-            let played = play(first + n, false);
-            counts.add(&played.counts);
-            if played.failure.is_some() {
+            let played: Vec<_> = play(first + n, false).collect();
+            // The drawn scenarios must be interesting without the aimed ones.
+            counts.add(&played[0].counts);
+            if played.iter().any(|played| played.failure.is_some()) {
                 let mut failed = failed.lock().unwrap();
                 *failed = Some(failed.map_or(first + n, |other| other.min(first + n)));
             }
@@ -96,7 +99,8 @@ fn every_promise_is_kept_in_every_weather() {
     println!("{seeds} seeds from {first}: {total:?}");
     let failed = *failed.lock().unwrap();
     if let Some(seed) = failed {
-        panic!("{}", report(&play(seed, true), seed));
+        let played: Vec<_> = play(seed, true).collect();
+        panic!("{}", report(played.iter().find(|played| played.failure.is_some()).unwrap_or(&played[0]), seed));
     }
     // The scenarios must test the interesting cases often enough.
     let Counts { waits, lost, passed_on, refused_writes, kept, broken, together, continued, .. } = total;
@@ -106,8 +110,8 @@ fn every_promise_is_kept_in_every_weather() {
 
 #[test]
 fn the_same_seed_does_the_same() {
-    for seed in 0..50 {
-        let (one, two) = (play(seed, true), play(seed, true));
+    for (one, two) in (0..50).flat_map(|seed| play(seed, true).zip(play(seed, true))) {
+        let seed = one.scenario.seed;
         let differ = one.lines.iter().zip(&two.lines).position(|(one, two)| one != two);
         if let Some(line) = differ {
             panic!("seed {seed}, line {line}:\n{}\n{}", one.lines[line], two.lines[line]);

@@ -1,5 +1,6 @@
 //! Plays one scenario to its end, and checks that nothing is left in the store.
 
+use std::iter::once;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::aimed;
 use crate::history::{Counts, History, log};
 use crate::network::Network;
 use crate::scenario::{Fault, Scenario, Weather};
@@ -23,10 +25,13 @@ pub(crate) struct Played {
     pub(crate) counts: Counts,
 }
 
-/// Plays the scenario of a seed. `recording` keeps the lines of its history.
-pub(crate) fn play(seed: u64, recording: bool) -> Played {
+/// Plays the scenarios of a seed: the drawn one, and perhaps an aimed one. `recording` keeps the lines of their histories.
+pub(crate) fn play(seed: u64, recording: bool) -> impl Iterator<Item = Played> {
+    once(Scenario::draw(seed)).chain(aimed::scenario(seed)).map(move |scenario| play_one(scenario.into(), recording))
+}
+
+fn play_one(scenario: Arc<Scenario>, recording: bool) -> Played {
     let runtime: Runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-    let scenario = Arc::new(Scenario::draw(seed));
     let (lines, failure, counts) = runtime.block_on(async {
         let history = Arc::new(History::new(scenario.clone(), recording));
         perform(&scenario, &history).await;
