@@ -23,6 +23,8 @@ use crate::run::{cargo, read, run};
 
 const HERE: &str = "tenure/tests/simulate/bugs";
 const TEST: &str = "test --workspace --all-features --test simulate";
+/// Each bug needs a build of the library, so that build leaves out the real stores, which the simulation does not use.
+const TEST_WITH_BUG: &str = "test --package tenure --no-default-features --test simulate";
 const PROMISES: &str = "every_promise_is_kept_in_every_weather";
 const SEEDS: u64 = 20_000;
 
@@ -170,7 +172,7 @@ fn sources(place: &Path) -> std::io::Result<Vec<PathBuf>> {
 
 fn hunt(copy: &Path, target: &Path) -> Outcome {
     let test = || {
-        let mut test = cargo(TEST);
+        let mut test = cargo(TEST_WITH_BUG);
         test.current_dir(copy).env("CARGO_TARGET_DIR", target).env("RUST_BACKTRACE", "0");
         test
     };
