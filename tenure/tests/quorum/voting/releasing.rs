@@ -36,6 +36,28 @@ async fn a_failed_attempt_is_released_at_nodes_that_answer_late_or_never() {
     assert!(is_clear(&nodes[4..], "a"));
 }
 
+/// Otherwise the client's work grows with each second of an outage, and the nodes get all of it when they return.
+#[tokio::test(start_paused = true)]
+async fn the_attempts_of_a_release_do_not_pile_up_during_an_outage() {
+    // The client and the quorum each repeat the release. If a node is silent, the later attempts also have a tombstone.
+    for (fault, most) in [(Fault::Refuse, 2), (Fault::Hang, 3)] {
+        let nodes = nodes(3);
+        let client = Peer::of(&nodes, 1);
+        let guard = client.locks.lock("a").ttl(LONGEST).await.unwrap();
+        until("all nodes have it", secs(1), || nodes.iter().all(|node| node.crowd("a").0 == 1)).await;
+        nodes.iter().for_each(|node| node.fault(fault));
+        drop(guard);
+        sleep(secs(6)).await;
+        nodes.iter().for_each(|node| node.fault(Fault::None));
+        sleep(secs(3)).await;
+        assert!(is_clear(&nodes, "a"));
+        for node in &nodes {
+            let releases = node.take_done().iter().filter(|op| matches!(op, Op::Release(_))).count();
+            assert!(releases <= most, "{fault:?}: {releases} releases");
+        }
+    }
+}
+
 /// Waits for a lock that only two of five nodes have free. So the request is granted there and released, again and again. Returns
 /// the wait, and the one of these nodes where it is not queued.
 async fn wait_for_a_majority(nodes: &[Node], lock: Lock) -> (tokio::task::JoinHandle<tenure::Result<Guard>>, usize) {

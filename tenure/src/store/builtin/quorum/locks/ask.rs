@@ -143,6 +143,8 @@ impl Inner {
             (Op::Acquire(acquire), Err(error)) if !is_wanted && error.is_ambiguous() => {
                 Release { id: op.id(), tombstone: longest(acquire), fence: 0 }
             }
+            // The client repeats a release that too few nodes have answered. Each attempt must not start a further task.
+            (Op::Release(_), Err(_)) if self.background.repeats(node, key, op) => return reply,
             (Op::Release(release), Err(error)) if error.is_transient() => release.clone(),
             _ => return reply,
         };

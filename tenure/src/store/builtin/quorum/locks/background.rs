@@ -34,6 +34,14 @@ struct Releases {
 /// node are neighbours.
 type Place = (usize, RequestId, u64);
 
+impl Releases {
+    /// The releases of all attempts of a request at that node.
+    fn of_request(&self, node: usize, id: RequestId) -> impl Iterator<Item = (&Place, &(Key, Op))> {
+        let request = id.without_attempt();
+        self.by_place.range((node, request, 0)..=(node, request, u64::MAX))
+    }
+}
+
 impl Background {
     /// An operation counts as under way until the result is dropped.
     pub(super) fn begin(&self) -> watch::Receiver<()> {
@@ -51,9 +59,12 @@ impl Background {
 
     /// The unconfirmed releases at that node of the same request's other attempts.
     fn other_attempts(&self, node: usize, id: RequestId) -> Vec<Place> {
-        let (releases, request) = (self.releases(), id.without_attempt());
-        let of_request = releases.by_place.range((node, request, 0)..=(node, request, u64::MAX));
-        of_request.filter(|(_, (_, op))| op.id() != id).map(|(place, _)| *place).collect()
+        self.releases().of_request(node, id).filter(|(_, (_, op))| op.id() != id).map(|(place, _)| *place).collect()
+    }
+
+    /// Whether this very release is already being repeated at that node.
+    pub(super) fn repeats(&self, node: usize, key: &Key, release: &Op) -> bool {
+        self.releases().of_request(node, release.id()).any(|(_, (its_key, op))| its_key == key && op == release)
     }
 
     fn releases(&self) -> MutexGuard<'_, Releases> {
