@@ -9,6 +9,7 @@ use tenure::{Result, block_on};
 use testkit::{Clock, Cluster, Etcd, Link, Postgres, Redis, SentinelGroup};
 
 use crate::incident::Incident;
+use crate::world::patiently;
 
 /// The `longest_ttl` of a quorum or a ring, unless a check waits for a change of members to end.
 pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(60);
@@ -164,7 +165,8 @@ impl Deployment {
             _wrong_clock: wrong_clock,
         };
         if kind.has_members() {
-            outside_of_async(|| block_on(async { Quorum::connect(&deployment.url()).await?.init().await }).unwrap());
+            let init = async || Quorum::connect(&deployment.url()).await?.init().await;
+            outside_of_async(|| block_on(patiently(init)).unwrap());
         }
         deployment
     }

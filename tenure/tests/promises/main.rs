@@ -77,12 +77,18 @@ fn main() -> ExitCode {
     let (survivals, others): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|trial| trial.name().contains("_survives_"));
     // These make hundreds of requests in a row, and each waits for tenure's one thread, which all checks share.
-    let (slots, others) = others.into_iter().partition(|trial: &Trial| trial.name().contains("each_slot_of_a_job"));
+    let (slots, others): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|trial| trial.name().contains("each_slot_of_a_job"));
+    // Ten of these have up to 200 processes of Postgres. Linux may give each of them as much processor time as all of this
+    // program, because each is a session of its own. Then tenure's thread renews too late, also for the checks of other stores.
+    let is_costly = |trial: &Trial| trial.has_ignored_flag() && trial.name().contains(Kind::PostgresQuorum.name());
+    let (costly, others) = others.into_iter().partition(is_costly);
     let in_parallel = arguments.test_threads;
     // Ten of the long survivals, with their groups of etcd and Postgres, take all of two processors.
     let of_survivals = if arguments.ignored || arguments.include_ignored { Some(4) } else { in_parallel };
-    let ends = [(others, in_parallel), (slots, Some(3)), (survivals, of_survivals), (crowds, Some(2))]
-        .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
+    let ends =
+        [(others, in_parallel), (costly, Some(5)), (slots, Some(3)), (survivals, of_survivals), (crowds, Some(2))]
+            .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
     if ends.iter().any(Conclusion::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 

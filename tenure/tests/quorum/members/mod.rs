@@ -70,6 +70,31 @@ fn holds_survive_and_nothing_overlaps_while_many_contend() {
     });
 }
 
+/// The nodes that missed the grant take the hold in, so that it outlasts a node that has granted it.
+#[test]
+fn a_hold_that_a_bare_majority_grants_during_a_change_reaches_all_members() {
+    seeds(20, |seed| async move {
+        let nodes = nodes(4);
+        let changer = client(&nodes, seed + 100);
+        let interrupted = tokio::time::timeout(secs(5), change(&changer, &["node-0", "node-1", "node-3"])).await;
+        assert!(interrupted.is_err() && names(&changer).await.1.is_some());
+
+        let holder = client(&nodes, seed);
+        holder.delay(ms(2 * seed));
+        let away: &[usize] = [&[0][..], &[1], &[2], &[3], &[2, 3]][seed as usize % 5];
+        let fault = [Fault::Refuse, Fault::Hang, Fault::LoseReply, Fault::Late(secs(2))][seed as usize % 4];
+        away.iter().for_each(|node| nodes[*node].fault(fault));
+        let guard = try_lock(&holder, "a").await;
+        sleep(secs(6)).await;
+        away.iter().for_each(|node| nodes[*node].fault(Fault::None));
+        until("all nodes have the hold", secs(10), || nodes.iter().all(|node| node.crowd("a").0 == 1)).await;
+
+        nodes[usize::from(away == [0])].fault(Fault::Hang);
+        sleep(secs(12)).await;
+        assert!(guard.is_held() && changer.lock("a").try_lock().await.unwrap().is_none());
+    });
+}
+
 /// Two clients whose URLs name different nodes could find majorities that have no node in common.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_names_other_nodes_than_the_first_one_is_refused() {
