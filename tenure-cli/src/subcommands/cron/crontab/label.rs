@@ -10,6 +10,8 @@ const HIDDEN: &str = "…";
 /// Programs whose first argument names a task.
 const TASK_RUNNERS: &str = "artisan bundle cake celery certbot composer console craft django-admin docker drush flask git just \
                             magento make manage.py mix npm npx occ pipenv pnpm poetry rails rake restic systemctl uv wp yarn yii";
+/// The beginnings of the words after which a program stands.
+const BEFORE_PROGRAM: [&str; 5] = ["&&", "|", "php", "python", "ruby"];
 const SCRIPTS: [&str; 7] = [".sh", ".py", ".php", ".rb", ".js", ".pl", ".jar"];
 
 /// The command with all its arguments, as far as it fits.
@@ -25,11 +27,15 @@ pub(super) fn whole(command: &str) -> String {
 pub(super) fn without_secrets(command: &str) -> String {
     let (words, program) = (shlex::split(command).unwrap_or_default(), name::program(command));
     let (mut shown, mut expects_task, mut previous) = (Vec::new(), false, "");
-    for word in &words {
-        let word = word.trim_matches(['(', ')', ';']);
+    let mut expects_program = false;
+    for written in &words {
+        let word = written.trim_matches(['(', ')', ';']);
         let file = word.rsplit('/').next().filter(|_| !word.contains([':', '=', ' '])).unwrap_or_default();
-        let is_runner = TASK_RUNNERS.split(' ').any(|runner| runner == file);
-        let is_script = is_name(file) && SCRIPTS.iter().any(|end| file.ends_with(end));
+        let is_url = word.split_once('/').is_some_and(|(host, _)| host.trim_start_matches('.').contains('.'));
+        let is_script = is_name(file) && !is_url && SCRIPTS.iter().any(|end| file.ends_with(end));
+        // Elsewhere, a word such as `wp` or `git` may be a user, whose password follows.
+        let is_program = expects_program || expects_task || is_script || program.as_deref() == Some(file);
+        let is_runner = is_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
         let is_module = word == "-m" && previous.starts_with("python");
         let option = word.split('=').next().filter(|option| option.strip_prefix("--").is_some_and(is_name));
         // The word after an option may be its value, whatever it looks like.
@@ -42,6 +48,8 @@ pub(super) fn without_secrets(command: &str) -> String {
             Some(option) => shown.extend([option, HIDDEN]),
             None => shown.push(HIDDEN),
         }
+        expects_program =
+            expects_task || written.ends_with(';') || BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
         expects_task = (is_runner && !may_be_value) || is_module || (expects_task && ["run", "exec"].contains(&word));
         previous = file;
     }
