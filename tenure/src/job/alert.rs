@@ -97,7 +97,7 @@ pub(super) struct Alerts<'a> {
     reported: [Option<u64>; 2],
     /// The alert that is being claimed. It stays here if the future is dropped, because the claim may have succeeded.
     pending: Option<Alert>,
-    /// The time at which the job was due to become overdue, and the time since which we have seen it so without a failure of the store.
+    /// The time at which the job was due to become overdue, and the time since which we have seen it so without an outage of the store.
     pub(super) seen_overdue: Option<(Micros, Micros)>,
 }
 

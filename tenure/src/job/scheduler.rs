@@ -137,13 +137,24 @@ impl<'a> Scheduler<'a> {
     async fn step(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
         let plan @ Plan { client, key, .. } = self.plan;
         client.client.check_open()?;
-        let clock = Clock::shared(client, key, Clock::own(client)).await?;
+        // Only an outage extends the excuse of `late`. A store that answers reads may refuse each start for good.
+        let read =
+            async { Ok((Clock::shared(client, key, Clock::own(client)).await?, State::read(client, key).await?)) };
+        let (clock, stored) = read.await.inspect_err(|_: &Error| self.alerts.seen_overdue = None)?;
         let mut slot = Slot { obstacle: self.obstacle, ..Slot::containing(plan, clock.now(), clock)? };
-        let stored = State::read(client, key).await?;
+        // During a roll-out, the last machine with the stored schedule may be gone. Then only our own slots can be overdue.
+        let is_rollout =
+            self.done.is_some() && stored.as_ref().is_some_and(|stored| plan.disagreement(stored).is_some());
         if let Some(stored) = &stored {
-            self.report(&slot, stored, notify).await?;
+            self.report_other_schedule(&slot, stored, notify);
+        }
+        if let Some(stored) = stored.as_ref().filter(|_| !is_rollout || self.obstacle == GapReason::StoreFailed) {
+            self.report_overdue(&slot, stored, notify).await?;
         }
         let state = self.store_job(&slot, stored).await?;
+        if is_rollout {
+            self.report_overdue(&slot, &state, notify).await?;
+        }
         let mut pause = slot.until_next().min(LONGEST_SLEEP);
         if Some(slot.at) > self.done || state.retry {
             let Err(skipped) = slot.decide(&state).await? else { return Ok(Some(slot)) };
@@ -162,14 +173,16 @@ impl<'a> Scheduler<'a> {
         Ok(None)
     }
 
-    /// Reports another schedule in the store, and an overdue job.
-    async fn report(&mut self, slot: &Slot<'_>, stored: &State, notify: &mut impl FnMut(Notice)) -> Result<()> {
+    fn report_other_schedule(&mut self, slot: &Slot<'_>, stored: &State, notify: &mut impl FnMut(Notice)) {
         let warning = self.plan.disagreement(stored).or_else(|| zone_data::warning(self.plan, stored));
         if let Some(message) = warning.filter(|_| self.warned != Some(slot.at)) {
             self.warned = Some(slot.at);
             notify(Notice::OtherSchedule(message));
         }
-        self.alerts.overdue(stored, &slot.clock, self.obstacle).await?.map(Notice::Alert).map(notify);
+    }
+
+    async fn report_overdue(&mut self, slot: &Slot<'_>, state: &State, notify: &mut impl FnMut(Notice)) -> Result<()> {
+        self.alerts.overdue(state, &slot.clock, self.obstacle).await?.map(Notice::Alert).map(notify);
         Ok(())
     }
 
@@ -236,7 +249,7 @@ impl<'a> Scheduler<'a> {
             return Err(error);
         }
         if error.kind() != ErrorKind::Mismatch {
-            (self.obstacle, self.alerts.seen_overdue) = (GapReason::StoreFailed, None);
+            self.obstacle = GapReason::StoreFailed;
         }
         if self.backoff.failures == 0 {
             notify(Notice::Waits(error));

@@ -65,14 +65,19 @@ impl Sleeper {
         let mut latest = store.note_watch.subscribe();
         tokio::select! {
             biased;
-            () = async { drop(latest.wait_for(|note| note.as_ref().is_some_and(|note| self.concerns(key, note))).await) } => {}
+            () = async { drop(latest.wait_for(|note| self.concerns(key, note.as_ref())).await) } => {}
             () = rest(client, pause) => {}
             never = poll => match never {},
         }
     }
 
     /// Whether the job may be among the changes that we have not seen.
-    fn concerns(&mut self, key: &Key, note: &Note) -> bool {
+    fn concerns(&mut self, key: &Key, note: Option<&Note>) -> bool {
+        let Some(note) = note else {
+            // A store that has lost the note counts its versions from 1 again.
+            self.seen = None;
+            return false;
+        };
         let changes: Changes = data_of(note).unwrap_or_default();
         let new = self.seen.replace(note.version).map_or(changes.len() as u128, |seen| note.version.wrapping_sub(seen));
         new > changes.len() as u128 || changes[..new as usize].contains(&(hash(key) as u32))

@@ -65,6 +65,8 @@ impl World {
 pub(crate) enum Fault {
     None,
     Refuse,
+    /// It answers reads, as a full server does.
+    RefuseWrites,
     Hang,
     Deny,
     /// Each request takes so many milliseconds.
@@ -98,6 +100,11 @@ impl Link {
         *self.fault.lock().unwrap()
     }
 
+    async fn write<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let full = Error::new(ErrorKind::Unavailable, "the test refuses writes");
+        self.pass(async { if self.fault() == Fault::RefuseWrites { Err(full) } else { request.await } }).await
+    }
+
     async fn pass<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::time::sleep(Duration::from_millis(if let Fault::Delay(ms) = self.fault() { ms } else { 1 })).await;
         self.requests.fetch_add(1, Relaxed);
@@ -119,7 +126,7 @@ fn no_reply() -> Error {
 impl Store for Link {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let key = if self.fault() == Fault::NoExclusion { Key::new(op.id().to_string())? } else { key.clone() };
-        self.pass(self.memory.apply(&key, op)).await
+        self.write(self.memory.apply(&key, op)).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
@@ -158,7 +165,7 @@ impl NoteStore for Link {
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let stored = self.pass(self.memory.raise(key, note)).await;
+        let stored = self.write(self.memory.raise(key, note)).await;
         if self.fault() == Fault::LoseNoteReplies { Err(no_reply()) } else { stored }
     }
 
@@ -167,7 +174,7 @@ impl NoteStore for Link {
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.pass(self.memory.remove(key)).await
+        self.write(self.memory.remove(key)).await
     }
 }
 

@@ -167,3 +167,33 @@ async fn up_to_a_thousand_slots_of_a_cron_expression_are_counted() {
     let gaps = job.history().await.unwrap().unwrap().gaps;
     assert_eq!(gaps.iter().map(|gap| gap.slots).collect::<Vec<_>>(), [None, Some(1_000)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn late_does_not_excuse_a_store_that_keeps_refusing_writes() {
+    let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+    let (client, link) = world.machine(0);
+    let _task = schedule(minutely(&client).late(secs(10)), &log, 0);
+    sleep(70).await;
+    link.set(Fault::RefuseWrites);
+    sleep(1_200).await;
+    alerts.assert_are(&["overdue"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_rollout_to_a_longer_period_raises_no_alert() {
+    let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+    let [old, _new] = [10, 3_600].map(|period| schedule(world.client().job("x").every(secs(period)), &log, 0));
+    sleep(78).await;
+    old.abort();
+    sleep(200).await;
+    alerts.assert_are(&[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_cannot_start_during_a_rollout_raises_one_alert() {
+    let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
+    let _by_hand = world.client().lock("x").await.unwrap();
+    let _tasks = [60, 120].map(|period| schedule(world.client().job("x").every(secs(period)), &log, 0));
+    sleep(400).await;
+    alerts.assert_are(&["had the job's lock"]);
+}

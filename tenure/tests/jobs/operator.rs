@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tenure::ErrorKind;
 use tenure::job::{RunResult, Skip};
+use tenure::store::NoteStore;
 
 use crate::support::{Starts, fail, history, info, minutely, once, schedule, work};
 use crate::world::{Fault, World, second, secs, sleep};
@@ -246,4 +247,18 @@ async fn idle_jobs_share_one_poll_and_a_change_wakes_only_its_own_job() {
     }
     sleep(3).await;
     assert!(logs[8..].iter().all(|log| log.all().len() == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_wakes_its_job_after_the_store_has_come_back_empty() {
+    let (world, log) = (World::new(1), Starts::new());
+    let _machine = schedule(world.client().job("x").every(secs(3_600)), &log, 0);
+    for _ in 0..2 {
+        sleep(70).await;
+        world.client().job("x").trigger().await.unwrap();
+        sleep(10).await;
+        for key in world.memory.list().await.unwrap() {
+            world.memory.remove(&key).await.unwrap();
+        }
+    }
 }
