@@ -17,16 +17,18 @@ const STEPS: &[Step] = &[
     ("fmt", fmt),
     ("python", peers::lint),
     ("clippy", clippy),
+    ("extras", test::build_the_rest),
     ("features", features),
     ("docs", docs),
     ("systems", systems::check),
     ("deny", deny),
+    ("build", test::build),
     ("test", || test::main(&[])),
     ("page", page),
 ];
 
 /// The tests mostly wait. So when all steps run, these steps use the idle processors during the tests.
-const BESIDE_TESTS: [&str; 3] = ["features", "docs", "systems"];
+const BESIDE_TESTS: [&str; 5] = ["clippy", "extras", "features", "docs", "systems"];
 const BESIDE_LOG: &str = "beside-tests.log";
 
 /// The steps that only run if they are named: before a release, and after a change of what they check.

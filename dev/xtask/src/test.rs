@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::IsTerminal;
 use std::process::Command;
 
-use crate::run::{cargo, watch};
+use crate::run::{cargo, run, watch};
 use crate::{Outcome, servers};
 
 /// Runs the tests and returns the sum of what all test programs counted.
@@ -25,14 +25,11 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     let mut total = Total::default();
     let mut ended = watch(tests.args(filter), |line| total.add(line));
     if filter.is_empty() {
-        // Outside of the workspace, whose lock file cannot have both `sqlx` and `rusqlite`.
-        let mut examples = cargo("test --manifest-path examples/Cargo.toml --target-dir target");
-        // With the workspace's profile, it shares the dependencies that have the same features.
-        examples.args(["--config", "profile.dev.debug=false"]);
-        ended = ended.and(watch(&mut examples, |line| total.add(line)));
+        ended = ended.and(watch(&mut examples(), |line| total.add(line)));
     }
     if filter.iter().all(|name| name.starts_with("model")) {
-        ended = ended.and(watch(&mut models(filter), |line| total.add(line)));
+        let filter = if filter.is_empty() { &["model::model_"] } else { filter };
+        ended = ended.and(watch(models().arg("--").args(filter), |line| total.add(line)));
     }
     match ended {
         Ok(()) => Ok(total.to_string()),
@@ -45,13 +42,28 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     }
 }
 
+/// Builds the test programs of the workspace.
+pub(crate) fn build() -> Outcome {
+    run(&mut cargo("test --workspace --all-features --no-run")).map(|()| String::new())
+}
+
+/// Builds the test programs that run after those of the workspace.
+pub(crate) fn build_the_rest() -> Outcome {
+    [examples(), models()].iter_mut().try_for_each(|tests| run(tests.arg("--no-run"))).map(|()| String::new())
+}
+
+/// They are outside of the workspace, whose lock file cannot have both `sqlx` and `rusqlite`. With the workspace's profile, they share
+/// the dependencies that have the same features.
+fn examples() -> Command {
+    cargo("test --manifest-path examples/Cargo.toml --target-dir target --config profile.dev.debug=false")
+}
+
 /// Other tests of the library do not work with loom.
-fn models(filter: &[&str]) -> Command {
+fn models() -> Command {
     let given = |name: &str| std::env::var(name).ok();
     let target = given("CARGO_TARGET_DIR").unwrap_or_else(|| "target".to_owned());
     let flags = given("RUSTFLAGS").unwrap_or_default() + " --cfg loom";
-    let mut models = cargo("test --package tenure --lib --no-default-features --");
-    models.args(if filter.is_empty() { &["model::model_"] } else { filter });
+    let mut models = cargo("test --package tenure --lib --no-default-features");
     models.env("CARGO_TARGET_DIR", format!("{target}/loom")).env("RUSTFLAGS", flags.trim_start());
     models
 }
