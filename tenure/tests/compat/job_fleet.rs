@@ -1,10 +1,17 @@
-//! A mixed fleet: the command of 5b34e3f and today's library run one job.
+//! A mixed fleet: the command of a release and today's library run one job.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::Child;
+use std::time::Duration;
 
 use serde_json::Value;
 use tenure::block_on;
 use tenure::job::{Outcome, Skip};
+use testkit::eventually;
 
-use crate::version::{THIRD, tenure};
+use crate::version::{LATEST, THIRD, program, tenure};
 
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
@@ -18,7 +25,7 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
         jobs.iter().filter(|job| !is_fine(job)).map(|job| job["last_run"]["error"].to_string()).collect::<Vec<_>>()
     };
     let client = block_on(tenure::open(url)).unwrap();
-    let job = client.job("x").every(std::time::Duration::from_secs(8_783 * 3_600)).attempts(5);
+    let job = client.job("x").every(Duration::from_secs(8_783 * 3_600)).attempts(5);
     let run = |result: Result<(), &'static str>| block_on(job.run_once(async |_| Ok(result?))).unwrap();
 
     assert!(matches!(run(Err("disk full")), Outcome::Failed(_)));
@@ -36,4 +43,48 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
     assert_eq!((&*old_run(), old_trouble()), ("", vec![]));
     let runs = block_on(job.history()).unwrap().unwrap().runs;
     assert_eq!(runs.iter().map(|run| run.cause()).collect::<Vec<_>>(), [None, Some("again"), None, Some("disk full")]);
+}
+
+struct Daemon(Child);
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[test]
+#[ignore = "`cargo xtask compat` runs it"]
+fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
+    let (server, folder) = (testkit::Redis::start(), tempfile::tempdir().unwrap());
+    let (url, file) = (&server.url(), folder.path().join("runs"));
+    fs::write(folder.path().join("tab"), "# tenure: x\n@every 1s echo $TENURE_SLOT old >> runs\n").unwrap();
+    let old = program(LATEST, "tenure").args(["--store", url, "cron", "--tz=UTC", "tab"]).current_dir(&folder).spawn();
+    let _old = Daemon(old.unwrap());
+    let runs = || fs::read_to_string(&file).unwrap_or_default();
+    let until_run_by = |machine: &str| {
+        let before = runs().matches(machine).count();
+        eventually(machine, || runs().matches(machine).count() >= before + 2);
+    };
+    let job = block_on(tenure::open(url)).unwrap().job("x").every(Duration::from_secs(1));
+    for _ in 0..2 {
+        until_run_by("old");
+        let file = file.clone();
+        let ours = job.clone().start(async move |run| {
+            File::options().append(true).open(file)?.write_all(format!("{} new\n", run.slot_id()).as_bytes())
+        });
+        until_run_by("new");
+        block_on(job.pause("", None)).unwrap();
+        std::thread::sleep(Duration::from_millis(2_500));
+        tenure(LATEST, url, &["jobs", "resume", "x"]);
+        eventually("a trigger is taken", || block_on(job.trigger()).is_ok());
+        block_on(ours.unwrap().stop()).unwrap();
+    }
+    until_run_by("old");
+    let runs = runs();
+    let slots: HashSet<_> = runs.lines().map(|line| line.split(' ').next()).collect();
+    assert_eq!(slots.len(), runs.lines().count(), "{runs}");
+    let jobs: Vec<Value> = serde_json::from_str(&tenure(LATEST, url, &["jobs", "--json"])).unwrap();
+    assert!(jobs.len() == 1 && jobs[0]["failed"] == false && jobs[0]["unreadable"].is_null(), "{jobs:?}");
+    assert!(block_on(job.history()).unwrap().unwrap().runs.iter().any(|run| run.triggered));
 }

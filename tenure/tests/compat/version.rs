@@ -17,7 +17,7 @@ pub(crate) const THIRD: &str = "5b34e3f";
 pub(crate) const LATEST: &str = "982d7cc";
 pub(crate) const TODAY: &str = "today";
 
-fn program(release: &str, name: &str) -> Command {
+pub(crate) fn program(release: &str, name: &str) -> Command {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
     Command::new(Path::new(&folder).join(release).join("bin").join(name))
 }
