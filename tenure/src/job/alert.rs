@@ -142,7 +142,10 @@ impl<'a> Alerts<'a> {
         })?;
         let cause =
             format!("overdue: the slot {} did not begin in time, because {obstacle}", text(state.timetable.next));
-        Ok((clock.since(since) >= excused).then_some(cause))
+        let open = state.run.as_ref().filter(|run| run.ended.is_none() && obstacle == GapReason::Busy);
+        let open =
+            open.map(|run| format!(". The run that began at {:.0} on {:?} has not ended", text(run.started), run.host));
+        Ok((clock.since(since) >= excused).then(|| cause + &open.unwrap_or_default()))
     }
 
     /// The alert, if the latest attempt was interrupted and no other machine reports that.

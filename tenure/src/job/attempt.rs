@@ -41,6 +41,12 @@ impl Attempt<'_> {
         self.run.shown().2
     }
 
+    /// Whether it is outside the schedule.
+    #[cfg(feature = "internals")]
+    pub fn is_triggered(&self) -> bool {
+        self.run.is_triggered()
+    }
+
     /// The attempt before this one, if it recorded no end and no other machine has reported that.
     pub fn interrupted(&self) -> Option<RunInfo> {
         self.interrupted.clone().map(|run| RunInfo::new(run, true))

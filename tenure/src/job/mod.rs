@@ -387,7 +387,8 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the store does not know the job, or the job is running. Another kind if the store fails. The
+    /// [`ErrorKind::Invalid`] if the store does not know the job, the job is running, or its latest run was triggered
+    /// and has failed. Another kind if the store fails. The
     /// attempt may be allowed then, so repeat the request with [`retry_after`](Self::retry_after).
     ///
     /// # Cancel safety
@@ -412,7 +413,8 @@ impl Job {
     }
 
     /// Asks for a run now, on one of the machines that keep the schedule, and returns that run when it has begun. The run has one
-    /// attempt, shows in the [history](Self::history), and uses up no slot. Calls at the same moment share one run.
+    /// attempt, shows in the [history](Self::history), and uses up no slot. Calls at the same moment share one run. If a
+    /// failed slot is waiting for its next attempt, that attempt begins instead.
     ///
     /// # Errors
     ///

@@ -23,6 +23,10 @@ pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> R
         return Ok(());
     }
     check_idle(client, key, &stored, "retry").await?;
+    if stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded()) {
+        let why = "was triggered, and a retry would repeat the slot before it: trigger the job again";
+        return Err(invalid(format!("the failed run of the job {key:?} {why}")));
+    }
     for _ in 0..ROUNDS {
         // If another attempt has begun meanwhile, it may have used up our mark, whose reply was lost.
         if stored.retry || stored.run.as_ref().map(Record::id) != latest {

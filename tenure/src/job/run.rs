@@ -81,6 +81,7 @@ pub struct Run {
 
 impl Run {
     /// The scheduled time. It is the same on all machines and for all attempts, so it can name the result.
+    /// A [triggered](super::Job::trigger) run has the time of its start.
     pub fn slot(&self) -> SystemTime {
         self.slot
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::alert::{Alert, Alerts};
 use super::clock::{Clock, MAX_SKEW, micros};
+use super::companion::hash;
 use super::gaps::GapReason;
 use super::next::Skip;
 use super::plan::Plan;
@@ -16,6 +17,7 @@ use super::state::State;
 use super::wake::Sleeper;
 use super::zone_data;
 use crate::base::backoff::Backoff;
+use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::leader::work::{Denials, pause_after};
 use crate::record::Micros;
@@ -40,6 +42,8 @@ pub struct Scheduler<'a> {
     plan: &'a Plan,
     /// Slots up to this time are skipped, unless an operator asks for a retry. `None` before the store was reached.
     done: Option<Micros>,
+    /// When the caller got this schedule, if that was before it made the scheduler.
+    wanted_since: Option<Moment>,
     /// The slot of our last attempt that did not succeed, and the number of such attempts at it.
     failures: (Micros, u32),
     /// The slot in which we last reported another schedule.
@@ -60,7 +64,26 @@ impl<'a> Scheduler<'a> {
     pub fn new(plan: &'a Plan) -> Self {
         let (done, failures, warned, obstacle, source, sleeper, pause, backoff, denials) = Default::default();
         let alerts = Alerts::new(plan);
-        Self { plan, done, failures, warned, obstacle, source, alerts, sleeper, pause, backoff, denials }
+        Self {
+            plan,
+            done,
+            wanted_since: None,
+            failures,
+            warned,
+            obstacle,
+            source,
+            alerts,
+            sleeper,
+            pause,
+            backoff,
+            denials,
+        }
+    }
+
+    /// Says that the caller got this schedule some time ago, during a run of the old one. Its slots count from then.
+    #[cfg(feature = "internals")]
+    pub fn backdate(&mut self, age: Duration) {
+        self.wanted_since = Some(Moment(self.plan.env().now().0.saturating_sub(age.as_micros() as u64)));
     }
 
     /// Sets the job's [`Source`], which [`due`](Self::due) stores.
@@ -155,7 +178,7 @@ impl<'a> Scheduler<'a> {
         if is_rollout {
             self.report_overdue(&slot, &state, notify).await?;
         }
-        let mut pause = slot.until_next().min(LONGEST_SLEEP);
+        let mut pause = slot.until_next().min(until_next_look(&slot));
         if Some(slot.at) > self.done || state.retry {
             let Err(skipped) = slot.decide(&state).await? else { return Ok(Some(slot)) };
             self.skipped(&slot, skipped.skip);
@@ -193,7 +216,11 @@ impl<'a> Scheduler<'a> {
         // present slot is caught up.
         let known = stored.as_ref().filter(|stored| plan.disagreement(stored).is_none());
         let ours = self.done.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
-        let mut done = ours.or(known.map(|known| known.timetable.since.min(slot.at))).unwrap_or(slot.at);
+        let first = match self.wanted_since.filter(|_| self.done.is_none()).map(|since| plan.env().now() - since) {
+            Some(age) => plan.schedule.around(slot.clock.now().saturating_sub(age.as_micros() as Micros))?.0,
+            None => slot.at,
+        };
+        let mut done = ours.or(known.map(|known| known.timetable.since.min(slot.at))).unwrap_or(first);
         done = done.max(known.and_then(|known| zone_data::since(plan, known)).map_or(0, |since| since.min(slot.at)));
         // The store has lost or forgotten the attempt that we made.
         if self.failures.0 == slot.at && stored.is_none() {
@@ -270,4 +297,10 @@ impl<'a> Scheduler<'a> {
 fn lock_poll(slot: &Slot<'_>) -> Duration {
     let busy = if slot.is_triggered { Duration::ZERO } else { slot.clock.since(slot.at) };
     (busy / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
+}
+
+/// Each job is read at its own moment of the minute. The reads of a large crontab would otherwise come together, and delay a slot.
+fn until_next_look(slot: &Slot<'_>) -> Duration {
+    let passed = (hash(&slot.plan.key) / 2 + u128::from(slot.clock.now())) % LONGEST_SLEEP.as_micros();
+    LONGEST_SLEEP - Duration::from_micros(passed as u64)
 }

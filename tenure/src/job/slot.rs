@@ -303,7 +303,7 @@ impl<'a> Slot<'a> {
                 run: Some(run.clone()),
                 success: stored.success,
                 previous_failure: stored.run.as_ref().and_then(Record::failure),
-                trigger: stored.trigger.filter(|until| !run.is_triggered() && *until > run.started),
+                trigger: stored.trigger.filter(|until| !run.answers_trigger() && *until > run.started),
                 ..State::default()
             };
             let interrupted = stored.run.filter(|previous| previous.ended.is_none());

@@ -104,6 +104,11 @@ impl Record {
         self.attempts == 0
     }
 
+    /// Between two attempts at a slot, a trigger only starts the next attempt sooner.
+    pub(super) fn answers_trigger(&self) -> bool {
+        self.is_triggered() || self.attempt > 1
+    }
+
     /// The slot, the attempt and the attempts that users see. A triggered run has its start as its slot, which makes that unique.
     pub(super) fn shown(&self) -> (Micros, u32, u32) {
         if self.is_triggered() { (self.started, 1, 1) } else { (self.slot(), self.attempt, self.attempts) }

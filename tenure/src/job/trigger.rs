@@ -55,10 +55,10 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     run_after(client, key, before).await?.ok_or_else(|| Error::new(ErrorKind::Timeout, message))
 }
 
-/// A triggered run whose fence is higher. A slot may have begun since, so the job's state is not enough.
+/// A run with a higher fence that has answered the trigger. A slot may have begun since, so the job's state is not enough.
 async fn run_after(client: &Client, key: &Key, fence: u64) -> Result<Option<RunInfo>> {
     let runs = History::read(client, key).await?.map(|history| history.runs).unwrap_or_default();
-    Ok(runs.into_iter().find(|run| run.triggered && run.fence.get() > fence))
+    Ok(runs.into_iter().find(|run| (run.triggered || run.attempt > 1) && run.fence.get() > fence))
 }
 
 /// Removes our mark, but not that of a later caller.

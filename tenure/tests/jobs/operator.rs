@@ -214,6 +214,20 @@ async fn a_trigger_starts_one_run_and_uses_up_no_slot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_trigger_between_two_attempts_starts_the_next_one_and_a_failed_trigger_is_not_retried() {
+    let (world, log) = (World::new(1), Starts::new());
+    let job = world.client().job("x").every(secs(600)).attempts(6);
+    let _machine = schedule(job.clone(), &log, 5);
+    sleep(643).await;
+    assert_eq!(job.trigger().await.unwrap().attempt, 6);
+    sleep(30).await;
+    assert_eq!(log.all().len(), 6);
+    assert!(job.trigger().await.unwrap().triggered);
+    sleep(10).await;
+    assert!(job.retry().await.unwrap_err().to_string().contains("trigger the job again"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_trigger_that_no_machine_takes_is_an_error_and_starts_nothing_later() {
     let (world, log) = (World::new(1), Starts::new());
     let job = minutely(&world.client());
@@ -240,7 +254,8 @@ async fn idle_jobs_share_one_poll_and_a_change_wakes_only_its_own_job() {
     job(&operator, 7).retry().await.unwrap();
     sleep(20).await;
     assert_eq!(logs[7].all().len(), 1);
-    assert!(link.requests() - before < 50, "{}", link.requests() - before);
+    // Each job is read once a minute, which takes two requests.
+    assert!(link.requests() - before < 130, "{}", link.requests() - before);
     // These are more changes than the note lists.
     for n in 8..100 {
         job(&operator, n).retry().await.unwrap();

@@ -60,6 +60,8 @@ pub(crate) enum Event {
     Failed { slot: String, attempt: u32, attempts: u32, cause: String, host: Option<String> },
     /// The attempt before ours, on the machine `host`, recorded no end.
     Interrupted { slot: String, attempt: u32, host: String },
+    /// A run outside the job's schedule has failed.
+    TriggeredRunFailed { cause: String },
     /// The command of `--on-failure` has failed.
     HookFailed { cause: String },
     /// A signal that did not come through us has ended the command.
@@ -174,6 +176,7 @@ impl Event {
             Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
             Event::Skipped { .. } | Event::Began { .. } => Level::Info,
             Event::OtherSchedule { .. } | Event::NotRecorded { .. } | Event::Interrupted { .. } => Level::Error,
+            Event::TriggeredRunFailed { .. } | Event::Overdue { .. } => Level::Error,
             Event::Failed { .. } | Event::HookFailed { .. } | Event::Killed { .. } => Level::Error,
             Event::MachineOnly { ignored: Some(_) } | Event::OwnPipeline { .. } => Level::Error,
             _ => Level::Warning,
@@ -244,6 +247,7 @@ impl Event {
             Event::Interrupted { slot, attempt, host } => format!(
                 "attempt {attempt} at the slot {slot} of {name} was interrupted on {host}: its process died or was cut off"
             ),
+            Event::TriggeredRunFailed { cause } => format!("the triggered run of {name} failed: {cause}"),
             Event::HookFailed { cause } => format!("the command of --on-failure for {name} failed: {cause}"),
             Event::Killed { command, cause } => format!("{command} was {cause} while it held {name}"),
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),

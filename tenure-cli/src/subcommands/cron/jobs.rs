@@ -144,10 +144,10 @@ impl<'a> Shared<'a> {
 
     /// Keeps one job until it is no longer wanted.
     async fn keep(&self, mut wanted: watch::Receiver<Wanted>) {
-        let mut reported = None;
+        let (mut reported, mut changed) = (None, None);
         loop {
             let Some(job) = wanted.borrow_and_update().clone() else { return };
-            let Err(error) = self.keep_schedule(&job, &mut wanted, &mut reported).await else { continue };
+            let Err(error) = self.keep_schedule(&job, &mut wanted, &mut reported, &mut changed).await else { continue };
             let cause = format!("cannot run, and is tried again each minute: {error}");
             if reported.replace(cause.clone()).as_ref() != Some(&cause) {
                 self.log.say("error", Some(&job.name), &format!("{} {cause}", job.name));
@@ -160,11 +160,13 @@ impl<'a> Shared<'a> {
     }
 
     /// Runs the job's slots until its line changes in a way that needs another scheduler. A run clears the error that was `reported`.
+    /// If the line `changed` during a run, that time is left for the next call.
     async fn keep_schedule(
         &self,
         first: &Job,
         wanted: &mut watch::Receiver<Wanted>,
         reported: &mut Option<String>,
+        changed: &mut Option<Instant>,
     ) -> tenure::Result<()> {
         let timing =
             |job: &Job| (job.schedule.to_string(), job.is_machine_zone, job.options.attempts, job.options.late);
@@ -176,6 +178,9 @@ impl<'a> Shared<'a> {
         };
         let plan = first.plan(&self.client, schedule)?;
         let mut scheduler = Scheduler::new(&plan);
+        if let Some(time) = changed.take() {
+            scheduler.backdate(clock::now() - time);
+        }
         let latest = wanted.clone();
         let report = |notice| self.report(&first.name, latest.borrow().clone(), notice);
         loop {
@@ -187,10 +192,15 @@ impl<'a> Shared<'a> {
                 _ = wanted.changed() => continue,
                 due = self.due_with_room(&job.name, &mut scheduler, report) => due?,
             };
+            let until_removed = async {
+                while wanted.changed().await.is_ok() && wanted.borrow().is_some() {
+                    *changed = has_changed(&wanted.borrow()).then(|| changed.unwrap_or_else(clock::now));
+                }
+            };
             let watch = async {
                 tokio::select! {
                     // A job that has left the file is meant to stop.
-                    _ = wanted.wait_for(Option::is_none) => {}
+                    () = until_removed => {}
                     never = scheduler.watch(&slot, GapReason::Busy, report) => match never {},
                 }
                 std::future::pending().await
@@ -326,7 +336,8 @@ impl<'a> Shared<'a> {
     fn report(&self, name: &str, line: Wanted, notice: Notice) {
         match notice {
             Notice::Alert(alert) => {
-                self.log.say(if alert.attempt == 0 { "overdue" } else { "interrupted" }, Some(name), &alert.message);
+                let message = format!("{} {}", clock::timestamp(clock::wall()), alert.message);
+                self.log.say(if alert.attempt == 0 { "overdue" } else { "interrupted" }, Some(name), &message);
                 if let Some(job) = line {
                     self.alerts.add(job, alert.into());
                 }

@@ -4,7 +4,7 @@ use std::io::{Write, stdout};
 use std::time::SystemTime;
 
 use tenure::Client;
-use tenure::job::{JobInfo, RunInfo};
+use tenure::job::{JobInfo, RunInfo, RunResult};
 
 use crate::shared::duration;
 use crate::shared::exit::{FOUND, Result};
@@ -51,12 +51,12 @@ pub(super) async fn check(client: &Client, out: Output) -> Result<u8> {
 }
 
 fn trouble(job: &JobInfo) -> String {
-    let failure = job.last_run.as_ref().filter(|_| job.has_failed());
+    let run = job.last_run.as_ref().filter(|run| job.has_failed() || run.result == RunResult::Running);
     let parts = [
         job.unreadable.clone(),
         job.blocked.then(|| format!("blocked: {BLOCKED}")),
         overdue_since(job).map(|slot| format!("overdue: its slot was {}", relative(job, slot))),
-        failure.map(|run| format!("{} (on {}, {})", outcome(job, run), run.host, relative(job, run.started))),
+        run.map(|run| format!("{} (on {}, {})", outcome(job, run), run.host, relative(job, run.started))),
         pause(job),
         source_text(job).map(|source| format!("from {source}")),
     ];

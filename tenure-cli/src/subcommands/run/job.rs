@@ -56,7 +56,7 @@ impl<'a> Due<'a> {
     pub(super) async fn report_missed(&self, reporter: Reporter<'_>) -> Option<FailedAttempt> {
         self.started?;
         let alert = self.slot.missed().await?;
-        reporter.say_at(Level::Error, &Event::Overdue { message: alert.message.clone() });
+        reporter.say(&Event::Overdue { message: alert.message.clone() });
         Some(alert.into())
     }
 
@@ -162,7 +162,10 @@ pub(super) async fn end(
     };
     let (slot, number, attempts) = (attempt.slot(), attempt.number(), attempt.last_number());
     if let Some(cause) = cause.clone() {
-        reporter.say(&Event::Failed { slot: slot_name(slot), attempt: number, attempts, cause, host: None });
+        reporter.say(&match attempt.is_triggered() {
+            true => Event::TriggeredRunFailed { cause },
+            false => Event::Failed { slot: slot_name(slot), attempt: number, attempts, cause, host: None },
+        });
     }
     if let Err(error) = record(attempt.end(cause.as_deref(), Some(code), output.as_deref()), reporter, signals).await {
         reporter.say(&Event::NotRecorded { error });

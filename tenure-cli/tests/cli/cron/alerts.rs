@@ -62,6 +62,23 @@ fn a_job_whose_store_is_gone_for_good_runs_the_hook() {
     assert!(read(&store, "hooks").starts_with("x 0 cannot run"), "{}", read(&store, "hooks"));
 }
 
+#[test]
+fn a_schedule_that_is_reloaded_during_a_run_counts_from_the_reload() {
+    let store = Store::sqlite();
+    run_earlier(&store, 1);
+    write(&store, "# tenure: x\n@every 366d echo >> runs; while test -e shop -a ! -e end; do sleep 0.05; done");
+    let daemon = start(&store, "web1");
+    wait_for_lines(&store, "runs", 1);
+    write(&store, "# tenure: x\n@every 1s echo >> runs");
+    daemon.signal(Signal::HUP);
+    daemon.wait_for("reloaded");
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    fs::write(store.path("end"), "").unwrap();
+    wait_for_lines(&store, "runs", 2);
+    let history = text(&store.output(&["jobs", "history", "x"]).stdout);
+    assert!(history.contains("an earlier run"), "{history}");
+}
+
 /// A file of zone data with one fixed offset, in the first format of tzfile(5).
 fn zone_file(offset_seconds: i32) -> Vec<u8> {
     let counts = [0, 0, 0, 0, 1, 4].map(u32::to_be_bytes).concat();
