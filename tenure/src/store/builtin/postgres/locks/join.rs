@@ -183,6 +183,12 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
         _ = join_all(callers.iter_mut().map(oneshot::Sender::closed)) => return,
         answers = statement::run(store, reserved, &operations, may_wait) => answers,
     };
+    // A lone caller sends its next operation as soon as it has the reply. If the store looks busy then, that operation gets the
+    // joined statement, which the server has to plan each time.
+    if operations.len() == 1 {
+        sending.end();
+        advance(store, name);
+    }
     let (mut answers, mut skipped) = (answers.map(Vec::into_iter), Vec::new());
     for (operation, reply_to) in operations.into_iter().zip(callers) {
         let answer = answers.as_mut().map(|answers| answers.next().unwrap_or_default()).map_err(|error| error.clone());

@@ -6,8 +6,8 @@ CREATE OR REPLACE FUNCTION tenure_now() RETURNS bigint LANGUAGE sql VOLATILE AS
 $$ SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint $$;
 
 -- The last fence of all deleted locks is in the row with the empty name, so that fences also rise after the clock was set back.
-CREATE OR REPLACE FUNCTION tenure_deleted_fence() RETURNS bigint LANGUAGE sql VOLATILE AS
-$$ SELECT coalesce((SELECT fence FROM tenure_lock WHERE name = ''), 0) $$;
+CREATE OR REPLACE FUNCTION tenure_deleted_fence() RETURNS bigint LANGUAGE plpgsql VOLATILE SET enable_seqscan = off AS
+$$ BEGIN RETURN coalesce((SELECT fence FROM tenure_lock WHERE name = ''), 0); END $$;
 
 -- Whether the operation was done, the server's clock, and the row: seven words.
 CREATE OR REPLACE FUNCTION tenure_reply(done boolean, clock bigint, entry tenure_lock) RETURNS text
