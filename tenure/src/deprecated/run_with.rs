@@ -13,6 +13,9 @@ macro_rules! methods {
     ($argument:ty) => {
         old! {
             "use `start`. It clones the closure for each call, so keep state that changes in an `Arc`"
+            /// # Cancel safety
+            ///
+            /// As `run`.
             pub async fn run_with<E: IntoWorkError<M>, M>(
                 self,
                 work: impl AsyncFnMut($argument) -> Result<(), E>,
@@ -21,6 +24,9 @@ macro_rules! methods {
             }
 
             "use `start`, and `stop` on its handle. It clones the closure for each call, so keep state that changes in an `Arc`"
+            /// # Cancel safety
+            ///
+            /// As `run`.
             pub async fn run_until_with<E: IntoWorkError<M>, M>(
                 self,
                 shutdown: impl Future,

@@ -2,9 +2,10 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
@@ -13,8 +14,8 @@ use crate::store::shared::Note;
 #[derive(Debug, Default)]
 pub(crate) struct NoteWatch {
     latest: watch::Sender<Option<Note>>,
-    /// The task that holds this mutex reads the store.
-    next_read: Mutex<Moment>,
+    /// A [`Moment`]. The task that moves it on reads the store, so a task that nobody polls holds up no other.
+    next_read: AtomicU64,
     is_shared_by_all: bool,
 }
 
@@ -32,7 +33,7 @@ impl NoteWatch {
         self.latest.send_if_modified(|latest| std::mem::replace(latest, note) != *latest);
     }
 
-    /// Reads the note at that interval, unless another task does. When this future is dropped, another task takes over.
+    /// Reads the note at that interval, unless another task does.
     pub(crate) async fn poll<F>(&self, env: &Env, interval: Duration, read: impl Fn() -> F) -> Infallible
     where
         F: Future<Output = Result<Option<Note>>>,
@@ -40,13 +41,14 @@ impl NoteWatch {
         if self.is_shared_by_all {
             return pending().await;
         }
-        let mut next_read = self.next_read.lock().await;
         loop {
-            env.sleep_until(*next_read).await;
-            if let Ok(note) = read().await {
+            let due = self.next_read.load(Relaxed);
+            env.sleep_until(Moment(due)).await;
+            if self.next_read.compare_exchange(due, (env.now() + interval).0, Relaxed, Relaxed).is_ok()
+                && let Ok(note) = read().await
+            {
                 self.set(note);
             }
-            *next_read = env.now() + interval;
         }
     }
 }

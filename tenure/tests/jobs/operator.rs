@@ -246,10 +246,12 @@ async fn idle_jobs_share_one_poll_and_a_change_wakes_only_its_own_job() {
     let world = World::new(1);
     let ((client, link), logs) = (world.machine(0), [(); 100].map(|()| Starts::new()));
     let job = |client: &tenure::Client, n: usize| client.job(format!("job-{n}")).every(secs(3_600));
-    let tasks: Vec<_> = logs.iter().enumerate().map(|(n, log)| schedule(job(&client, n), log, 0)).collect();
+    // The first scheduler is no longer polled, so others have to read the store.
+    let first = job(&client, 0);
+    let mut resting = std::pin::pin!(first.run(work(&logs[0], 0)));
+    assert!(tokio::time::timeout(secs(1), &mut resting).await.is_err());
+    let _tasks: Vec<_> = logs.iter().enumerate().skip(1).map(|(n, log)| schedule(job(&client, n), log, 0)).collect();
     sleep(1).await;
-    // The scheduler that polls ends, so another one has to take over.
-    tasks[0].abort();
     let (before, operator) = (link.requests(), world.client());
     job(&operator, 7).retry().await.unwrap();
     sleep(20).await;

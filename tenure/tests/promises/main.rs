@@ -77,8 +77,9 @@ fn main() -> ExitCode {
     let (survivals, others): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|trial| trial.name().contains("_survives_"));
     // These make hundreds of requests in a row, and each waits for tenure's one thread, which all checks share.
-    let (slots, others): (Vec<_>, Vec<_>) =
-        others.into_iter().partition(|trial| trial.name().contains("each_slot_of_a_job"));
+    let (slots, others): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|trial| ["each_slot_of_a_job", "a_started_job"].iter().any(|name| trial.name().contains(name)));
     // Ten of these have up to 200 processes of Postgres. Linux may give each of them as much processor time as all of this
     // program, because each is a session of its own. Then tenure's thread renews too late, also for the checks of other stores.
     let is_costly = |trial: &Trial| trial.has_ignored_flag() && trial.name().contains(Kind::PostgresQuorum.name());

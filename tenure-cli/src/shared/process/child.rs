@@ -10,7 +10,7 @@ use nix::unistd::{Pid, getpgrp};
 use rustix::process::{WaitOptions, waitpid};
 use tenure::record::RequestId;
 
-use super::exec;
+use super::exec::{self, this_program};
 use super::limit_mark;
 use super::processes::{self, Processes};
 use crate::shared::exit::Failure;
@@ -82,9 +82,4 @@ pub(crate) fn cannot_start(error: io::Error) -> Failure {
         return Failure::system("cannot start the command", "tenure needs /proc to supervise it. Mount /proc");
     }
     Failure::system("cannot start the command", error)
-}
-
-/// This program, even if its file has been replaced since.
-pub(crate) fn this_program() -> io::Result<std::path::PathBuf> {
-    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
 }

@@ -10,7 +10,6 @@ use std::process::{Command, ExitCode};
 
 use nix::unistd::{getppid, setsid};
 
-use super::child::this_program;
 use super::limit_mark;
 use crate::shared::exit::{CANNOT_RUN, NOT_FOUND, signalled};
 use crate::shared::output::Output;
@@ -57,4 +56,9 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
     Output { json: json == "true" }.error(&format!("cannot run {}: {reason}", program.display()), Some(code));
     ExitCode::from(code)
+}
+
+/// This program, even if its file has been replaced since.
+pub(crate) fn this_program() -> io::Result<std::path::PathBuf> {
+    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
 }

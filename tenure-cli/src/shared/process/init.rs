@@ -11,7 +11,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::{WaitOptions, wait};
 
-use super::child::this_program;
+use super::exec::this_program;
 use super::signals;
 use crate::shared::exit::signalled;
 

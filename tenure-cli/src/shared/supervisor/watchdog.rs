@@ -22,7 +22,7 @@ use tenure::{Guard, Key};
 
 use crate::shared::clock;
 use crate::shared::exit::SYSTEM;
-use crate::shared::process::child::this_program;
+use crate::shared::process::exec::this_program;
 use crate::shared::process::processes::Processes;
 use crate::shared::store::Choice;
 

@@ -21,7 +21,7 @@ use super::log::{Log, Stream};
 use crate::shared::attempt::Began;
 use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
-use crate::shared::process::child::this_program;
+use crate::shared::process::exec::this_program;
 use crate::shared::process::signals::KILL_COMMAND;
 use crate::shared::store::Choice;
 
