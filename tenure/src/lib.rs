@@ -109,6 +109,8 @@ pub mod internals {
     pub use crate::base::env::{Env, Moment, spawn, spawn_thread};
     #[cfg(feature = "etcd")]
     pub use crate::store::builtin::etcd::inspect::EtcdHealth;
+    #[cfg(feature = "kubernetes")]
+    pub use crate::store::builtin::kubernetes::inspect::{KubernetesHealth, KubernetesUrl};
     pub use crate::store::builtin::layout::{Layout, Node};
     #[cfg(feature = "postgres")]
     pub use crate::store::builtin::postgres::commands::{End, PostgresServer};
@@ -129,7 +131,12 @@ pub mod internals {
 
     /// Whether a transaction in the store's database can verify a lock, and then holds it until it ends.
     pub fn verifies_transactions(store: &dyn crate::store::Store) -> bool {
-        crate::store::properties_of(store.capabilities().kind).verifies_transactions
+        crate::store::properties(store).verifies_transactions
+    }
+
+    /// The default `queue_ttl` of the store's locks.
+    pub fn default_queue_ttl(store: &dyn crate::store::Store) -> std::time::Duration {
+        crate::store::properties(store).waiting.queue_ttl
     }
 
     /// The clock and randomness of the guard's client.

@@ -35,8 +35,6 @@ use crate::hold::state::{ClockReading, Granted};
 use crate::record::{Outcome, Release, Reply, RequestId};
 use crate::store::{Lane, Watch};
 
-/// The shortest and the longest pause between two requests of the next waiter to a store without notifications.
-const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 /// A waiter with so many ahead of it asks rarely.
 const FAR_BACK: u32 = 16;
 
@@ -276,7 +274,8 @@ impl StoreRequest {
     /// a holder that has died causes no notification.
     fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
-        let poll = ((self.sent - self.begun) / 8).clamp(POLL.0, POLL.1);
+        let (shortest, longest) = self.holds.store.properties.waiting.poll;
+        let poll = ((self.sent - self.begun) / 8).clamp(shortest, longest);
         match (self.holds.store.inner.capabilities().notifications, ahead) {
             (false, _) => refresh.min(poll * (1 + ahead / FAR_BACK)),
             (true, 0) => refresh.min(retry_in + Duration::from_millis(1)),

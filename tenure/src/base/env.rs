@@ -23,7 +23,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-#[cfg(feature = "postgres")]
+#[cfg(any(feature = "kubernetes", feature = "postgres"))]
 pub(crate) use self::thread::with_result;
 pub(crate) use self::thread::{Executor, call_program, log, until_logged};
 use super::process::{PerProcess, Process};

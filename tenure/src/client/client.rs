@@ -66,8 +66,9 @@ impl Client {
 
     /// A client with other options. They are the defaults of its locks.
     pub fn builder(store: Arc<dyn Store>) -> ClientBuilder {
-        let (options, on_event, export, note_watch) = Default::default();
-        ClientBuilder { store, options, env: Env::system(), on_event, export, note_watch }
+        let options = Options { queue_ttl: crate::store::properties(&*store).waiting.queue_ttl, ..Options::default() };
+        let (on_event, export, note_watch) = Default::default();
+        ClientBuilder { store, options: options.into(), env: Env::system(), on_event, export, note_watch }
     }
 
     /// A lock that has one holder at a time.

@@ -247,7 +247,7 @@ impl fmt::Debug for Lock {
 /// | [`fallback`](Self::fallback) | none | go on while the store is down |
 /// | [`purpose`](Self::purpose), [`meta`](Self::meta), [`meta_as`](Self::meta_as) | host and process id | show others what the lock is held for |
 /// | [`local_queue`](Self::local_queue) | on | let other processes have their turn at once |
-/// | [`queue_ttl`](Self::queue_ttl) | 3 s | skip dead waiters sooner |
+/// | [`queue_ttl`](Self::queue_ttl) | 3 s; 15 s on Kubernetes | skip dead waiters sooner |
 /// | [`op_timeout`](Self::op_timeout) | 2 s | wait longer for a slow store |
 /// | [`keep_for`](Self::keep_for) | 0 | take the lock again without asking the store |
 ///

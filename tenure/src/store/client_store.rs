@@ -15,7 +15,7 @@ use crate::base::key::Key;
 use crate::base::process::Process;
 use crate::record::{Op, Reply};
 use crate::store::admission::{Admission, Admitted, Lane};
-use crate::store::builtin::properties_of;
+use crate::store::builtin::properties;
 use crate::store::note_watch::NoteWatch;
 use crate::store::shared::{Properties, Snapshot, Store};
 use crate::telemetry::Telemetry;
@@ -45,7 +45,7 @@ impl ClientStore {
         let kind = inner.capabilities().kind;
         Self {
             kind,
-            properties: inner.properties().unwrap_or_else(|| properties_of(kind)),
+            properties: properties(&*inner),
             process: Process::default(),
             inner,
             env,

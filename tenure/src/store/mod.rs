@@ -2,7 +2,7 @@
 //!
 //! | | |
 //! | --- | --- |
-//! | [`Memory`], [`Sqlite`], [`Postgres`], [`Etcd`], [`Redis`] | stores, which [`open`] finds by their URL |
+//! | [`Memory`], [`Sqlite`], [`Postgres`], [`Etcd`], [`Kubernetes`], [`Redis`] | stores, which [`open`] finds by their URL |
 //! | [`Quorum`] | one store over several: a majority decides (Redlock), or they share the keys (a ring) |
 //! | [`Breaker`] | a circuit breaker around a store |
 //! | [`Lazy`] | a store that opens when it is first needed |
@@ -36,18 +36,20 @@ mod wrappers;
 pub(crate) use self::admission::Lane;
 #[cfg(feature = "etcd")]
 pub use self::builtin::etcd::{Etcd, EtcdBuilder};
+#[cfg(feature = "kubernetes")]
+pub use self::builtin::kubernetes::Kubernetes;
 pub use self::builtin::memory::Memory;
 pub use self::builtin::open;
 #[cfg(feature = "postgres")]
 pub(crate) use self::builtin::postgres::verify as verify_transaction;
 #[cfg(feature = "postgres")]
 pub use self::builtin::postgres::{Postgres, PostgresBuilder, PostgresClient, PostgresError, PostgresTransaction};
-pub(crate) use self::builtin::properties_of;
 pub use self::builtin::quorum::{ChangeStep, Members, NodeStatus, Quorum, QuorumBuilder};
 #[cfg(feature = "redis")]
 pub use self::builtin::redis::{Redis, RedisBuilder, RedisConnection};
 #[cfg(all(feature = "sqlite", unix))]
 pub use self::builtin::sqlite::Sqlite;
+pub(crate) use self::builtin::{properties, properties_of};
 pub(crate) use self::client_store::ClientStore;
 pub(crate) use self::note_watch::NoteWatch;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]

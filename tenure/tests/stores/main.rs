@@ -53,6 +53,8 @@ fn stores() -> Vec<(&'static str, Setting)> {
         ("postgres_sqlx", postgres(databases::sqlx)),
         #[cfg(feature = "etcd")]
         ("etcd", etcd()),
+        #[cfg(feature = "kubernetes")]
+        ("kubernetes", kubernetes()),
         #[cfg(feature = "redis")]
         ("redis", redis()),
         #[cfg(feature = "redis")]
@@ -270,6 +272,14 @@ fn etcd() -> Setting {
     })
 }
 
+/// One API server and one account for all, and connections for each handle.
+#[cfg(feature = "kubernetes")]
+fn kubernetes() -> Setting {
+    let url = std::sync::LazyLock::new(|| testkit::Kubernetes::shared().account("conformance").url() + "&skew=0s");
+    let open = |url: String| async move { tenure::store::Kubernetes::connect(&url).await.expect("the server answers") };
+    Arc::new(move || subject(String::clone(&url), open))
+}
+
 /// Six nodes for all, of which each lock has a shard.
 #[cfg(feature = "redis")]
 fn cluster() -> Setting {
@@ -388,6 +398,7 @@ fn main() -> ExitCode {
             let setting = setting.clone();
             let name = format!("{store}::{}", promise.name());
             Trial::ignorable_test(name, move || Ok(try_it(*promise, store, &setting)))
+                .with_ignored_flag(store == "kubernetes")
         }));
     }
     let mut arguments = Arguments::from_args();

@@ -11,6 +11,7 @@ use crate::client::codec::Encoded;
 use crate::client::info::META_MAX;
 use crate::client::lock::fallback::Handler;
 use crate::hold::terms::{Renewal, TTL};
+use crate::store::shared::Waiting;
 
 /// The options of a lock. A client has one set as the default of its locks.
 #[derive(Clone, Debug)]
@@ -33,7 +34,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             ttl: Duration::from_secs(30),
-            queue_ttl: Duration::from_secs(3),
+            queue_ttl: Waiting::USUAL.queue_ttl,
             renewal: Renewal::Adaptive,
             max_hold: None,
             retries: None,
@@ -49,13 +50,12 @@ impl Default for Options {
 }
 
 impl Options {
-    const QUEUE_TTL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
     const OP_TIMEOUT: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(600));
 
     /// Refuses invalid options. The message names the option, its value, and what is valid.
     pub(crate) fn validate(&self) -> Result<()> {
         within("ttl", self.ttl, TTL)?;
-        within("queue_ttl", self.queue_ttl, Self::QUEUE_TTL)?;
+        within("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
         within("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
         if !self.keep_for.is_zero() {
             within("keep_for", self.keep_for, (TTL.0, self.ttl))?;

@@ -41,6 +41,9 @@ pub enum Layout {
     /// An etcd cluster.
     #[cfg(feature = "etcd")]
     Etcd,
+    /// The Leases of a Kubernetes namespace.
+    #[cfg(feature = "kubernetes")]
+    Kubernetes,
     /// One Redis server.
     #[cfg(feature = "redis")]
     Server(Server),

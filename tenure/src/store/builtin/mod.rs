@@ -20,9 +20,8 @@ use futures_util::FutureExt;
 
 use self::driver::{Code, Driver};
 use super::shared::scheme::Scheme;
-#[cfg(any(feature = "etcd", feature = "internals", feature = "postgres", feature = "redis", feature = "sqlite"))]
 use super::shared::url::Url;
-use super::shared::{CHECK_THE_FENCE, Properties, Store, WallClock};
+use super::shared::{Properties, Store};
 use super::wrappers::Lazy;
 use crate::base::env::Executor;
 use crate::base::error::{Error, Result, invalid};
@@ -38,6 +37,12 @@ pub(crate) mod secrets;
 pub(crate) mod etcd;
 #[cfg(not(feature = "etcd"))]
 mod etcd {
+    pub(super) mod driver;
+}
+#[cfg(feature = "kubernetes")]
+pub(crate) mod kubernetes;
+#[cfg(not(feature = "kubernetes"))]
+mod kubernetes {
     pub(super) mod driver;
 }
 pub(crate) mod memory;
@@ -68,21 +73,11 @@ static DRIVERS: &[Driver] = &[
     sqlite::driver::DRIVER,
     postgres::driver::DRIVER,
     etcd::driver::DRIVER,
+    kubernetes::driver::DRIVER,
     redis::driver::DRIVER,
     quorum::driver::REDLOCK,
     quorum::driver::RING,
 ];
-
-/// The properties of a store from another crate, which has no driver.
-const OF_OTHER_STORES: Properties = Properties {
-    has_queue: true,
-    wall_clock: WallClock::Common,
-    max_passes: None,
-    verifies_transactions: false,
-    instead_of_commits: CHECK_THE_FENCE,
-    node_timeout: None,
-    executor: Executor::Caller,
-};
 
 /// Opens the store at `url`.
 ///
@@ -92,6 +87,7 @@ const OF_OTHER_STORES: Properties = Properties {
 /// | the processes of one machine | `sqlite:path` |
 /// | Postgres | `postgres://user:password@host[:port]/database` |
 /// | etcd | `etcd://[user:password@]host[:port],host,…`, `etcds://…` |
+/// | the Leases of Kubernetes | `kubernetes://[namespace]` |
 /// | Redis, Valkey | `redis://[user[:password]@]host[:port][/db]`, `rediss://…`, `redis+unix:///path` |
 /// | Redis behind Sentinels | `redis-sentinel://[user[:password]@]sentinel[:port],sentinel,…/master[/db]`, `rediss-sentinel://…` |
 /// | Redis Cluster | `redis-cluster://[user[:password]@]node[:port],node,…`, `rediss-cluster://…` |
@@ -147,11 +143,16 @@ impl Lazy {
     }
 }
 
+/// The properties that a store says, or else those of its kind.
+pub(crate) fn properties(store: &dyn Store) -> Properties {
+    store.properties().unwrap_or_else(|| properties_of(store.capabilities().kind))
+}
+
 /// The properties of a store that only says its [`kind`](crate::store::Capabilities::kind). It may be a wrapper of the
 /// program, which needs the program's runtime.
 pub(crate) fn properties_of(kind: &str) -> Properties {
     let driver = DRIVERS.iter().find(|driver| driver.kind == kind);
-    driver.map_or(OF_OTHER_STORES, |driver| Properties { executor: Executor::Caller, ..driver.properties })
+    driver.map_or(Properties::new(), |driver| Properties { executor: Executor::Caller, ..driver.properties })
 }
 
 /// Checks a URL, and opens nothing.
@@ -160,7 +161,7 @@ fn check(url: &str) -> Result<()> {
 }
 
 /// Takes a URL apart, in the dialect of its store.
-#[cfg(any(feature = "etcd", feature = "internals", feature = "postgres", feature = "redis", feature = "sqlite"))]
+#[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "the memory store does not use it"))]
 fn parse_url(url: &str) -> Result<Url<'_>> {
     Url::parse(url, |url| Ok(find(url)?.1))
 }

@@ -52,7 +52,8 @@ pub trait Store: Debug + Send + Sync + 'static {
     /// The store's capabilities.
     fn capabilities(&self) -> Capabilities;
 
-    /// Further facts about a store of this crate. A wrapper passes them on.
+    /// How the client is to treat the store. A wrapper passes them on. With `None`, they are those of the built-in store of
+    /// the same [`kind`](Capabilities::kind), or else [`Properties::new`].
     ///
     /// With those of a store that was opened by its URL, the client calls the wrapper on tenure's own thread, where it must
     /// not block. Then locks are renewed also while the program blocks its runtime. With `None`, the client renews them in the
@@ -146,7 +147,7 @@ pub struct Capabilities {
     pub queue: bool,
     /// Fences rise strictly with each grant.
     pub fence: bool,
-    /// The store notifies waiters of their grants. Without notifications the client asks again every 5 to 100 ms.
+    /// The store notifies waiters of their grants. Without notifications the client [polls](Properties::poll).
     pub notifications: bool,
     /// Programs without tenure can take the same locks. They ask again and again, and nobody notifies of them.
     pub polled: bool,

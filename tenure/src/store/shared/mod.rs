@@ -10,7 +10,7 @@
 
 pub(super) mod commit;
 mod contract;
-#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
+#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd", feature = "kubernetes"))]
 pub(super) mod net;
 mod notes;
 pub(super) mod notifications;
@@ -25,4 +25,4 @@ pub use net::password::Password;
 pub use notes::{Note, NoteStore};
 pub use notifications::{HoldListener, Hub, Wakeup, Watch};
 pub use properties::Properties;
-pub(crate) use properties::{CHECK_THE_FENCE, WallClock};
+pub(crate) use properties::{CHECK_THE_FENCE, Waiting, WallClock};

@@ -9,7 +9,19 @@ pub(crate) const CHECK_THE_FENCE: &str = "Check the fence where the data is (see
 
 /// The facts about a store that its [`Capabilities`](crate::store::Capabilities) lack. Programs build that struct
 /// themselves, so it cannot gain a field. See [`Store::properties`](crate::store::Store::properties).
+///
+/// ```
+/// use std::time::Duration;
+/// use tenure::store::Properties;
+///
+/// // A store that charges for each request, and whose time is no wall clock.
+/// let properties = Properties::new()
+///     .poll(Duration::from_millis(100), Duration::from_secs(2))
+///     .queue_ttl(Duration::from_secs(20))
+///     .wall_clock(false);
+/// ```
 #[derive(Clone, Copy, Debug)]
+#[must_use]
 #[non_exhaustive]
 pub struct Properties {
     /// The value of [`Capabilities::queue`](crate::store::Capabilities::queue) before the store is open.
@@ -25,8 +37,81 @@ pub struct Properties {
     pub(crate) instead_of_commits: &'static str,
     /// How long the store waits for one of its nodes. A load must not delay the answers for so long.
     pub(crate) node_timeout: Option<Duration>,
+    pub(crate) waiting: Waiting,
     /// Where the client renews and releases in the background.
     pub(crate) executor: Executor,
+}
+
+impl Properties {
+    /// The defaults, which the other methods name.
+    pub const fn new() -> Self {
+        Self {
+            has_queue: true,
+            wall_clock: WallClock::Common,
+            max_passes: None,
+            verifies_transactions: false,
+            instead_of_commits: CHECK_THE_FENCE,
+            node_timeout: None,
+            waiting: Waiting::USUAL,
+            executor: Executor::Caller,
+        }
+    }
+
+    /// The pauses of a waiter, if the store has no notifications. They grow from `shortest` to `longest`, by default from 5 to
+    /// 100 ms. A pause lasts at least a millisecond, and at most a third of the `queue_ttl`.
+    pub fn poll(mut self, shortest: Duration, longest: Duration) -> Self {
+        let (least, most) = (Duration::from_millis(1), Duration::from_secs(3600));
+        let shortest = shortest.clamp(least, most);
+        self.waiting.poll = (shortest, longest.clamp(shortest, most));
+        self
+    }
+
+    /// The [`queue_ttl`](crate::LockBuilder::queue_ttl) of clients that set none, kept within 10 ms and an hour. The default is 3 s.
+    pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
+        self.waiting.queue_ttl = queue_ttl.clamp(Waiting::QUEUE_TTL.0, Waiting::QUEUE_TTL.1);
+        self
+    }
+
+    /// Whether the time in the store's replies is that of one wall clock, as it is by default. Without one, jobs follow the clocks
+    /// of their machines.
+    pub fn wall_clock(self, has_one: bool) -> Self {
+        Self { wall_clock: if has_one { WallClock::Common } else { WallClock::None }, ..self }
+    }
+
+    /// How often a process may pass a lock from task to task without asking the store. Each time adds one to the fence, and the
+    /// store's next fence must be higher. By default there is no limit, which needs a clock that counts microseconds.
+    pub fn max_passes(self, passes: u64) -> Self {
+        Self { max_passes: Some(passes), ..self }
+    }
+
+    /// Whether the client renews and releases on tenure's own thread, so that locks outlast a blocked runtime. The store must then
+    /// never block, and must not depend on the program's runtime. By default the client uses the runtime of its caller.
+    pub fn own_thread(self, uses_it: bool) -> Self {
+        Self { executor: if uses_it { Executor::Thread } else { Executor::Caller }, ..self }
+    }
+}
+
+impl Default for Properties {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// How often waiters ask a store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Waiting {
+    /// The shortest and the longest pause of the next waiter, if the store has no notifications.
+    pub(crate) poll: (Duration, Duration),
+    /// The default of that option.
+    pub(crate) queue_ttl: Duration,
+}
+
+impl Waiting {
+    /// The valid values of a `queue_ttl`.
+    pub(crate) const QUEUE_TTL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
+    /// For a store whose requests are cheap.
+    pub(crate) const USUAL: Self =
+        Self { poll: (Duration::from_millis(5), Duration::from_millis(100)), queue_ttl: Duration::from_secs(3) };
 }
 
 /// Whether the time in a store's replies is that of a wall clock. Jobs then use it instead of their machine's clock.

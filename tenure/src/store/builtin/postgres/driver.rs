@@ -5,7 +5,7 @@ use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "postgres", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
-use crate::store::shared::{Properties, WallClock};
+use crate::store::shared::{Properties, Waiting, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "postgres",
@@ -32,6 +32,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         verifies_transactions: true,
         instead_of_commits: "Begin a transaction of the database, and call `guard.verify` in it",
         node_timeout: None,
+        waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },
     code: CODE,

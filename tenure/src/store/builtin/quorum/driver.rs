@@ -6,7 +6,7 @@ use crate::store::builtin::driver::{Code, Driver};
 use crate::store::builtin::layout::Layout;
 use crate::store::builtin::redis::driver::DIALECT;
 use crate::store::shared::scheme::{Family, Replicas};
-use crate::store::shared::{Properties, WallClock};
+use crate::store::shared::{Properties, Waiting, WallClock};
 
 pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
     kind: "redlock",
@@ -24,6 +24,7 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
         node_timeout: Some(super::NODE_TIMEOUT),
+        waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },
     code: CODE,
@@ -45,6 +46,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
         node_timeout: Some(super::NODE_TIMEOUT),
+        waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },
     code: CODE,

@@ -1,7 +1,7 @@
 //! The facts about Redis that both the driver and the store report.
 
 use crate::base::env::Executor;
-use crate::store::shared::{CHECK_THE_FENCE, Properties, WallClock};
+use crate::store::shared::{CHECK_THE_FENCE, Properties, Waiting, WallClock};
 
 pub(super) const PROPERTIES: Properties = Properties {
     has_queue: true,
@@ -10,5 +10,6 @@ pub(super) const PROPERTIES: Properties = Properties {
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
     node_timeout: None,
+    waiting: Waiting::USUAL,
     executor: Executor::Thread,
 };

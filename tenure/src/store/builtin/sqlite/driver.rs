@@ -5,7 +5,7 @@ use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "sqlite", feature = "internals", unix))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
-use crate::store::shared::{CHECK_THE_FENCE, Properties, WallClock};
+use crate::store::shared::{CHECK_THE_FENCE, Properties, Waiting, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "sqlite",
@@ -32,6 +32,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
         node_timeout: None,
+        waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },
     code: CODE,

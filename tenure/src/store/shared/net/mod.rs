@@ -15,6 +15,7 @@ use crate::base::system;
 
 pub(crate) mod dial;
 pub(crate) mod listener;
+#[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub(crate) mod password;
 pub(crate) mod tls;
 mod verifier;

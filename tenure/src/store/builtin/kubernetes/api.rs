@@ -1,0 +1,161 @@
+//! The Leases of one namespace: reading them, and changing them on the condition that nobody else did.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use super::connection::{Answer, Connection, request};
+use super::errors::{after_write, explain};
+use super::lease::{KIND, Kind, Lease};
+use crate::base::env::Env;
+use crate::base::error::{Error, Result};
+
+/// Each user who has logged in may read this path.
+pub(super) const GROUP: &str = "/apis/coordination.k8s.io/v1";
+/// How many Leases one reply lists.
+const PAGE: usize = 200;
+/// A change that hangs keeps the next one of this process waiting for so long.
+const TURN: Duration = Duration::from_secs(1);
+/// The longest pause after a conflict.
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub(super) struct Api {
+    pub(super) connection: Connection,
+    pub(super) namespace: String,
+    /// Changes of one Lease take turns, because they would only conflict with each other.
+    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+/// The result of a change, and whether the Lease must be written for it to count.
+pub(super) enum Decision<T> {
+    Write(T),
+    Keep(T),
+}
+
+impl Api {
+    pub(super) fn new(connection: Connection, namespace: String) -> Self {
+        Self { connection, namespace, turns: Mutex::default() }
+    }
+
+    pub(super) async fn ping(&self) -> Result<()> {
+        let answer = self.connection.send(request(Method::GET, GROUP, None)).await?;
+        if answer.body["kind"] == "APIResourceList" { answer.date().map(drop) } else { Err(self.refused(&answer, "")) }
+    }
+
+    pub(super) async fn get(&self, name: &str) -> Result<Lease> {
+        let mut answer = self.send(Method::GET, &format!("/{name}"), None).await?;
+        let lease = match answer.code {
+            200 => Lease::parse(answer.body.take(), answer.date()?),
+            _ if is_absent(&answer) => Some(Lease::absent(name, answer.date()?)),
+            _ => None,
+        };
+        lease.ok_or_else(|| self.refused(&answer, "get"))
+    }
+
+    /// The Leases that have the label of that kind.
+    pub(super) async fn list(&self, kind: Kind) -> Result<Vec<Lease>> {
+        let (mut leases, mut next) = (Vec::new(), String::new());
+        loop {
+            let query = format!("?labelSelector={KIND}%3D{}&limit={PAGE}&continue={next}", kind.word());
+            let mut answer = self.send(Method::GET, &query, None).await?;
+            let Some(Value::Array(items)) = answer.body.get_mut("items").map(Value::take) else {
+                return Err(self.refused(&answer, "list"));
+            };
+            let now = answer.date()?;
+            leases.extend(items.into_iter().filter_map(|item| Lease::parse(item, now)));
+            match answer.body["metadata"]["continue"].as_str() {
+                None | Some("") => return Ok(leases),
+                Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),
+            }
+        }
+    }
+
+    /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.
+    ///
+    /// A write that was repeated on its way conflicts with itself. So `decide` may find its own change.
+    pub(super) async fn change<T>(
+        &self,
+        name: &str,
+        mut decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
+    ) -> Result<T> {
+        let env = Env::system();
+        let mut change = pin!(async {
+            let mut has_written = false;
+            loop {
+                let begun = env.now();
+                let mut lease =
+                    self.get(name).await.map_err(|error| if has_written { after_write(error) } else { error })?;
+                let result = match decide(&mut lease)? {
+                    Decision::Write(result) => result,
+                    Decision::Keep(result) => return Ok(result),
+                };
+                if self.put(&lease).await.map_err(after_write)? {
+                    return Ok(result);
+                }
+                has_written = true;
+                // The pause does not grow, because a renewal that has lost often is the most urgent one.
+                env.sleep(env.jitter((2 * (env.now() - begun)).min(PAUSE))).await;
+            }
+        });
+        let turn = self.turn(name).lock_owned().await;
+        if let Some(result) = env.timeout(TURN, &mut change).await {
+            return result;
+        }
+        drop(turn);
+        change.await
+    }
+
+    fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        turns.entry(name.to_owned()).or_default().clone()
+    }
+
+    /// Returns `false` after a conflict. The conditions are the `resourceVersion` and the `uid` in the Lease: without the `uid`, a
+    /// late write would bring back a deleted Lease. PUT also creates, because a Role with `resourceNames` allows no POST.
+    async fn put(&self, lease: &Lease) -> Result<bool> {
+        let answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
+        match answer.code {
+            200 | 201 if answer.body["kind"] == "Lease" => Ok(true),
+            409 => Ok(false),
+            422 if !lease.exists() && answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion" => {
+                Ok(false)
+            }
+            _ => Err(self.refused(&answer, if lease.exists() { "update" } else { "create, update" })),
+        }
+    }
+
+    /// Returns `false` if the Lease has changed since it was read.
+    pub(super) async fn delete(&self, lease: &Lease) -> Result<bool> {
+        let metadata = &lease.json["metadata"];
+        let options =
+            json!({ "preconditions": { "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"] } });
+        let answer = self.send(Method::DELETE, &format!("/{}", lease.name()), Some(&options)).await?;
+        match answer.code {
+            200 | 202 => Ok(true),
+            409 => Ok(false),
+            _ if is_absent(&answer) => Ok(true),
+            _ => Err(self.refused(&answer, "delete")),
+        }
+    }
+
+    async fn send(&self, method: Method, rest: &str, body: Option<&Value>) -> Result<Answer> {
+        self.connection
+            .send(request(method, &format!("{GROUP}/namespaces/{}/leases{rest}", self.namespace), body))
+            .await
+    }
+
+    pub(super) fn refused(&self, answer: &Answer, verbs: &str) -> Error {
+        explain(answer.code, &answer.body, &self.namespace, verbs)
+    }
+}
+
+/// The 404 of a proxy does not say that a lock is free.
+fn is_absent(answer: &Answer) -> bool {
+    answer.code == 404 && answer.body["details"]["kind"] == "leases"
+}

@@ -1,0 +1,153 @@
+//! How requests reach the API server: by the program's function, or by `direct.rs`. Both obey the limits here.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::{ACCEPT, CONTENT_TYPE, DATE, RETRY_AFTER, USER_AGENT};
+use http::{HeaderValue, Method, Request, Response};
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Body;
+use jiff::fmt::rfc2822::DateTimeParser;
+use serde_json::Value;
+use tokio::sync::Semaphore;
+
+use super::errors::unanswered;
+use crate::base::env::{Env, Moment};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::record::Micros;
+
+pub(super) mod direct;
+
+pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
+type Transport = dyn Fn(Request<Vec<u8>>) -> BoxFuture<'static, Result<Response<Bytes>>> + Send + Sync;
+
+/// How many requests may be under way.
+const REQUESTS: usize = 16;
+/// The largest reply, in bytes.
+const MAX_REPLY: usize = 64 << 20;
+/// An API server gives up on a request after this time.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A request waits so long for the end of a `Retry-After`. If that takes longer, it fails at once.
+const SHORT_PAUSE: Duration = Duration::from_secs(1);
+/// A wrong `Retry-After` must not stop the process for good.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
+pub(super) struct Connection {
+    transport: Box<Transport>,
+    room: Semaphore,
+    /// The [`Moment`] before which the server wants no request.
+    paused_until: AtomicU64,
+    has_succeeded: AtomicBool,
+}
+
+/// A reply of the server.
+pub(super) struct Answer {
+    pub(super) code: u16,
+    /// Null if it is no JSON.
+    pub(super) body: Value,
+    date: Option<Micros>,
+}
+
+impl Answer {
+    /// The server's clock, rounded down to a second.
+    pub(super) fn date(&self) -> Result<Micros> {
+        let message = "the reply of the Kubernetes API server has no valid Date header, by which locks expire. Let each proxy \
+                       on the way pass that header on";
+        self.date.ok_or_else(|| Error::new(ErrorKind::Unsupported, message))
+    }
+}
+
+impl Connection {
+    fn new(transport: Box<Transport>) -> Self {
+        Self { transport, room: Semaphore::new(REQUESTS), paused_until: 0.into(), has_succeeded: false.into() }
+    }
+
+    pub(super) fn over<F, B, E>(send: impl Fn(Request<Vec<u8>>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Response<B>, E>> + Send + 'static,
+        B: Body<Data: Send, Error: Into<Cause>> + Send + 'static,
+        E: Into<Cause>,
+    {
+        Self::new(Box::new(move |request| {
+            let response = send(request);
+            Box::pin(async move {
+                let response = response.await.map_err(|error| {
+                    let cause: Cause = error.into();
+                    cause.downcast::<Error>().map_or_else(unanswered, |ours| *ours)
+                })?;
+                collect(response).await
+            })
+        }))
+    }
+
+    /// Sends a request, and once more after a 429. Repeating a write is safe, because each has a condition.
+    pub(super) async fn send(&self, request: Request<Vec<u8>>) -> Result<Answer> {
+        let mut answer = self.send_once(request.clone()).await?;
+        if answer.code == 429 {
+            answer = self.send_once(request).await?;
+        }
+        if answer.code == 403 && self.is_starting().await {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!(
+                    "the Kubernetes API server is not ready, and answered 403: {:.500}. Try again",
+                    answer.body["message"].as_str().unwrap_or_default()
+                ),
+            ));
+        }
+        self.has_succeeded.fetch_or(answer.code == 200, Relaxed);
+        Ok(answer)
+    }
+
+    /// A server that starts refuses everything until it has read the Roles, even the question whether it is ready.
+    async fn is_starting(&self) -> bool {
+        let ready = self.send_once(request(Method::GET, "/readyz", None)).await;
+        ready.is_ok_and(|ready| ready.code >= 500 || (ready.code == 403 && self.has_succeeded.load(Relaxed)))
+    }
+
+    async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
+        let (env, _room) = (Env::system(), self.room.acquire().await);
+        let pause = Moment(self.paused_until.load(Relaxed)) - env.now();
+        if pause > SHORT_PAUSE {
+            let message = format!("the Kubernetes API server is overloaded (Retry-After). Try again in {pause:.0?}");
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        env.sleep(pause).await;
+        let response = env.timeout(TIMEOUT, (self.transport)(request)).await;
+        let response = response.ok_or_else(|| unanswered(format!("{TIMEOUT:?} have passed")))??;
+        let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+        let (code, date) = (response.status().as_u16(), header(DATE).and_then(time));
+        let pause = header(RETRY_AFTER).and_then(|text| match text.parse() {
+            Ok(seconds) => Some(Duration::from_secs(seconds)),
+            Err(_) => Some(Duration::from_micros(time(text)?.saturating_sub(date?))),
+        });
+        if code == 429 || (code >= 500 && pause.is_some()) {
+            self.paused_until.fetch_max((env.now() + pause.unwrap_or(SHORT_PAUSE).min(LONGEST_PAUSE)).0, Relaxed);
+        }
+        Ok(Answer { code, date, body: serde_json::from_slice(response.body()).unwrap_or_default() })
+    }
+}
+
+/// A request without a host and a login, which the transport adds.
+pub(super) fn request(method: Method, path: &str, body: Option<&Value>) -> Request<Vec<u8>> {
+    let json = HeaderValue::from_static("application/json");
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .header(ACCEPT, &json)
+        .header(CONTENT_TYPE, json)
+        .header(USER_AGENT, concat!("tenure/", env!("CARGO_PKG_VERSION")))
+        .body(body.map(Value::to_string).unwrap_or_default().into_bytes())
+        .expect("each part of a path was checked or encoded")
+}
+
+async fn collect<B: Body<Error: Into<Cause>>>(response: Response<B>) -> Result<Response<Bytes>> {
+    let (head, body) = response.into_parts();
+    Ok(Response::from_parts(head, Limited::new(body, MAX_REPLY).collect().await.map_err(unanswered)?.to_bytes()))
+}
+
+fn time(header: &str) -> Option<Micros> {
+    DateTimeParser::new().parse_timestamp(header).ok()?.as_microsecond().try_into().ok()
+}

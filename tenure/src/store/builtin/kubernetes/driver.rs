@@ -1,0 +1,56 @@
+//! The driver of Kubernetes.
+
+use std::time::Duration;
+
+use crate::base::env::Executor;
+use crate::store::builtin::driver::{Code, Driver};
+#[cfg(all(feature = "kubernetes", feature = "internals"))]
+use crate::store::builtin::layout::Layout;
+use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
+use crate::store::shared::{CHECK_THE_FENCE, Properties, Waiting, WallClock};
+
+pub(in crate::store::builtin) const DRIVER: Driver = Driver {
+    kind: "kubernetes",
+    urls: &[Family {
+        names: &["kubernetes"],
+        tls_names: &[],
+        example: "//namespace",
+        dialect: Dialect {
+            target: Target::Hosts,
+            // The URL has no login, but somebody may write a token there.
+            login_end: LoginEnd::LastBeforeOptions,
+            user_may_be_password: true,
+            allows_at_in_path: false,
+            reserves_hash: false,
+            refuses_space_at_end: true,
+            ignores_library: false,
+        },
+        replicas: Replicas::None,
+    }],
+    properties: Properties {
+        has_queue: true,
+        wall_clock: WallClock::Common,
+        // The next API server's clock may be behind, so it would not overtake fences that a process gave out.
+        max_passes: Some(0),
+        verifies_transactions: false,
+        instead_of_commits: CHECK_THE_FENCE,
+        node_timeout: None,
+        // Each write of a waiter can make the holder's renewal start again, so waiters write rarely.
+        waiting: Waiting {
+            poll: (Duration::from_millis(50), Duration::from_secs(1)),
+            queue_ttl: Duration::from_secs(15),
+        },
+        executor: Executor::Thread,
+    },
+    code: CODE,
+};
+
+#[cfg(feature = "kubernetes")]
+const CODE: Result<Code, &str> = Ok(Code {
+    open: |url| Box::pin(async { Ok(std::sync::Arc::new(super::Kubernetes::connect(url).await?) as _) }),
+    check: |url| super::url::parse(url).map(drop),
+    #[cfg(feature = "internals")]
+    layout: |url| super::url::parse(url).map(|_| Layout::Kubernetes),
+});
+#[cfg(not(feature = "kubernetes"))]
+const CODE: Result<Code, &str> = Err("kubernetes");

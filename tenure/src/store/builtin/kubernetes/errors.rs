@@ -1,0 +1,51 @@
+//! What the refusals of the API server mean, and what to do about them.
+
+use serde_json::Value;
+
+use crate::base::error::{Error, ErrorKind};
+
+/// Explains the `status` in a reply. The request needed the rights `verbs` on Leases.
+pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -> Error {
+    let said = status["message"].as_str().unwrap_or("no reason given");
+    let said: String = said.chars().filter(|c| !c.is_control()).take(500).collect();
+    let add_rule = format!(
+        "Add this rule to the account's Role in the namespace {namespace}: \
+         {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}"
+    );
+    let (kind, advice) = match code {
+        401 => (ErrorKind::Denied, "The token is missing, wrong or expired: give a valid one"),
+        403 if said.contains("exceeded quota") => (ErrorKind::Denied, "Raise the namespace's quota of Leases"),
+        403 if said.contains("being terminated") => (ErrorKind::Denied, "Use another namespace"),
+        403 if verbs.is_empty() => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
+        403 => (ErrorKind::Denied, &*add_rule),
+        404 if status["details"]["kind"] == "namespaces" => {
+            (ErrorKind::Invalid, "Create the namespace, or name another")
+        }
+        408 | 429 | 500.. => (ErrorKind::Unavailable, "Check that it and its etcd are up and not overloaded"),
+        400 | 413 | 422 if status["kind"] == "Status" => {
+            (ErrorKind::Invalid, "Check the Lease, and the cluster's admission policies for Leases")
+        }
+        _ => (ErrorKind::Unsupported, "Check that the address is that of an API server, with https:// if it has TLS"),
+    };
+    Error::new(
+        kind,
+        format!("the Kubernetes API server answered {code}: {}. {advice}", said.trim_end_matches([' ', ':', '.'])),
+    )
+}
+
+/// A request got no complete reply.
+pub(super) fn unanswered(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    let cause = cause.into();
+    let message = format!("the Kubernetes API server did not answer: {cause}. Check that it is up and can be reached");
+    Error::with_source(ErrorKind::Unavailable, message, cause)
+}
+
+/// The same error for an operation that has sent a write, which the server may have carried out.
+pub(super) fn after_write(error: Error) -> Error {
+    match error.kind() {
+        ErrorKind::Unavailable | ErrorKind::Unsupported | ErrorKind::Corrupt => {
+            Error::with_source(ErrorKind::NoReply, error.to_string(), error)
+        }
+        _ => error,
+    }
+}

@@ -1,0 +1,117 @@
+//! A Lease as the API server has it: its name, and our label and annotations in it.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use siphasher::sip128::SipHasher13;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::record::Micros;
+
+/// The label that has the [`Kind`].
+pub(super) const KIND: &str = "tenure/kind";
+const NAME: &str = "tenure/name";
+const DATA: &str = "tenure/data";
+/// Marks a Lease that tenure has created.
+const CREATED: &str = "tenure/created";
+
+/// What a Lease stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Lock,
+    Note,
+}
+
+impl Kind {
+    pub(super) fn word(self) -> &'static str {
+        if self == Self::Lock { "lock" } else { "note" }
+    }
+
+    /// The name of the Lease. All versions must agree on it. A lock keeps its name if it can, so that other libraries find it.
+    pub(super) fn name(self, key: &Key) -> String {
+        let key = key.as_str();
+        if self == Self::Lock && key.len() <= 253 && key.split('.').all(is_label) && !key.starts_with("tenure-") {
+            return key.to_owned();
+        }
+        let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+        let slug: String = key.chars().take(40).map(letter).collect();
+        format!("tenure-{}-{slug}-{:032x}", self.word(), hash(key))
+    }
+}
+
+pub(super) fn hash(text: &str) -> u128 {
+    SipHasher13::new().hash(text.as_bytes()).as_u128()
+}
+
+/// Whether Kubernetes allows the text between two dots of a name.
+pub(super) fn is_label(text: &str) -> bool {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    !text.is_empty() && text.bytes().all(is_allowed) && !text.starts_with('-') && !text.ends_with('-')
+}
+
+/// A Lease as it was read. It stays JSON, so that a write sends back the fields that we do not know.
+#[derive(Debug)]
+pub(super) struct Lease {
+    pub(super) json: Value,
+    /// The `Date` of the reply.
+    pub(super) now: Micros,
+}
+
+impl Lease {
+    /// `None` if it is no Lease. The other methods rely on this check.
+    pub(super) fn parse(json: Value, now: Micros) -> Option<Self> {
+        let metadata = &json["metadata"];
+        let maps = [&json["spec"], &metadata["labels"], &metadata["annotations"]];
+        let is_valid = ["name", "uid", "resourceVersion"].iter().all(|field| metadata[field].is_string())
+            && maps.iter().all(|map| map.is_object() || map.is_null());
+        is_valid.then_some(Self { json, now })
+    }
+
+    /// A Lease that does not exist yet.
+    pub(super) fn absent(name: &str, now: Micros) -> Self {
+        let metadata = json!({ "name": name, "annotations": { CREATED: "true" } });
+        Self { json: json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata }), now }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.json["metadata"]["uid"].is_string()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.json["metadata"]["name"].as_str().unwrap_or_default()
+    }
+
+    /// The name of its lock or note. A copy of the Lease under another name has none.
+    pub(super) fn key(&self, kind: Kind) -> Option<Key> {
+        Key::new(self.annotation(NAME)?).ok().filter(|key| kind.name(key) == self.name())
+    }
+
+    pub(super) fn was_created_by_us(&self) -> bool {
+        self.annotation(CREATED).is_some()
+    }
+
+    /// The record or the note, as `decode` reads it.
+    pub(super) fn data<T>(&self, decode: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>> {
+        let Some(text) = self.annotation(DATA) else { return Ok(None) };
+        STANDARD.decode(text).ok().and_then(|bytes| decode(&bytes)).map(Some).ok_or_else(|| {
+            let message = format!(
+                "the annotation {DATA} of the Lease {} is damaged, or a later version of tenure wrote it. Upgrade this \
+                 program, or delete the Lease when nobody uses it",
+                self.name()
+            );
+            Error::new(ErrorKind::Corrupt, message)
+        })
+    }
+
+    pub(super) fn set_data(&mut self, kind: Kind, key: &Key, data: &[u8]) {
+        let metadata = &mut self.json["metadata"];
+        metadata["labels"][KIND] = kind.word().into();
+        metadata["annotations"][NAME] = key.as_str().into();
+        metadata["annotations"][DATA] = STANDARD.encode(data).into();
+    }
+
+    fn annotation(&self, name: &str) -> Option<&str> {
+        self.json["metadata"]["annotations"][name].as_str()
+    }
+}

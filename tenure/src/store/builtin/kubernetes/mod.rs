@@ -1,0 +1,280 @@
+//! Records in the Leases of Kubernetes, one Lease for each lock and each note.
+//!
+//! An operation reads the Lease (`lease.rs`), applies the rule at the time of the reply's `Date` header (`locks/`), and writes the
+//! Lease if nobody has changed it meanwhile (`api.rs`, over `connection/`). `docs/design/kubernetes.md` gives the reasons.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::{BoxFuture, join_all};
+use http::{Request, Response};
+use hyper::body::Body;
+
+use self::api::{Api, Decision};
+use self::connection::{Cause, Connection, direct};
+use self::lease::{Kind, Lease};
+use self::upkeep::Upkeep;
+use crate::base::duration::within;
+use crate::base::env::{Env, Executor, with_result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::key::Key;
+use crate::base::process::Process;
+use crate::record::{Micros, Op, Outcome, Reply, RequestId, Role, micros};
+use crate::store::shared::{Capabilities, Hub, NoteStore, Properties, Snapshot, Store, Watch};
+
+mod api;
+mod connection;
+pub(super) mod driver;
+mod errors;
+#[cfg(feature = "internals")]
+pub(crate) mod inspect;
+mod lease;
+mod locks;
+mod notes;
+mod upkeep;
+mod url;
+
+/// A store in the Leases of a Kubernetes namespace. It is for leaders, jobs and some dozens of busy locks.
+///
+/// ```no_run
+/// # async fn example() -> tenure::Result<()> {
+/// let store = tenure::store::Kubernetes::connect("kubernetes://").await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// | URL | |
+/// | --- | --- |
+/// | `kubernetes://` | the pod's API server, namespace and ServiceAccount |
+/// | `kubernetes://NAMESPACE` | another namespace |
+/// | `?skew=5s` | how far the clocks of the API servers may be apart |
+/// | `?server=https://HOST:PORT` | another server, which gets nothing of the pod's |
+/// | `?token_file=FILE` | the token, which is read again as it changes |
+/// | `?ca=FILE`, `?cert=FILE&key=FILE`, `?server_name=NAME` | the authorities to trust, the client's certificate, and the name in the server's |
+///
+/// The account needs the rights `get`, `create` and `update` on `leases`. Listings need `list`, and cleaning up also needs `delete`.
+///
+/// # Expiry
+///
+/// Locks expire by the `Date` header of the API servers. **Their clocks must differ and jump by less than `skew`**, or a lock can
+/// have two holders. After a crash of the holder, a lock is free up to `skew` and two seconds after its ttl.
+///
+/// # Limits
+///
+/// A lock can have 100 holders and waiters. A waiter asks once a second, because the store has no notifications.
+#[derive(Clone)]
+pub struct Kubernetes {
+    inner: Arc<Inner>,
+    skew: Duration,
+}
+
+struct Inner {
+    api: Api,
+    upkeep: Upkeep,
+    executor: Executor,
+    process: Process,
+    hub: Hub,
+}
+
+/// The resolution of the `Date` header.
+const TICK: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Up to so many locks are read one by one, and more by a listing.
+const FEW: usize = 3;
+
+impl Kubernetes {
+    /// Connects to the API server of a URL: `kubernetes://[namespace][?option=value&…]`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for an invalid URL, and outside a pod for one without `server`. [`ErrorKind::Denied`] for a wrong
+    /// token. [`ErrorKind::Unavailable`] if the server does not answer within five seconds.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is left behind.
+    pub async fn connect(url: &str) -> Result<Self> {
+        let config = url::parse(url)?;
+        let (skew, (namespace, endpoint)) = (config.skew, config.complete(url::Pod::here)?);
+        let silent = errors::unanswered(format!("{} was silent for {CONNECT_TIMEOUT:?}", endpoint.address));
+        let store = Self::new(direct::to(endpoint), namespace, skew, Executor::Thread);
+        store
+            .run(|inner| async move { Env::system().timeout(CONNECT_TIMEOUT, inner.api.ping()).await.ok_or(silent)? })
+            .await?;
+        Ok(store)
+    }
+
+    /// A store over the client that the program has, such as a `kube::Client` of any version.
+    ///
+    /// `send` gets a request with a path, adds the server and the login, and returns the response with all its headers, whatever
+    /// its status is. With kube, that is `client.send(request.map(Into::into)).await`. It may repeat a request, but must not cache.
+    ///
+    /// **Locks over your client are only renewed and released while its runtime runs.** If the program blocks that runtime for a
+    /// ttl, it loses them. A store with a URL uses tenure's own thread instead.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if no namespace can have that name.
+    pub fn over<F, B, E>(
+        namespace: impl AsRef<str>,
+        send: impl Fn(Request<Vec<u8>>) -> F + Send + Sync + 'static,
+    ) -> Result<Self>
+    where
+        F: Future<Output = Result<Response<B>, E>> + Send + 'static,
+        B: Body<Data: Send, Error: Into<Cause>> + Send + 'static,
+        E: Into<Cause>,
+    {
+        Ok(Self::new(Connection::over(send), url::namespace(namespace.as_ref())?, url::DEFAULT_SKEW, Executor::Caller))
+    }
+
+    /// Sets how far the clocks of the API servers may be apart. The default is 5 s.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for more than ten minutes.
+    pub fn with_skew(self, skew: Duration) -> Result<Self> {
+        within("skew", skew, url::SKEW).map(|()| Self { skew, ..self })
+    }
+
+    fn new(connection: Connection, namespace: String, skew: Duration, executor: Executor) -> Self {
+        let api = Api::new(connection, namespace);
+        let inner = Inner { api, upkeep: Upkeep::default(), executor, process: Process::default(), hub: Hub::new() };
+        Self { inner: inner.into(), skew }
+    }
+
+    fn padding(&self) -> Duration {
+        self.skew + TICK
+    }
+
+    /// Runs requests in a task, so that a future which nobody polls keeps no others waiting. Dropping the future ends the task.
+    fn run<T: Send + 'static, F>(&self, work: impl FnOnce(Arc<Inner>) -> F) -> BoxFuture<'_, Result<T>>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let work: BoxFuture<'static, _> = Box::pin(work(self.inner.clone()));
+        let (task, result) = with_result(work);
+        Box::pin(async move {
+            self.inner.process.check()?;
+            self.inner.executor.spawn(task);
+            result.await
+        })
+    }
+
+    async fn lease(&self, kind: Kind, key: &Key) -> Result<Lease> {
+        let name = kind.name(key);
+        self.run(|inner| async move { inner.api.get(&name).await }).await
+    }
+
+    async fn leases(&self, kind: Kind) -> Result<HashMap<Key, Lease>> {
+        let leases = self.run(|inner| async move { inner.api.list(kind).await }).await?;
+        Ok(leases.into_iter().filter_map(|lease| Some((lease.key(kind)?, lease))).collect())
+    }
+
+    async fn names(&self, kind: Kind, is_listed: impl Fn(&Lease) -> bool) -> Result<Vec<Key>> {
+        let leases = self.leases(kind).await?.into_iter();
+        let mut names: Vec<Key> = leases.filter_map(|(key, lease)| is_listed(&lease).then_some(key)).collect();
+        names.sort();
+        Ok(names)
+    }
+}
+
+impl Inner {
+    async fn apply(self: Arc<Self>, key: Key, op: Op, padding: Duration) -> Result<Reply> {
+        let (mut role, mut creates) = (Role::None, false);
+        let decide = |lease: &mut Lease| {
+            let mut decision = locks::apply(lease, &key, &op, padding)?;
+            creates = !lease.exists() && matches!(decision, Decision::Write(_));
+            let (Decision::Write(reply) | Decision::Keep(reply)) = &mut decision;
+            // A release that finds its own write must not report the lock as lost.
+            match (&op, &mut reply.outcome) {
+                (Op::Release(_), Outcome::NotHeld { was: was @ Role::None }) => *was = role,
+                (_, Outcome::NotHeld { was }) => role = *was,
+                _ => {}
+            }
+            Ok(decision)
+        };
+        let reply = self.api.change(&Kind::Lock.name(&key), decide).await?;
+        if creates {
+            self.executor.spawn(async move { self.upkeep.after_creation(&self.api).await });
+        }
+        Ok(reply)
+    }
+}
+
+impl fmt::Debug for Kubernetes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kubernetes")
+            .field("namespace", &self.inner.api.namespace)
+            .field("skew", &self.skew)
+            .finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Store for Kubernetes {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.run(|inner| inner.apply(key.clone(), op.clone(), self.padding())).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        locks::read(&self.lease(Kind::Lock, key).await?, self.padding())
+    }
+
+    async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        let listed = if keys.len() > FEW { self.leases(Kind::Lock).await } else { Ok(HashMap::new()) };
+        let listed = &match listed {
+            Err(error) if error.kind() != ErrorKind::Denied => return vec![Err(error); keys.len()],
+            listed => listed.unwrap_or_default(),
+        };
+        // A Lease that only another library has used lacks our label.
+        let read = |key| async move {
+            match listed.get(key) {
+                Some(lease) => locks::read(lease, self.padding()),
+                None => self.read(key).await,
+            }
+        };
+        join_all(keys.iter().map(read)).await
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        let has_expired = |seen: Snapshot| seen.record.expires <= seen.now;
+        self.names(Kind::Lock, |lease| !locks::read(lease, self.padding()).is_ok_and(has_expired)).await
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.run(|inner| async move { inner.api.ping().await }).await
+    }
+
+    async fn flush(&self) {
+        let finish = self.run(|inner| async move {
+            inner.upkeep.finish().await;
+            Ok(())
+        });
+        let _ = finish.await;
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    fn watch(&self, _key: &Key, id: RequestId) -> Watch {
+        self.inner.hub.watch(id)
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        Some(Properties { executor: self.inner.executor, ..driver::DRIVER.properties })
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            notifications: false,
+            expiry_delay: micros(self.padding() + TICK),
+            durable: true,
+            kept_since: Micros::MAX,
+            ..Capabilities::new("kubernetes")
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Deletes the Leases of locks that nobody uses any more. Kubernetes lets no object expire.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+
+use super::api::Api;
+use super::lease::Kind;
+use super::locks::is_abandoned;
+use crate::base::env::Env;
+
+/// A process cleans up when it creates its first Lease for a lock, and again after so many.
+const EVERY: u64 = 64;
+/// How long a process that ends waits for its cleaning.
+const GRACE: Duration = Duration::from_millis(300);
+
+#[derive(Default)]
+pub(super) struct Upkeep {
+    created: AtomicU64,
+    running: Mutex<()>,
+}
+
+impl Upkeep {
+    /// Counts a new Lease, and cleans up if that is due. An error ends it, because the account need not have the rights.
+    pub(super) async fn after_creation(&self, api: &Api) {
+        let is_due = self.created.fetch_add(1, Relaxed).is_multiple_of(EVERY);
+        let (true, Ok(_running)) = (is_due, self.running.try_lock()) else { return };
+        let mut leases = api.list(Kind::Lock).await.unwrap_or_default();
+        leases.retain(is_abandoned);
+        leases.truncate(2 * EVERY as usize);
+        for lease in leases {
+            if api.delete(&lease).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Without this, short commands would only ever add Leases.
+    pub(super) async fn finish(&self) {
+        Env::system().timeout(GRACE, self.running.lock()).await;
+    }
+}

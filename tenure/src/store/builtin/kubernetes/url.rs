@@ -1,0 +1,176 @@
+//! `kubernetes:` URLs, and the settings of a pod that complete them.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::lease::is_label;
+use crate::base::error::{Result, invalid};
+use crate::store::builtin::parse_url;
+use crate::store::shared::net::read_file;
+use crate::store::shared::net::tls::{Conventions, GIVE_SERVER_NAME, Tls};
+use crate::store::shared::url::Address;
+
+const TLS: &Conventions = &Conventions {
+    alpn: Some(b"http/1.1"),
+    file_options: ["ca", "cert", "key"],
+    accepts_common_name: false,
+    adds_public_roots: false,
+    if_name_is_wrong: GIVE_SERVER_NAME,
+};
+
+pub(super) const DEFAULT_SKEW: Duration = Duration::from_secs(5);
+/// It stays far below the hour after which an unused Lease is deleted with its last fence.
+pub(super) const SKEW: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(600));
+
+/// A parsed and checked URL.
+#[derive(Clone, Debug)]
+pub(super) struct Config {
+    pub(super) namespace: Option<String>,
+    pub(super) skew: Duration,
+    /// The address, and whether it has TLS.
+    server: Option<(Address, bool)>,
+    tls: Tls,
+    token_file: Option<PathBuf>,
+}
+
+/// An API server, and how to log in there.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    pub(super) address: Address,
+    pub(super) tls: Option<Tls>,
+    pub(super) token_file: Option<PathBuf>,
+}
+
+/// The settings that Kubernetes gives to each container.
+pub(super) struct Pod {
+    address: Address,
+    /// The folder with the files of the ServiceAccount.
+    account: PathBuf,
+}
+
+impl Pod {
+    /// `None` outside a pod.
+    pub(super) fn here() -> Option<Self> {
+        let host = std::env::var("KUBERNETES_SERVICE_HOST").ok().filter(|host| !host.is_empty())?;
+        let port = std::env::var("KUBERNETES_SERVICE_PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(443);
+        Some(Self { address: Address { host, port }, account: "/var/run/secrets/kubernetes.io/serviceaccount".into() })
+    }
+}
+
+pub(super) fn parse(text: &str) -> Result<Config> {
+    let mut url = parse_url(text)?;
+    if url.scheme.family.name() != "kubernetes" || url.login.is_some() || !matches!(url.path, "" | "/") {
+        return Err(invalid(
+            "invalid Kubernetes URL: expected kubernetes://, or kubernetes://namespace?server=https://host:port&token_file=FILE",
+        ));
+    }
+    let namespace = url.hosts.filter(|name| !name.is_empty()).map(namespace).transpose()?;
+    let options = &mut url.options;
+    let server = options.read("server", "https://host:port, or http://host:port for `kubectl proxy`", server)?;
+    let token_file = options.read("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
+    let (skew, tls) = (options.duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW), Tls::of_url(TLS, options)?);
+    options.finish()?;
+    if matches!(server, Some((_, false))) && tls != Tls::new(TLS) {
+        return Err(invalid("the options ca, cert, key and server_name need TLS: use server=https://host:port"));
+    }
+    if server.is_some() && namespace.is_none() {
+        return Err(invalid("the option server needs a namespace: use kubernetes://namespace?server=…"));
+    }
+    Ok(Config { namespace, skew, server, tls, token_file })
+}
+
+fn server(text: &str) -> Option<(Address, bool)> {
+    let (is_tls, port, host) = match text.trim_end_matches('/').split_once("://")? {
+        ("https", host) => (true, 443, host),
+        ("http", host) => (false, 80, host),
+        _ => return None,
+    };
+    Some((Address::parse(host, port).filter(|_| !host.contains(['/', '@', ' ']))?, is_tls))
+}
+
+/// Checks the name of a namespace.
+pub(super) fn namespace(name: &str) -> Result<String> {
+    if name.len() > 63 || !is_label(name) {
+        return Err(invalid(
+            "invalid Kubernetes namespace: expected 1 to 63 small letters, digits and '-'. To name a server, use \
+             kubernetes://namespace?server=https://host:port",
+        ));
+    }
+    Ok(name.to_owned())
+}
+
+impl Config {
+    /// Whether an option says how to reach the server.
+    #[cfg(feature = "internals")]
+    pub(super) fn has_connection(&self) -> bool {
+        self.server.is_some() || self.token_file.is_some() || self.tls != Tls::new(TLS)
+    }
+
+    /// The namespace and the server. The pod's token never goes to a server that the URL names.
+    pub(super) fn complete(self, pod: impl FnOnce() -> Option<Pod>) -> Result<(String, Endpoint)> {
+        let Self { namespace, server, mut tls, token_file, .. } = self;
+        if let (Some((address, is_tls)), Some(namespace)) = (server, &namespace) {
+            return Ok((namespace.clone(), Endpoint { address, tls: is_tls.then_some(tls), token_file }));
+        }
+        let Pod { address, account } = pod().ok_or_else(|| {
+            invalid(
+                "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). Run \
+                 `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001",
+            )
+        })?;
+        let namespace = namespace.map_or_else(|| own_namespace(&account.join("namespace")), Ok)?;
+        tls.ca.get_or_insert_with(|| account.join("ca.crt"));
+        let token_file = token_file.or_else(|| Some(account.join("token")));
+        Ok((namespace, Endpoint { address, tls: Some(tls), token_file }))
+    }
+}
+
+fn own_namespace(path: &Path) -> Result<String> {
+    let name = read_file(path, 1024).map_err(|error| {
+        invalid(format!(
+            "{} cannot be read: {error}. Give the pod `automountServiceAccountToken: true`",
+            path.display()
+        ))
+    })?;
+    namespace(String::from_utf8_lossy(&name).trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_completes_only_a_url_without_a_server() {
+        let account = tempfile::tempdir().unwrap();
+        let pod = || Some(Pod { address: Address { host: "::1".into(), port: 6443 }, account: account.path().into() });
+        let complete = |url| parse(url).unwrap().complete(pod);
+        assert!(complete("kubernetes://").unwrap_err().to_string().contains("automountServiceAccountToken"));
+        std::fs::write(account.path().join("namespace"), "shop\n").unwrap();
+        for (url, expected) in [("kubernetes://", "shop"), ("kubernetes://?skew=1s", "shop"), ("kubernetes://b", "b")] {
+            let (namespace, endpoint) = complete(url).unwrap();
+            assert_eq!((&*namespace, &*endpoint.address.to_string()), (expected, "[::1]:6443"));
+            assert_eq!(endpoint.token_file, Some(account.path().join("token")));
+            assert_eq!(endpoint.tls.unwrap().ca, Some(account.path().join("ca.crt")));
+        }
+        assert_eq!(complete("kubernetes://b?server=https://127.0.0.1").unwrap().1.token_file, None);
+        assert!(parse("kubernetes://").unwrap().complete(|| None).unwrap_err().to_string().contains("no pod"));
+    }
+
+    #[test]
+    fn a_wrong_url_is_refused_without_showing_a_secret() {
+        for (rest, advice) in [
+            ("s3cret@shop", "token_file=FILE"),
+            ("127.0.0.1:6443", "server=https://host:port"),
+            ("shop/locks", "expected kubernetes://"),
+            ("?server=https://127.0.0.1", "needs a namespace"),
+            ("shop?server=127.0.0.1", "expected https://"),
+            ("shop?server=https://a:s3cret@127.0.0.1", "expected https://"),
+            ("shop?server=http://127.0.0.1&ca=ca.pem", "need TLS"),
+            ("shop?token=s3cret", "token_file"),
+            ("shop?skew=1h", "skew"),
+        ] {
+            let error = parse(&format!("kubernetes://{rest}")).unwrap_err().to_string();
+            assert!(error.contains(advice) && !error.contains("s3cret"), "{rest}: {error}");
+        }
+    }
+}
