@@ -17,8 +17,8 @@ use crate::subcommands::Subcommand;
 #[command(after_long_help = help!("help/tenure.txt", "help/stores.txt", "help/exit_codes.txt"), max_term_width = 100)]
 pub(crate) struct Cli {
     /// Where the locks are: `sqlite:PATH`, `postgres://HOST/DB`, `redis://HOST`, `redis-sentinel://`,
-    /// `redis-cluster://`, `redlock://`, `ring://` or `etcd://`; `--help` explains them [env: TENURE_STORE] [default: from the
-    /// configuration file, or else a file of this user]
+    /// `redis-cluster://`, `redlock://`, `ring://`, `etcd://` or `kubernetes://`; `--help` explains them [env: TENURE_STORE]
+    /// [default: from the configuration file, or else a file of this user]
     #[arg(long, global = true, value_name = "URL", help_heading = "Options of all commands")]
     pub(crate) store: Option<String>,
 

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use tenure::internals::default_queue_ttl;
 use tenure::{Client, Guard, Lock, LockBuilder};
 
 use super::report::{Event, Reporter};
@@ -15,8 +16,6 @@ use crate::shared::process::signals::Signals;
 use crate::shared::store::Choice;
 use crate::shared::view::lock::holders;
 
-/// The longest time for which a dead waiter blocks the queue.
-const QUEUE_TTL: Duration = Duration::from_secs(3);
 /// How long we try to leave the queue, or to ask who holds the lock, before we exit.
 pub(crate) const LAST_WORDS: Duration = Duration::from_millis(500);
 /// How long we try to release a lock while the store fails.
@@ -106,12 +105,12 @@ pub(crate) fn lock(client: &Client, request: &Request, ttl: Duration) -> LockBui
         None if request.shared => client.read(name),
         None => client.lock(name),
     };
-    builder.ttl(ttl).queue_ttl(queue_ttl(ttl))
+    builder.ttl(ttl).queue_ttl(queue_ttl(client, ttl))
 }
 
 /// A process that dies while it waits must not delay the others longer than one that dies while it holds.
-pub(crate) fn queue_ttl(ttl: Duration) -> Duration {
-    ttl.min(QUEUE_TTL)
+pub(crate) fn queue_ttl(client: &Client, ttl: Duration) -> Duration {
+    ttl.min(default_queue_ttl(&**client.store()))
 }
 
 /// Reports the wait until `acquire` has the lock. `None` or a timeout say that the lock is busy.
@@ -180,7 +179,7 @@ pub(crate) async fn withdraw(
     let is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some()
         || is_patient && matches!(unless_signalled(signals, clock::timeout(RELEASE, close)).await, Ok(Some(())));
     if !is_confirmed {
-        reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(ttl)), ttl_ms: ms(ttl) });
+        reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(client, ttl)), ttl_ms: ms(ttl) });
     }
     is_confirmed
 }

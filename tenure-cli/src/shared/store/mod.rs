@@ -1,11 +1,13 @@
 //! Which store a command uses, who chose it, and how it is opened.
 
 mod config;
+pub(crate) mod kubernetes;
 
 use std::env::VarError;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Serialize;
 use tenure::internals::{Layout, Node, has_secrets, short, with_absolute_files, without_secrets};
@@ -109,6 +111,11 @@ impl Choice {
         matches!(self.source, Source::Default { .. })
     }
 
+    /// The default pause of a subcommand that reads the store again and again. A whole cluster shares its API server.
+    pub(crate) fn read_interval(&self, usual: Duration) -> Duration {
+        if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }
+    }
+
     pub(crate) fn name(&self) -> StoreName {
         let store = match Layout::of(&self.url) {
             Ok(Layout::File(path)) => format!("sqlite:{}", path.display()),
@@ -142,7 +149,7 @@ impl Choice {
     /// default store: a path that somebody typed may be misspelt.
     pub(crate) async fn open(&self) -> Result<Client> {
         if !self.is_default() {
-            return Ok(tenure::open(&self.url).await.map_err(|error| self.with_source(error))?);
+            return Ok(open(&self.url).await.map_err(|error| self.with_source(error))?);
         }
         let path = default_path()?;
         let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
@@ -160,7 +167,7 @@ impl Choice {
     /// Opens the store to read it; `None` if it is a SQLite file that does not exist yet.
     pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
         let url = self.sqlite().map(|(path, options)| format!("sqlite:{path}?{options}&create=false"));
-        match tenure::open(url.as_ref().unwrap_or(&self.url)).await {
+        match open(url.as_ref().unwrap_or(&self.url)).await {
             Err(error) if url.is_some() && error.kind() == ErrorKind::Missing => Ok(None),
             opened => opened.map(Some).map_err(|error| self.with_source(error)),
         }
@@ -201,6 +208,14 @@ impl Choice {
         let rest = self.url.strip_prefix("sqlite:")?;
         Some(rest.split_once('?').unwrap_or((rest, "")))
     }
+}
+
+async fn open(url: &str) -> tenure::Result<Client> {
+    if is_kubernetes(url) { kubernetes::open(url).await.map(Client::new) } else { tenure::open(url).await }
+}
+
+fn is_kubernetes(url: &str) -> bool {
+    scheme(url).eq_ignore_ascii_case("kubernetes")
 }
 
 fn scheme(url: &str) -> &str {

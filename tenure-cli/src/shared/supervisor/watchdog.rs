@@ -24,7 +24,7 @@ use crate::shared::clock;
 use crate::shared::exit::SYSTEM;
 use crate::shared::process::child::this_program;
 use crate::shared::process::processes::Processes;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, kubernetes};
 
 /// The name of the hidden subcommand.
 pub(crate) const NAME: &str = "__watchdog";
@@ -48,6 +48,7 @@ impl Watchdog {
             .arg(NAME)
             // Other users can read our arguments but not our environment, and nobody inherits it.
             .env("TENURE_STORE", store.absolute_url())
+            .envs(kubernetes::context_variable())
             .env("TENURE_NAME", guard.name())
             .env(REQUEST, guard.id().to_string())
             .env(IS_DAEMON, is_daemon.to_string())

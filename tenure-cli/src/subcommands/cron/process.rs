@@ -23,7 +23,7 @@ use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::process::child::this_program;
 use crate::shared::process::signals::KILL_COMMAND;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, kubernetes};
 
 const SHELL: &str = "/bin/sh";
 /// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
@@ -144,14 +144,16 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
     if for_command.as_ref() != Some(&url) {
         hidden.insert("TENURE_STORE", for_command.as_deref());
     }
+    let context = kubernetes::context_variable();
+    hidden.extend(context.map(|(name, _)| (name, None)));
     for (name, value) in job.variables() {
-        if chooses_store(name) {
+        if chooses_store(name) || (context.is_some() && may_change_login(name)) {
             hidden.insert(name, Some(value));
         } else {
             run.env(name, value);
         }
     }
-    run.env("TENURE_STORE", url);
+    run.env("TENURE_STORE", url).envs(context);
     let mut script = String::new();
     for (name, value) in hidden {
         script += &match value {
@@ -166,7 +168,16 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
 /// Whether a variable could change the store of `tenure run`, its login, or its time zones. A crontab sets PGHOST for `pg_dump`.
 fn chooses_store(name: &str) -> bool {
     let is_postgres = name.starts_with("PG") && name.bytes().all(|letter| letter.is_ascii_uppercase());
-    is_postgres || ["TENURE_STORE", "HOME", "SSL_CERT_FILE", "SSL_CERT_DIR", "TZDIR"].contains(&name)
+    let is_pod = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].contains(&name);
+    is_postgres || is_pod || ["TENURE_STORE", "HOME", "SSL_CERT_FILE", "SSL_CERT_DIR", "TZDIR"].contains(&name)
+}
+
+/// A kubeconfig's credential plugin may read any variable, such as PATH or AWS_PROFILE. So we hide all that a shell can restore.
+fn may_change_login(name: &str) -> bool {
+    let is_word = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || letter == b'_');
+    let is_special =
+        ["SHELL", "UID", "EUID", "PPID", "SHELLOPTS", "BASHOPTS"].contains(&name) || name.starts_with("TENURE_");
+    is_word && !is_special && !name.starts_with(|first: char| first.is_ascii_digit())
 }
 
 /// The folder of the command; `None` for ours.

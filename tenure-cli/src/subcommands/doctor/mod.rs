@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
-//! | `postgres.rs`, `etcd.rs` | a Postgres database, an etcd cluster |
+//! | `postgres.rs`, `etcd.rs`, `kubernetes.rs` | a Postgres database, an etcd cluster, a Kubernetes namespace |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
 //! | `trial.rs` | whether a lock can be taken, on any store |
 //!
@@ -19,6 +19,7 @@ mod file;
 mod finding;
 mod group;
 mod keys;
+mod kubernetes;
 mod names;
 mod postgres;
 mod sentinel;
@@ -126,6 +127,7 @@ impl<'a> Doctor<'a> {
                     let why = "etcd is a quorum itself.";
                     self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
                 }
+                Layout::Kubernetes => self.is_up |= kubernetes::check(url, self.findings.at("Kubernetes")).await,
                 Layout::Memory => {
                     self.is_up = true;
                     let why = "Each process has a store of its own, so its locks exclude nobody.";

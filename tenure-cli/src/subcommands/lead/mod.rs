@@ -64,7 +64,7 @@ async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<
         reporter.say_at(Level::Error, &Event::MachineOnly { ignored: None });
     }
     let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
-    let mut client = Client::builder(opened.store().clone()).queue_ttl(queue_ttl(options.ttl));
+    let mut client = Client::builder(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         client = client.purpose(purpose);
     }

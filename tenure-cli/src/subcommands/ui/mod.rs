@@ -58,9 +58,9 @@ pub(crate) struct Ui {
     #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
     pattern: String,
 
-    /// The pause between two reads of the store; shorter holds can be missed
-    #[arg(long, value_name = "DUR", default_value = "1s", value_parser = duration::parse)]
-    interval: Duration,
+    /// The pause between two reads of the store; shorter holds can be missed [default: 1s; 5s on Kubernetes]
+    #[arg(long, value_name = "DUR", value_parser = duration::parse)]
+    interval: Option<Duration>,
 
     /// Show the store as down if it does not answer for this long
     #[arg(long, value_name = "DUR", default_value = "8s", value_parser = duration::parse)]
@@ -69,12 +69,13 @@ pub(crate) struct Ui {
 
 /// Serves the page until the process is interrupted.
 pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> {
-    if options.interval.is_zero() {
+    let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_secs(1)));
+    if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 1s or so"));
     }
     let access = Access::new(options)?;
     let server = Server::bind(options.listen).await?;
-    let (pause, timeout) = (options.interval, options.timeout);
+    let (pause, timeout) = (interval, options.timeout);
     let plan = Plan { pattern: &options.pattern, max_locks: Some(usize::MAX), jobs: true, pause, timeout };
     let reader = Reader::open(store, plan, out).await?;
     announce(server.address, &access, out);

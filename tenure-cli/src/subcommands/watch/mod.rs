@@ -27,15 +27,16 @@ pub(crate) struct Watch {
     /// The lock's name [default: all locks]
     #[arg(add = ArgValueCandidates::new(lock_names))]
     name: Option<String>,
-    /// How often to read the store; shorter holds can be missed
-    #[arg(long, value_name = "DUR", default_value = "500ms", value_parser = duration::parse)]
-    interval: Duration,
+    /// How often to read the store; shorter holds can be missed [default: 500ms; 5s on Kubernetes]
+    #[arg(long, value_name = "DUR", value_parser = duration::parse)]
+    interval: Option<Duration>,
 }
 
 /// Follows the store until the process is interrupted. If the store goes down, says so once and waits.
 pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Result<u8> {
     let name = options.name.as_deref();
-    if options.interval.is_zero() {
+    let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_millis(500)));
+    if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 500ms or so"));
     }
     // A wrong URL ends the command. Later errors may pass.
@@ -63,7 +64,7 @@ pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Resul
             }
             Err(error) => return Err(error.into()),
         }
-        clock::sleep(options.interval).await;
+        clock::sleep(interval).await;
     }
 }
 

@@ -1,0 +1,116 @@
+//! The store over kube's client, which logs in again when its credentials have expired.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use hyper::{Request, Response, StatusCode};
+use kube::client::{AuthError, Body};
+use tenure::internals::KubernetesUrl;
+use tenure::store::{Kubernetes, Store};
+use tenure::{Error, ErrorKind, Result};
+use tokio::runtime::Handle;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::kubeconfig;
+use crate::shared::clock;
+use crate::shared::output::printable;
+
+/// The time for the first answer, as in the library.
+const CONNECT: Duration = Duration::from_secs(5);
+/// The time for a request, with the login that it may need.
+const REQUEST: Duration = Duration::from_secs(60);
+/// The shortest time between two logins.
+const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+struct Login {
+    client: kube::Client,
+    server: String,
+    at: Instant,
+}
+
+pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
+    let first = log_in().await?;
+    let (login, runtime) = (Arc::new(Mutex::new(first.clone())), Handle::current());
+    let store = url.over(first.client.default_namespace(), move |request| {
+        // A credential plugin may take longer than an operation waits. The task lets it finish for the next operation.
+        let task = runtime.spawn(clock::timeout(REQUEST, send(login.clone(), request)));
+        async { task.await.ok().flatten().unwrap_or_else(|| Err(unreachable("of the kubeconfig", "it is silent"))) }
+    })?;
+    clock::timeout(CONNECT, store.ping()).await.ok_or_else(|| unreachable(&first.server, "it is silent"))??;
+    Ok(store)
+}
+
+/// kube renews tokens that have an expiry, but neither certificates nor a token that somebody has replaced in the kubeconfig.
+async fn send(shared: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Response<Body>> {
+    let login = shared.lock().await.clone();
+    if login.client.valid_until().is_none_or(|end| SystemTime::from(end) > clock::wall()) {
+        let response = login.send(request.clone()).await?;
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+    }
+    let mut latest = shared.lock().await;
+    if clock::now() > latest.at + LOGIN_PAUSE {
+        latest.at = clock::now();
+        *latest = log_in().await?;
+    }
+    let login = latest.clone();
+    drop(latest);
+    login.send(request).await
+}
+
+impl Login {
+    async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Body>> {
+        self.client.send(request.map(Body::from)).await.map_err(|error| explain(&self.server, &error))
+    }
+}
+
+/// Building a client runs the kubeconfig's credential plugin, and blocks until that ends.
+async fn log_in() -> Result<Login> {
+    let login = spawn_blocking(|| {
+        let config = kubeconfig::read()?;
+        let server = kubeconfig::server(&config);
+        let client = kube::Client::try_from(config).map_err(|error| explain(&server, &error))?;
+        Ok(Login { client, server, at: clock::now() })
+    });
+    login.await.map_err(|error| unreachable("of the kubeconfig", &error.to_string()))?
+}
+
+/// kube's own texts would show a plugin's arguments, variables and output, and a proxy's password.
+fn explain(server: &str, error: &kube::Error) -> Error {
+    let causes = || std::iter::successors(Some(error as &dyn std::error::Error), |&error| error.source());
+    let (kind, why) = match (causes().find_map(|cause| cause.downcast_ref::<AuthError>()), error) {
+        // A plugin also fails while its own server is down, and a standby has to outlast that.
+        (Some(AuthError::AuthExecRun { out, .. }), _) => {
+            let said = printable(String::from_utf8_lossy(&out.stderr).trim());
+            (ErrorKind::Unavailable, format!("its credential plugin failed ({}) {said:.300}", out.status))
+        }
+        (Some(AuthError::AuthExecParse(_)), _) => {
+            (ErrorKind::Denied, "its credential plugin printed no credential".to_owned())
+        }
+        (Some(AuthError::AuthExecStart(cause)), _) => {
+            (ErrorKind::Denied, format!("its credential plugin does not start: {cause}"))
+        }
+        (Some(error), _) => (ErrorKind::Unavailable, error.to_string()),
+        (None, kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. }) => {
+            (ErrorKind::Invalid, "its proxy must begin with http://, https:// or socks5://".to_owned())
+        }
+        (None, kube::Error::Service(_) | kube::Error::HyperError(_)) => {
+            return unreachable(server, &causes().last().unwrap_or(error).to_string());
+        }
+        (None, error) => (ErrorKind::Invalid, error.to_string()),
+    };
+    let why = why.trim_end_matches([' ', '.']);
+    Error::new(
+        kind,
+        format!("cannot log in at {server} with the kubeconfig: {why}. Check that `kubectl get leases` works"),
+    )
+}
+
+fn unreachable(server: &str, why: &str) -> Error {
+    let message =
+        format!("the Kubernetes API server {server} cannot be reached: {why}. Check that `kubectl get leases` works");
+    Error::new(ErrorKind::Unavailable, message)
+}

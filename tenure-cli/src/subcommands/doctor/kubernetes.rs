@@ -1,0 +1,81 @@
+//! Checks a Kubernetes namespace: the account's rights on Leases, and the clocks of the API servers.
+
+use std::time::Duration;
+
+use tenure::internals::KubernetesHealth;
+use tenure::{Error, ErrorKind};
+
+use super::finding::{Findings, Level};
+use super::server;
+use crate::shared::store::kubernetes;
+use crate::shared::{clock, duration};
+
+/// The time for all questions together.
+const LIMIT: Duration = Duration::from_secs(30);
+/// Replies have their time in whole seconds, so two clocks may be this much further apart than they seem.
+const UNSEEN: Duration = Duration::from_secs(2);
+
+/// Returns whether a server answers.
+pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
+    let store = match kubernetes::open(url).await {
+        Ok(store) => store,
+        Err(error) => {
+            findings.error("open", error.to_string(), server::CANNOT_OPEN, &[]);
+            return !error.is_transient();
+        }
+    };
+    findings.ok("open", "the API server answers");
+    let silent = || Err(Error::new(ErrorKind::NoReply, format!("no answer within {}", duration::text(LIMIT))));
+    match clock::timeout(LIMIT, KubernetesHealth::of(&store)).await.unwrap_or_else(silent) {
+        Ok(health) => {
+            rights(&health, findings);
+            clocks(health.clocks_apart, health.skew, health.connections, findings);
+        }
+        Err(error) => {
+            findings.warning("skipped", error.to_string(), "So the rights and the clocks were not checked.", &[])
+        }
+    }
+    true
+}
+
+fn rights(KubernetesHealth { namespace, missing_rights, .. }: &KubernetesHealth, findings: &mut Findings) {
+    if missing_rights.is_empty() {
+        findings.ok("permissions", format!("the account has all that it needs in the namespace {namespace}"));
+    }
+    for &verb in missing_rights {
+        let (level, why) = match verb {
+            "list" => (
+                Level::Note,
+                "Locks work, but `tenure ls`, `jobs`, `ui` and `exporter` do not, and unused Leases stay.",
+            ),
+            "delete" => (Level::Note, "Locks work, but `tenure jobs forget` does not, and unused Leases stay."),
+            _ => (
+                Level::Error,
+                "Locks need this right. If the Role has resourceNames, only the locks of those names work.",
+            ),
+        };
+        let found = format!("the account may not {verb} Leases in the namespace {namespace}");
+        let rule = format!(
+            "- {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verb}]}}    # add it to the Role's rules"
+        );
+        findings.add(level, "permissions", found, why, &[&rule]);
+    }
+}
+
+fn clocks(apart: Duration, skew: Duration, connections: usize, findings: &mut Findings) {
+    let allowed = format!("skew allows {}", duration::text(skew));
+    if apart.is_zero() {
+        return findings
+            .ok("clock", format!("{connections} new connections show no difference between API servers; {allowed}"));
+    }
+    let level = match skew.checked_sub(apart) {
+        None => Level::Error,
+        Some(left) if left < UNSEEN => Level::Warning,
+        Some(_) => Level::Note,
+    };
+    let found = format!("the clocks of the API servers are at least {:.1}s apart; {allowed}", apart.as_secs_f64());
+    let why = "Locks expire by these clocks. If they differ by more than skew, a lock can have two holders.";
+    let raise = format!("?skew={}s    in the URL of all clients, until then", (apart + UNSEEN).as_secs() + 1);
+    let fix = ["synchronize the clocks of the control plane and of its proxies, for example with NTP", &raise];
+    findings.add(level, "clock", found, why, if level == Level::Note { &fix[..1] } else { &fix });
+}

@@ -1,0 +1,144 @@
+//! The build with kube: the kubeconfig, and the example.
+
+use std::fs::{File, create_dir, read_to_string, rename, write};
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::Signal;
+use testkit::Account;
+
+use crate::support::{Running, Store, eventually, wait_for_file};
+use crate::{SERVER, ends_with, has, read, tenure};
+
+/// A store whose home has the account's kubeconfig.
+fn home(namespace: &str) -> (Store, Account) {
+    let (store, account) = (Store::at("kubernetes://".to_owned()), SERVER.account(namespace));
+    create_dir(store.path(".kube")).unwrap();
+    std::fs::copy(&account.kubeconfig, store.path(".kube/config")).unwrap();
+    (store, account)
+}
+
+fn edit(store: &Store, old: &str, new: &str) {
+    let text = read(store, ".kube/config");
+    assert!(text.contains(old));
+    write(store.path("edited"), text.replace(old, new)).unwrap();
+    rename(store.path("edited"), store.path(".kube/config")).unwrap();
+}
+
+/// Lets the user log in by a credential plugin, which runs `script` before it prints the token.
+fn use_plugin(store: &Store, account: &Account, script: &str) {
+    let token = read_to_string(&account.token_file).unwrap();
+    store.script("plugin", &format!("{script}\necho '{{\"status\": {{\"token\": \"{token}\"}}}}'"));
+    edit(store, &format!("token: '{token}'"), "exec: {command: ../plugin, args: [s3cret]}");
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn the_files_and_the_namespace_are_found_as_by_kubectl() {
+    let (store, _) = home("found");
+    has(&ends_with(0, &mut tenure(&store, "doctor")), &["namespace found", "taken and released"]);
+    has(&ends_with(69, &mut tenure(&store, "ls --store kubernetes://other")), &["namespace other"]);
+
+    write(store.path("first"), "current-context: b\ncontexts: [{name: b, context: {cluster: test, user: test}}]")
+        .unwrap();
+    let merged = ends_with(69, tenure(&store, "ls").env("KUBECONFIG", "missing:first:.kube/config"));
+    has(&merged, &["serviceaccount:found:shop", "namespace default"]);
+    has(&ends_with(64, tenure(&store, "ls").env("KUBECONFIG", "missing")), &["missing", "does not exist"]);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn errors_show_no_secret() {
+    let (store, account) = home("secrets");
+    let fails = |code, why| {
+        let said = ends_with(code, &mut tenure(&store, "ls"));
+        assert!(said.contains(why) && said.contains("kubectl") && !said.contains("s3cret"), "{said}");
+    };
+    use_plugin(&store, &account, "echo s3cret; echo log in first >&2; exit 1");
+    fails(69, "log in first");
+    store.script("plugin", "echo '{s3cret'");
+    fails(69, "no credential");
+    edit(&store, "[s3cret]", "[s3cret");
+    fails(64, "YAML");
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn a_plugin_leaves_stdin_to_the_command() {
+    let (store, account) = home("input");
+    use_plugin(&store, &account, "cat > /dev/null");
+    write(store.path("input"), "some rows").unwrap();
+    has(
+        &ends_with(0, tenure(&store, "run load -- cat").stdin(File::open(store.path("input")).unwrap())),
+        &["some rows"],
+    );
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn cron_keeps_its_context_and_its_login() {
+    let (store, account) = home("daemon");
+    use_plugin(&store, &account, "test -z \"$PROFILE\" || exit 1");
+    let line =
+        format!("@every 5s echo \"$KUBECONFIG $PROFILE$TENURE_KUBE_CONTEXT.\" >> {}", store.path("seen").display());
+    let crontab = format!("HOME={}\nKUBECONFIG=other\nPROFILE=backup\n{line}\n", store.path(".kube").display());
+    write(store.path("crontab"), crontab).unwrap();
+    let daemon = Running::start(tenure(&store, "cron --tz UTC crontab").env("KUBECONFIG", ".kube/config"));
+    wait_for_file(&store.path("seen"));
+    edit(&store, "current-context: test", "current-context: other");
+    edit(&store, "namespace: daemon", "namespace: other");
+    let runs = || read(&store, "seen").matches("other backup.").count();
+    let before = runs();
+    eventually("the job goes on", || runs() >= before + 2);
+    daemon.signal(Signal::TERM);
+    assert_eq!(daemon.code(), 0);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn the_watchdog_releases_in_the_same_cluster() {
+    let (store, _) = home("killed");
+    store.script("work", "sleep 1; touch began; exec sleep 60");
+    let holder = Running::start(tenure(&store, "run --ttl 10m deploy -- ./work").env("KUBECONFIG", ".kube/config"));
+    wait_for_file(&store.path("began"));
+    drop(holder);
+    ends_with(0, &mut tenure(&store, "run --wait 30s deploy -- true"));
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn a_refused_token_is_read_again() {
+    let (store, account) = home("rotated");
+    let token = |args: &[&str]| SERVER.kubectl(&[&["-n", "rotated", "create", "token", "shop"], args].concat());
+    SERVER.kubectl(&["-n", "rotated", "create", "secret", "generic", "bond"]);
+    let old = token(&["--bound-object-kind=Secret", "--bound-object-name=bond"]);
+    edit(&store, &read_to_string(&account.token_file).unwrap(), &old);
+    std::fs::copy(store.path(".kube/config"), store.path("old")).unwrap();
+    store.script("work", "touch began; exec sleep 600");
+    let holder = Running::start(&mut tenure(&store, "run --ttl 10m deploy -- ./work"));
+    wait_for_file(&store.path("began"));
+
+    edit(&store, &old, &token(&[]));
+    SERVER.kubectl(&["-n", "rotated", "delete", "secret", "bond"]);
+    eventually("the old token is refused", || {
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        !tenure(&store, "ls").env("KUBECONFIG", "old").output().unwrap().status.success()
+    });
+    holder.signal(Signal::TERM);
+    holder.code();
+    assert_eq!(SERVER.holder("rotated", "deploy"), "");
+}
+
+#[test]
+#[ignore = "needs kube-apiserver, and `cargo build --example kube`"]
+fn the_example_leads_until_it_gets_term() {
+    let (store, account) = home("example");
+    let mut example = Command::new(Path::new(env!("CARGO_BIN_EXE_tenure")).with_file_name("examples/kube"));
+    example.env_clear().env("KUBECONFIG", account.kubeconfig).stdout(File::create(store.path("said")).unwrap());
+    let example = Running::start(&mut example);
+    eventually("it leads", || read(&store, "said").contains("leading"));
+    ends_with(75, &mut tenure(&store, "run -n controller -- true"));
+    example.signal(Signal::TERM);
+    assert_eq!(example.code(), 0);
+    assert_eq!(SERVER.holder("example", "controller"), "");
+}

@@ -1,0 +1,115 @@
+//! The subcommands, with the account and the Role of the manual.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use rustix::process::Signal;
+
+use crate::support::{Running, Store, eventually, number_in};
+use crate::{SERVER, ends_with, has, read, tenure};
+
+#[test]
+#[cfg(not(tenure_kubeconfig))]
+fn outside_a_pod_a_build_without_kube_names_the_ways_out() {
+    let store = Store::at("kubernetes://shop".to_owned());
+    has(&ends_with(64, &mut tenure(&store, "ls")), &["--cfg tenure_kubeconfig", "kubectl proxy"]);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn on_kubernetes_a_held_lock_is_busy_and_each_view_shows_it() {
+    let store = Store::at(SERVER.account("views").url());
+    let holder = store.hold(&["deploy"]);
+    ends_with(75, &mut tenure(&store, "run -n deploy -- true"));
+    has(&ends_with(0, &mut tenure(&store, "ls")), &["deploy"]);
+    has(&SERVER.holder("views", "deploy"), &[&format!(":{}:", holder.pid().as_raw_pid())]);
+    has(&page(&store, "exporter", "/metrics", "deploy"), &["tenure_store_up 1"]);
+    let state = page(&store, "ui", "/api/state", "deploy");
+    let interval = state.split("\"interval\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
+    assert!(interval.unwrap().parse::<u64>().unwrap() >= 5_000, "{state}");
+
+    let waiter = store.start(&["run", "deploy", "--", "true"]);
+    eventually("it waits", || store.counts("deploy") == (1, 1));
+    holder.signal(Signal::TERM);
+    assert_eq!(waiter.code(), 0);
+}
+
+/// Starts a subcommand that serves pages, and waits until one has that text.
+fn page(store: &Store, subcommand: &str, path: &str, expected: &str) -> String {
+    let (address, mut page) = (format!("127.0.0.1:{}", testkit::free_port()), String::new());
+    let _server = Running::start(&mut tenure(store, &format!("{subcommand} --listen {address}")));
+    eventually(path, || {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        let Ok(mut stream) = TcpStream::connect(&address) else { return false };
+        page.clear();
+        write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
+        stream.read_to_string(&mut page).is_ok() && page.contains(expected)
+    });
+    page
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn on_kubernetes_a_waiter_has_the_queue_ttl_of_the_store() {
+    let account = SERVER.account("queue");
+    let store = Store::at(account.url());
+    let _holder = store.hold(&["deploy"]);
+    let _waiters = ["run", "lead"].map(|subcommand| store.start(&[subcommand, "deploy", "--", "true"]));
+    let (client, key) = (tenure::block_on(tenure::open(&store.url)).unwrap(), tenure::Key::new("deploy").unwrap());
+    eventually("both are queued for longer than on other stores", || {
+        let seen = tenure::block_on(client.store().read(&key)).unwrap();
+        seen.record.queue.iter().filter(|waiter| waiter.until > seen.now + 10_000_000).count() == 2
+    });
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn on_kubernetes_a_standby_leads_with_a_higher_fence() {
+    let store = Store::at(SERVER.account("leaders").url());
+    store.script("mailer", "echo $TENURE_FENCE > $1; exec sleep 60");
+    let leader = Running::start(&mut tenure(&store, "lead mailer -- ./mailer first"));
+    let fence = number_in(&store.path("first"));
+    let _standby = Running::start(&mut tenure(&store, "lead mailer -- ./mailer second"));
+    eventually("it stands by", || store.counts("mailer") == (1, 1));
+    assert!(!store.path("second").exists());
+    leader.signal(Signal::TERM);
+    assert!(number_in(&store.path("second")) > fence);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn on_kubernetes_a_ticket_is_extended_and_released() {
+    let store = Store::at(SERVER.account("tickets").url());
+    ends_with(0, &mut tenure(&store, "acquire deploy --for 10m --ticket-file ticket"));
+    let ticket = read(&store, "ticket");
+    for (code, line) in
+        [(0, "extend"), (75, "run -n deploy -- true"), (0, "release"), (0, "release"), (0, "run -n deploy -- true")]
+    {
+        ends_with(code, tenure(&store, line).env("TENURE_TICKET", ticket.trim()));
+    }
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn in_a_kubernetes_pod_the_variables_of_a_crontab_only_reach_its_commands() {
+    let account = SERVER.account("cron");
+    // The URL names the namespace and both files, so only the server's address is from the "pod".
+    let store = Store::at(format!("kubernetes://cron?ca={}&token_file={}", account.ca, account.token_file));
+    let pod = [("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("KUBERNETES_SERVICE_PORT", &account.port.to_string())];
+    let port = testkit::free_port();
+    let crontab = format!(
+        "KUBERNETES_SERVICE_HOST=''\nKUBERNETES_SERVICE_PORT={port}\n# tenure: report\n\
+         @every 5s echo \"$KUBERNETES_SERVICE_HOST$KUBERNETES_SERVICE_PORT\" > port\n"
+    );
+    std::fs::write(store.path("crontab"), crontab).unwrap();
+    let daemon = Running::start(tenure(&store, "cron --tz UTC crontab").envs(pod));
+    assert_eq!(number_in(&store.path("port")), i64::from(port));
+    daemon.signal(Signal::TERM);
+    assert_eq!(daemon.code(), 0);
+
+    let jobs = |words: &str| ends_with(0, tenure(&store, &format!("jobs {words}")).envs(pod));
+    has(&jobs(""), &["report"]);
+    has(&jobs("history report"), &["succeeded"]);
+    jobs("pause report");
+    has(&jobs(""), &["paused"]);
+}
