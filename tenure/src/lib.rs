@@ -170,6 +170,7 @@ mod manual {
         Connect: "docs/connect.md",
         Errors: "docs/errors.md",
         Jobs: "docs/jobs.md",
+        Kubernetes: "docs/stores/kubernetes.md",
         Leaders: "docs/leaders.md",
         Locks: "docs/locks.md",
         Memory: "docs/stores/memory.md",

@@ -39,6 +39,7 @@ const NAMED_STEPS: &[Step] = &[
     ("simulate", || simulate::main(&["--seeds", "5000"])),
     ("compat", || compat::main(&[])),
     ("wine", systems::wine),
+    ("kubernetes", crate::kubernetes::main),
 ];
 
 /// The libraries that are published. The command is published, too.
@@ -199,7 +200,8 @@ fn page() -> Outcome {
 fn long() -> Outcome {
     servers::ensure(true)?;
     // A test with 10,000 holders needs a processor of its own. The promises choose their number of threads themselves.
-    let mut tests = cargo("test --workspace --all-features --no-fail-fast --tests -- --ignored long_");
+    let mut tests =
+        cargo("test --workspace --all-features --no-fail-fast --tests -- --ignored long_ --skip kubernetes");
     run(tests.env("RUST_TEST_THREADS", "1"))?;
     Ok(String::new())
 }

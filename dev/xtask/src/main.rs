@@ -19,6 +19,7 @@ mod chaos;
 mod ci;
 mod compat;
 mod imports;
+mod kubernetes;
 mod layers;
 mod package;
 mod peers;
@@ -43,7 +44,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       with sudo) without starting their services; with --no-install it only says what is missing.
   cargo xtask ci [STEP…]
       Runs all checks that a change must pass, or only some steps. These run only if they are named, before a release:
-      long msrv crates servers deb simulate compat wine.
+      long msrv crates servers deb simulate compat wine kubernetes.
   cargo xtask compat [api] [fixtures] [fleet] [--record]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases

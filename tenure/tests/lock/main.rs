@@ -10,6 +10,7 @@ mod holding;
 mod local_queue;
 mod many_names;
 mod outages;
+mod properties;
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use futures_util::future::LocalBoxFuture;
 use crate::checks::{closing, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
 use crate::checks::{program, rights, running, servers, sharing, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
-use crate::deployment::Kind::{Cluster, Redis, Sentinel};
+use crate::deployment::Kind::{Cluster, Kubernetes, Redis, Sentinel};
 use crate::incident::Incident;
 use crate::world::World;
 
@@ -49,13 +49,39 @@ pub(crate) enum Effect {
     Usually,
     /// The check allows for a hold to expire so much later.
     Late(Duration),
+    /// The check renews a broken hold, because no notification comes.
+    AtRenewal,
 }
 
-pub(crate) const ETCD_IS_LATE: &Exception = &Exception {
-    stores: &[Etcd],
+pub(crate) const EXPIRES_LATE: &Exception = &Exception {
+    stores: &[Etcd, Kubernetes],
     during: None,
     effect: Effect::Late(Duration::from_secs(3)),
-    text: "On etcd, a hold or a waiter expires up to 3 s late, and a new etcd leader [starts every ttl again](stores/etcd.md#limits).",
+    text: "On etcd, a hold or a waiter expires up to 3 s late, and a new etcd leader [starts every ttl again](stores/etcd.md#limits). On Kubernetes, it expires up to [`skew` and 2 s](stores/kubernetes.md#guarantees) late.",
+};
+const NO_NOTIFICATIONS: &Exception = &Exception {
+    stores: &[Kubernetes],
+    during: None,
+    effect: Effect::AtRenewal,
+    text: "On Kubernetes, a holder learns of a break at its next renewal.",
+};
+const NEAR_CLIENTS_WIN: &Exception = &Exception {
+    stores: &[Kubernetes],
+    during: None,
+    effect: Effect::NotKept,
+    text: "On Kubernetes, a far client can lose every race for a busy Lease.",
+};
+const NO_CROWDS: &Exception = &Exception {
+    stores: &[Kubernetes],
+    during: None,
+    effect: Effect::NotKept,
+    text: "Kubernetes takes [100 holders and waiters for each lock](stores/kubernetes.md#limits), and is not tested with thousands of locks.",
+};
+const COPIES_IN_ETCD: &Exception = &Exception {
+    stores: &[Kubernetes],
+    during: None,
+    effect: Effect::NotKept,
+    text: "This is not tested on Kubernetes, whose API server leaves the copies to its etcd.",
 };
 const QUORUM_ORDER: &Exception = &Exception {
     stores: &[RedisQuorum, PostgresQuorum],
@@ -100,13 +126,13 @@ const FORGETTING_NEEDS_ALL: &Exception = &Exception {
     text: "A quorum needs all of its servers to forget a job.",
 };
 const ONLY_REDIS: &Exception = &Exception {
-    stores: &[Memory, Sqlite, Postgres, Etcd, RedisQuorum, PostgresQuorum, Ring],
+    stores: &[Memory, Sqlite, Postgres, Etcd, Kubernetes, RedisQuorum, PostgresQuorum, Ring],
     during: None,
     effect: Effect::Unsupported,
     text: "[Commits](commits.md) need a single Redis, Sentinels or a cluster.",
 };
 const ONLY_POSTGRES: &Exception = &Exception {
-    stores: &[Memory, Sqlite, Etcd, Redis, Sentinel, Cluster, RedisQuorum, PostgresQuorum, Ring],
+    stores: &[Memory, Sqlite, Etcd, Kubernetes, Redis, Sentinel, Cluster, RedisQuorum, PostgresQuorum, Ring],
     during: None,
     effect: Effect::Unsupported,
     text: "`verify` needs a single Postgres.",
@@ -124,10 +150,10 @@ const CLOCK_AS_ON_REDIS: &Exception = &Exception {
     text: "This is not tested on Sentinel and Cluster, which make fences as a single Redis does.",
 };
 const ONE_ADDRESS: &Exception = &Exception {
-    stores: &[Memory, Sqlite, Redis],
+    stores: &[Memory, Sqlite, Kubernetes, Redis],
     during: None,
     effect: Effect::NotKept,
-    text: "This is not tested on memory, SQLite and a single Redis, whose URLs have one address.",
+    text: "This is not tested on memory, SQLite, Kubernetes and a single Redis, whose URLs have one address.",
 };
 const TWO_PRIMARIES: &Exception = &Exception {
     stores: &[Postgres],
@@ -136,19 +162,19 @@ const TWO_PRIMARIES: &Exception = &Exception {
     text: "A client of Postgres uses any host of its URL that accepts writes, so two primaries each grant the lock. `tenure doctor` reports such a URL.",
 };
 const NO_CONNECTION_LIMIT: &Exception = &Exception {
-    stores: &[Memory, Sqlite, Etcd],
+    stores: &[Memory, Sqlite, Etcd, Kubernetes],
     during: None,
     effect: Effect::NotKept,
-    text: "This is not tested on memory, SQLite and etcd, which have no setting that limits connections.",
+    text: "This is not tested on memory, SQLite, etcd and Kubernetes, which have no setting that limits connections.",
 };
 const NO_CLUSTER: &Exception = &Exception {
-    stores: &[Memory, Sqlite, Postgres, Redis, Sentinel, RedisQuorum, PostgresQuorum, Ring],
+    stores: &[Memory, Sqlite, Postgres, Kubernetes, Redis, Sentinel, RedisQuorum, PostgresQuorum, Ring],
     during: None,
     effect: Effect::NotKept,
     text: "This is only tested on etcd and Cluster, whose servers know which cluster they belong to.",
 };
 const NO_MEMBERS: &Exception = &Exception {
-    stores: &[Memory, Sqlite, Postgres, Redis, Sentinel],
+    stores: &[Memory, Sqlite, Postgres, Kubernetes, Redis, Sentinel],
     during: None,
     effect: Effect::NotKept,
     text: "This is not tested on stores without members.",
@@ -197,7 +223,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             locks::a_lock_has_one_holder_and_each_grant_a_higher_fence:
                 "A lock has one holder at a time, and each grant has a higher fence.";
             running::run_returns_the_result_of_the_work_and_always_releases_the_lock:
-                "`run` returns the result of its work, stops the work if the lock is lost, and releases the lock.";
+                "`run` returns the result of its work, stops the work if the lock is lost, and releases the lock.", except NO_NOTIFICATIONS;
             locks::each_of_a_crowd_of_processes_gets_its_turn:
                 "Every contending process gets its turn, and readers never block each other.";
             locks::any_text_is_the_name_of_a_lock_of_its_own:
@@ -205,7 +231,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             locks::several_locks_are_taken_all_or_none:
                 "`lock_all` takes all locks or none, and opposite orders do not deadlock.";
             locks::a_broken_lock_stops_its_holder_and_goes_on_with_a_higher_fence:
-                "`break_lock` stops the holder's protected work, and the next holder has a higher fence.";
+                "`break_lock` stops the holder's protected work, and the next holder has a higher fence.", except NO_NOTIFICATIONS;
             locks::others_see_who_holds_a_lock_and_who_waits:
                 "`info` shows the holder and the waiters, with owner, fence and purpose.";
             locks::a_list_has_the_locks_that_are_in_use:
@@ -230,7 +256,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             waiting::a_kept_lock_goes_to_the_next_process_that_asks:
                 "A lock that is only kept (`keep_for`) goes to the next process that asks for it.";
             waiting::a_dead_waiter_delays_the_others_by_its_queue_ttl_at_most:
-                "A dead waiter delays the others by its `queue_ttl` at most.", except ETCD_IS_LATE;
+                "A dead waiter delays the others by its `queue_ttl` at most.", except EXPIRES_LATE;
             waiting::a_free_lock_is_never_reported_as_busy:
                 "A timeout does not report a free lock as busy, however slow the network is.", except SEMAPHORE_NEEDS_VOTES;
         },
@@ -245,7 +271,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             holds::a_hold_that_is_not_renewed_ends_before_the_next_grant:
                 "A hold that is not renewed is reported as lost before anybody else gets the lock, and stays lost.";
             holds::the_lock_of_a_dead_holder_is_free_after_its_ttl:
-                "The lock of a dead holder is free after its ttl.", except ETCD_IS_LATE;
+                "The lock of a dead holder is free after its ttl.", except EXPIRES_LATE;
             holds::max_hold_ends_a_hold_and_frees_the_lock:
                 "`max_hold` ends a hold and frees the lock.";
             holds::a_task_that_drops_its_guard_can_take_the_lock_again_at_once:
@@ -253,7 +279,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             holds::a_dropped_guard_frees_its_lock_while_the_task_computes:
                 "A dropped guard frees its lock even if the task then blocks its thread, except over your own connection.";
             holds::hundreds_of_holders_of_one_semaphore_keep_their_permits:
-                "Hundreds of holders of one semaphore keep their permits, and do not disturb other locks.", except SEMAPHORE_NEEDS_VOTES;
+                "Hundreds of holders of one semaphore keep their permits, and do not disturb other locks.", except NO_CROWDS, except SEMAPHORE_NEEDS_VOTES;
         },
     ),
     (
@@ -264,7 +290,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             sharing::new_readers_do_not_overtake_a_waiting_writer:
                 "New readers do not overtake a waiting writer.", except QUORUM_ORDER;
             sharing::a_far_reader_is_not_refused_beside_near_ones:
-                "A reader with a slow network is not refused beside faster ones.", except NO_NETWORK;
+                "A reader with a slow network is not refused beside faster ones.", except NEAR_CLIENTS_WIN, except NO_NETWORK;
             sharing::a_semaphore_grants_all_of_its_permits_and_no_more:
                 "A semaphore grants all of its permits and no more, and refuses another limit.", except SEMAPHORE_NEEDS_VOTES;
             owners::an_owner_enters_its_lock_again_up_to_its_limit:
@@ -285,11 +311,11 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             leases::an_extension_lasts_for_its_term:
                 "An extension lasts for its term.";
             leases::neither_a_resume_nor_a_short_extension_changes_the_end_of_a_lease:
-                "Neither `resume` nor a shorter extension changes the end of a lease.", except ETCD_IS_LATE;
+                "Neither `resume` nor a shorter extension changes the end of a lease.", except EXPIRES_LATE;
             leases::a_short_lease_ends_with_its_term_also_after_a_wait:
-                "A short lease ends with its term, also after a wait.", except ETCD_IS_LATE;
+                "A short lease ends with its term, also after a wait.", except EXPIRES_LATE;
             leases::an_ended_lease_stays_ended_and_disturbs_no_later_holder:
-                "A lease that has expired, was released or was broken stays ended. Its ticket disturbs no later holder.", except ETCD_IS_LATE;
+                "A lease that has expired, was released or was broken stays ended. Its ticket disturbs no later holder.", except EXPIRES_LATE;
             leases::a_released_lease_stays_released_if_a_server_misses_the_release:
                 "A released lease stays ended even if one server has missed the release.", except NO_NETWORK;
             leases::a_lease_becomes_a_guard_that_is_renewed_and_released:
@@ -346,7 +372,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             program::a_hold_does_not_depend_on_the_runtime_that_opened_its_client:
                 "A hold goes on if the runtime that opened its client rests or ends.", except NO_THREAD;
             program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
-                "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_THREAD;
+                "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_NOTIFICATIONS, except NO_THREAD;
             [Once] program::a_log_that_nobody_reads_costs_no_hold:
                 "Unless its level is `DEBUG` or `TRACE`, a log that blocks because nobody reads it costs no hold.", except NO_THREAD;
             [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
@@ -354,9 +380,9 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] program::clients_share_their_threads_which_let_the_process_end:
                 "All clients of a process share their threads, which do not keep the process from ending.";
             [Once] load::a_crowd_of_releases_starves_no_renewal:
-                "Thousands of releases at once, 40 ms from the store, cost no other lock its hold.";
+                "Thousands of releases at once, 40 ms from the store, cost no other lock its hold.", except NO_CROWDS;
             [Once] load::a_crowd_of_tasks_on_free_locks_gets_no_error:
-                "A large load makes a healthy store slower: thousands of tasks, 40 ms from the store, get no error and lose no hold.";
+                "A large load makes a healthy store slower: thousands of tasks, 40 ms from the store, get no error and lose no hold.", except NO_CROWDS;
         },
     ),
     (
@@ -386,7 +412,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] servers::a_server_at_its_limit_of_connections_is_named_and_waited_for:
                 "A server at its limit of connections is an outage: the error names the cause, and a wait goes on.", except NO_CONNECTION_LIMIT;
             [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
-                "No grant or renewal is acknowledged before a synchronous standby, the `replicas` of the URL or a majority of etcd has it.", except NO_SERVER;
+                "No grant or renewal is acknowledged before a synchronous standby, the `replicas` of the URL or a majority of etcd has it.", except COPIES_IN_ETCD, except NO_SERVER;
             [Once] servers::a_fence_rises_after_a_break_although_the_clock_of_the_client_is_behind:
                 "A fence rises after `break_lock` also if the client's clock is a day behind.", except NO_SERVER, except CLOCK_AS_ON_REDIS;
             [Long] maintenance::a_contended_lease_survives_a_change_of_members:

@@ -9,6 +9,7 @@ use tenure::{Result, block_on};
 use testkit::{Clock, Cluster, Etcd, Link, Postgres, Redis, SentinelGroup};
 
 use crate::incident::Incident;
+use crate::kubernetes::Namespace;
 
 /// The `longest_ttl` of a quorum or a ring, unless a check waits for a change of members to end.
 pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(60);
@@ -27,6 +28,7 @@ pub(crate) enum Kind {
     Sqlite,
     Postgres,
     Etcd,
+    Kubernetes,
     Redis,
     Sentinel,
     Cluster,
@@ -36,11 +38,12 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Memory,
         Self::Sqlite,
         Self::Postgres,
         Self::Etcd,
+        Self::Kubernetes,
         Self::Redis,
         Self::Sentinel,
         Self::Cluster,
@@ -56,6 +59,7 @@ impl Kind {
             Self::Sqlite => "sqlite",
             Self::Postgres => "postgres",
             Self::Etcd => "etcd",
+            Self::Kubernetes => "kubernetes",
             Self::Redis => "redis",
             Self::Sentinel => "sentinel",
             Self::Cluster => "cluster",
@@ -79,6 +83,7 @@ pub(crate) enum Servers {
     /// One server, or the nodes of a quorum or a ring.
     Redis(Vec<Redis>),
     Etcd(Vec<Etcd>),
+    Kubernetes(Namespace),
     Sentinel(SentinelGroup),
     Cluster(Cluster),
 }
@@ -92,6 +97,8 @@ pub(crate) struct Deployment {
     pub(crate) ports: Vec<u16>,
     /// The servers that a URL names now, as indexes of `ports`.
     pub(crate) named: Mutex<Vec<usize>>,
+    /// For Kubernetes. Clients also need it during an incident, which keeps `servers` locked.
+    url_start: String,
     servers: Mutex<Servers>,
     /// It has to outlive its server.
     _wrong_clock: Option<Clock>,
@@ -115,6 +122,8 @@ impl Deployment {
             }
             Kind::Redis | Kind::RedisQuorum | Kind::Ring => Servers::Redis((0..count + spare).map(redis).collect()),
             Kind::Etcd => Servers::Etcd(Etcd::start_cluster(count)),
+            Kind::Kubernetes if incident.is_some() => Servers::Kubernetes(Namespace::on_two_servers()),
+            Kind::Kubernetes => Servers::Kubernetes(Namespace::on_shared_server()),
             Kind::Sentinel => Servers::Sentinel(sentinels()),
             Kind::Cluster => Servers::Cluster(cluster()),
         };
@@ -142,6 +151,7 @@ impl Deployment {
                 Servers::Redis((0..count).map(|_| Redis::start_by_clock(&clock)).collect())
             }
             Kind::Etcd => Servers::Etcd(vec![etcd_ahead(&clock)]),
+            Kind::Kubernetes => Servers::Kubernetes(Namespace::a_day_ahead()),
             _ => unreachable!("the catalog has an exception for {kind:?}"),
         };
         Self::of(kind, None, LONGEST_TTL, servers, Some(clock))
@@ -160,6 +170,11 @@ impl Deployment {
             longest_ttl,
             ports: servers.ports(),
             named: Mutex::new((0..size(kind, incident).0).collect()),
+            url_start: if let Servers::Kubernetes(namespace) = &servers {
+                namespace.url_start()
+            } else {
+                String::new()
+            },
             servers: Mutex::new(servers),
             _wrong_clock: wrong_clock,
         };
@@ -284,6 +299,7 @@ impl Deployment {
             },
             Kind::Postgres | Kind::Redis => self.server_url(ports[0]),
             Kind::Etcd => format!("etcd://{hosts}"),
+            Kind::Kubernetes => format!("{}{hosts}", self.url_start),
             Kind::Sentinel => format!("redis-sentinel://{hosts}/mymaster?{redis}"),
             Kind::Cluster => format!("redis-cluster://{hosts}?{redis}"),
             Kind::RedisQuorum => format!("redlock://{hosts}?{redis}&{members}"),
@@ -305,6 +321,7 @@ impl Servers {
             Self::Redis(servers) => ports(servers),
             Self::Etcd(members) => members.iter().map(Etcd::port).collect(),
             Self::Sentinel(group) => group.sentinels.iter().map(|one| one.port()).chain(ports(&group.nodes)).collect(),
+            Self::Kubernetes(namespace) => vec![namespace.port()],
             Self::Cluster(cluster) => ports(&cluster.nodes),
         }
     }
@@ -314,7 +331,7 @@ impl Servers {
 fn size(kind: Kind, incident: Option<Incident>) -> (usize, usize) {
     let named = match kind {
         Kind::Memory | Kind::Sqlite => 0,
-        Kind::Postgres | Kind::Redis => 1,
+        Kind::Postgres | Kind::Redis | Kind::Kubernetes => 1,
         Kind::Etcd if incident.is_none() => 1,
         _ => 3,
     };

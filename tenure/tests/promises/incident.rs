@@ -79,6 +79,7 @@ impl Incident {
             (Self::RollingRestart, Servers::Redis(nodes)) => nodes.iter_mut().for_each(Redis::restart),
             (Self::RollingRestart, Servers::Postgres(nodes)) => nodes.iter_mut().for_each(Postgres::restart),
             (Self::RollingRestart, Servers::Etcd(members)) => members.iter_mut().for_each(Etcd::restart),
+            (Self::RollingRestart, Servers::Kubernetes(namespace)) => namespace.restart_in_turn(),
             (Self::RollingRestart, Servers::Sentinel(group)) => restart_behind_sentinels(group),
             (Self::RollingRestart, Servers::Cluster(cluster)) => restart_cluster(cluster),
             (Self::MembersChange, Servers::Etcd(members)) => remove_the_first(members),

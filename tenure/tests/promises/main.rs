@@ -5,7 +5,7 @@
 //! | `catalog.rs` | the promises, and the exceptions that stores have |
 //! | `checks/`, `child.rs` | one function for each promise, and the programs of those that need a process of their own |
 //! | `world.rs` | what a check gets: clients, and names that nobody has used |
-//! | `deployment.rs`, `incident.rs` | the servers of each store, and what happens to them |
+//! | `deployment.rs`, `kubernetes.rs`, `incident.rs` | the servers of each store, and what happens to them |
 //! | `users.rs`, `copies.rs` | users with the documented rights, and standbys or replicas that can hang |
 //! | `survival.rs` | what has to survive an incident while others contend |
 //! | `workload/` | random use of one lock over failing networks |
@@ -13,6 +13,7 @@
 //!
 //! A test is named `store::promise`. Those named `long_incident::store::promise` check each promise again after an incident. All
 //! tests that begin with `long_` are ignored, and `cargo xtask ci long` runs them. `Runs` in the catalog says which those are.
+//! Those on Kubernetes are ignored too, and `cargo xtask ci kubernetes` runs them.
 //!
 //! A slow machine must not make a check fail. So a check never demands that something is quick. It asks the store after a time has
 //! certainly passed, or it sets the alternative to a notification far beyond its patience.
@@ -25,6 +26,7 @@ mod child;
 mod copies;
 mod deployment;
 mod incident;
+mod kubernetes;
 mod survival;
 mod table;
 mod users;
@@ -62,17 +64,21 @@ fn main() -> ExitCode {
         trials.push(trial(format!("{}::workload", kind.name()), move || run(workload::play(kind))));
         for incident in Incident::ALL.into_iter().filter(|incident| incident.can_happen_to(kind)) {
             trials.push(survival_trial(kind, incident));
-            if incident != Incident::WrongClock {
+            // An API server keeps no data, so it is the same after its restart.
+            if incident != Incident::WrongClock && kind != Kind::Kubernetes {
                 trials.extend(promise_trials(kind, Some(incident)));
             }
         }
     }
+    let needs_kubernetes = |trial: &Trial| trial.name().starts_with("kubernetes::");
+    let trials =
+        trials.into_iter().map(|trial| if needs_kubernetes(&trial) { trial.with_ignored_flag(true) } else { trial });
     let mut arguments = Arguments::from_args();
     // The checks wait more than they work.
     arguments.test_threads = arguments.test_threads.or(Some(10));
     // These need more processor time than a machine has left beside the others, so they run last, and two at a time.
     let is_crowd = |trial: &Trial| trial.name().contains("hundreds_of_holders") || trial.name().contains("a_crowd_of");
-    let (crowds, others): (Vec<_>, Vec<_>) = trials.into_iter().partition(is_crowd);
+    let (crowds, others): (Vec<_>, Vec<_>) = trials.partition(is_crowd);
     // These lose their holds if other checks stall the machine for some seconds.
     let (survivals, others): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|trial| trial.name().contains("_survives_"));
@@ -89,7 +95,7 @@ fn main() -> ExitCode {
 /// Each change runs those in which the client itself has to deal with several servers, and one for each other topology.
 fn survival_trial(kind: Kind, incident: Incident) -> Trial {
     let is_usual = match kind {
-        Kind::RedisQuorum | Kind::Ring => true,
+        Kind::RedisQuorum | Kind::Ring | Kind::Kubernetes => true,
         Kind::Etcd | Kind::Sentinel | Kind::Cluster => incident == Incident::MinorityDown,
         _ => false,
     };

@@ -47,6 +47,11 @@ impl User {
                 member.wait();
                 member.add_users();
             }
+            // All checks use the documented Role there.
+            Servers::Kubernetes(namespace) => {
+                let url = if self == Self::App { deployment.url() } else { namespace.add_reader() };
+                return (World::new(deployment.clone(), None), url, deployment.url());
+            }
             Servers::Memory(_) | Servers::Sqlite(_) => unreachable!("the catalog has an exception for {kind:?}"),
         }
         let url = deployment.url();

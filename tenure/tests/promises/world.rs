@@ -109,6 +109,13 @@ impl World {
         sleep_until(self.gone_at(end).into()).await;
     }
 
+    /// Brings the next renewal forward, if only that tells the holder of a break.
+    pub(crate) async fn after_break(&self, guard: &tenure::Guard) {
+        if self.effect == Some(Effect::AtRenewal) {
+            assert_eq!(kind_of(guard.refresh().await), tenure::ErrorKind::Lost);
+        }
+    }
+
     pub(crate) fn gone_at(&self, end: Instant) -> Instant {
         match self.effect {
             Some(Effect::Late(delay)) => end + delay + CLOCK_ERROR,

@@ -90,6 +90,7 @@ pub(crate) async fn a_broken_lock_stops_its_holder_and_goes_on_with_a_higher_fen
     }
     assert_eq!(theirs.break_lock(&name).await?.len(), 1);
     assert!(theirs.lock(&*name).try_lock().await?.expect("it is free").fence() > guard.fence());
+    world.after_break(&guard).await;
     // The next renewal is further away than the patience.
     let work = soon("the work is stopped", guard.protect(std::future::pending::<()>())).await;
     assert_eq!((kind_of(work), guard.lost().await), (ErrorKind::Lost, Loss::Gone));

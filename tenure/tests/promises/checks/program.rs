@@ -122,6 +122,7 @@ pub(crate) async fn a_blocked_program_releases_dropped_guards_and_notices_a_brok
     std::thread::spawn(move || drop(dropped)).join().unwrap();
     eventually("the lock is free", async || is_free(&theirs, &names[0]).await).await?;
     theirs.break_lock(&names[1]).await?;
+    world.after_break(&broken).await;
     eventually("the hold has ended", async || Ok(!broken.is_held())).await
 }
 

@@ -33,8 +33,9 @@ pub(crate) async fn run_returns_the_result_of_the_work_and_always_releases_the_l
     assert_eq!(lock.run(async |_| Err::<(), _>(Own::Declined)).await, Err(Own::Declined));
     assert!(is_free(&theirs, &name).await?);
 
-    let broken = lock.run(async |_| {
+    let broken = lock.run(async |guard| {
         theirs.break_lock(&name).await?;
+        world.after_break(&guard).await;
         pending::<Result<(), Own>>().await
     });
     assert_eq!(soon("the work is stopped", broken).await, Err(Own::Lock(ErrorKind::Lost)));

@@ -7,7 +7,7 @@ use tenure::store::Lazy;
 use tenure::{Client, ErrorKind, Result};
 
 use crate::copies::Copies;
-use crate::deployment::{Deployment, LOCK_AHEAD, LONGEST_TTL, Servers};
+use crate::deployment::{Deployment, Kind, LOCK_AHEAD, LONGEST_TTL, Servers};
 use crate::incident::Incident;
 use crate::users::User;
 use crate::world::{LONG, World, client_at, ended, is_free, ms, patiently};
@@ -105,8 +105,10 @@ pub(crate) async fn a_fence_rises_after_a_break_although_the_clock_of_the_client
     let mut guard = lock.lock().await?;
     let info = theirs.info(LOCK_AHEAD).await?;
     assert!(info.read_at > SystemTime::now() + 60 * LONG, "the store is not ahead: {info:?}");
-    // Tasks pass the lock on, and the store does not see their fences. In a quorum and a ring, it makes each grant itself.
-    for _ in 0..if world.deployment.kind.has_members() { 10 } else { 2_999 } {
+    // Tasks pass the lock on, and the store does not see their fences. A quorum, a ring and Kubernetes make each grant.
+    for _ in
+        0..if world.deployment.kind.has_members() || world.deployment.kind == Kind::Kubernetes { 10 } else { 2_999 }
+    {
         let mut next = pin!(lock.lock().into_future());
         assert!(futures_util::poll!(&mut next).is_pending());
         let before = guard.fence();

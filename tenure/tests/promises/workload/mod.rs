@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 
-use crate::catalog::ETCD_IS_LATE;
+use crate::catalog::EXPIRES_LATE;
 use crate::deployment::{Deployment, Kind, LONGEST_TTL};
 use crate::world::World;
 
@@ -21,7 +21,7 @@ use crate::world::World;
 const AT_ONCE: usize = 4;
 
 pub(crate) async fn play(kind: Kind) {
-    let world = World::new(Arc::new(Deployment::start(kind, None, LONGEST_TTL)), ETCD_IS_LATE.effect_on(kind, None));
+    let world = World::new(Arc::new(Deployment::start(kind, None, LONGEST_TTL)), EXPIRES_LATE.effect_on(kind, None));
     // Two stores play all mixes. The others play the first four, to save time.
     let usual = if matches!(kind, Kind::Redis | Kind::Postgres) { round::MIXES.len() as u64 } else { 4 };
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));

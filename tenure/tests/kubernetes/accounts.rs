@@ -1,0 +1,67 @@
+//! Rights and tokens.
+
+use tenure::ErrorKind::{Denied, Overloaded};
+use tenure::store::Note;
+use tenure::{Key, Result, block_on};
+use testkit::eventually;
+
+use crate::{assert_fails, client, server};
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_a_missing_right_is_named_with_its_rule() -> Result<()> {
+    let all = ["get", "create", "update", "list", "delete"];
+    for missing in all {
+        let verbs: Vec<_> = all.into_iter().filter(|verb| *verb != missing).collect();
+        let client = client(&server().account_with(&format!("no-{missing}"), &verbs.join(", ")).url()).await;
+        let (notes, key) = (client.store().note_store().unwrap(), Key::new("a")?);
+        let locked = async { client.lock("a").await?.release().await }.await;
+        let refused = match missing {
+            "list" => locked.map(|()| client.list())?.await.map(drop),
+            "delete" => {
+                locked?;
+                notes.raise(&key, &Note::new(1, "")?).await?;
+                notes.remove(&key).await
+            }
+            _ => locked,
+        };
+        let verbs = if matches!(missing, "create" | "update") { "create, update" } else { missing };
+        assert_fails(refused, Denied, &format!("resources: [leases], verbs: [{verbs}]"));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_a_role_for_one_name_serves_that_lock_up_to_its_limit() -> Result<()> {
+    let account = server().account_with("named", "watch");
+    let kubectl = |args: &str| server().kubectl(&args.split(' ').collect::<Vec<_>>());
+    kubectl("-n named create role a --verb=get,create,update --resource=leases --resource-name=a");
+    kubectl("-n named create rolebinding a --role=a --serviceaccount=named:shop");
+    let client = client(&account.url()).await;
+    tokio::time::timeout(crate::LONG, async { while client.info("a").await.is_err() {} }).await.unwrap();
+    assert_fails(client.lock("b").await, Denied, "leases");
+    let (semaphore, mut leases) = (client.semaphore("a", 1_000).build()?, Vec::new());
+    for _ in 0..100 {
+        leases.push(semaphore.lease(crate::LONG).await?);
+    }
+    assert_fails(semaphore.lock().await, Overloaded, "100 holders");
+    leases[0].refresh().await?;
+    leases[0].release().await?;
+    semaphore.lock().await?.release().await
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn on_kubernetes_a_hold_outlasts_its_token() -> Result<()> {
+    let account = server().account("rotation");
+    let guard = block_on(block_on(client(&account.url())).lock("a"))?;
+    server().kubectl(&["-n", "rotation", "delete", "serviceaccount", "shop"]);
+    eventually("the token is refused", || {
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        block_on(tenure::open(&account.url())).is_err_and(|error| error.kind() == Denied)
+    });
+    // This writes a new token into the same file.
+    server().account("rotation");
+    block_on(guard.release())
+}

@@ -1,0 +1,79 @@
+//! Leases that other programs use too.
+
+use std::time::Duration;
+
+use tenure::{ErrorKind, Result};
+use testkit::{Gateway, eventually};
+use tokio::time::sleep;
+
+use crate::{LONG, assert_fails, client, server};
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_client_go_and_tenure_exclude_each_other_in_both_directions() -> Result<()> {
+    let (client, ttl) = (client(&(server().account("go").url() + "&skew=0s")).await, Duration::from_secs(8));
+    let guard = client.lock("a").ttl(ttl).await?;
+    let shown = server().kubectl(&["-n", "go", "get", "lease"]);
+    assert!(shown.contains(" tenure:") && shown.contains(&format!(":{}:", std::process::id())), "{shown}");
+    let flags =
+        ["--leader-elect-lease-duration=8s", "--leader-elect-renew-deadline=7s", "--leader-elect-retry-period=1s"];
+    let mut scheduler = server().scheduler("go", "a", &flags);
+    eventually("the scheduler asks", || scheduler.is_candidate());
+    sleep(ttl + ttl / 2).await;
+    assert!(guard.is_held() && !scheduler.has_led());
+
+    // A lease that nobody extends is like a holder that has died.
+    let next = tokio::spawn(client.lock("a").build()?.lease(ttl / 2).into_future());
+    while client.info("a").await?.waiters.is_empty() {}
+    guard.release().await?;
+    let mut dead = next.await.unwrap()?;
+    eventually("the scheduler leads", || scheduler.has_led());
+    assert!(!dead.is_held());
+    assert_fails(dead.refresh().await, ErrorKind::Lost, "");
+
+    assert_eq!(client.info("a").await?.holders[0].owner, Some(server().holder("go", "a")));
+    assert_fails(client.break_lock("a").await, ErrorKind::Foreign, "Stop that program");
+    assert_fails(client.lock("a").timeout(ttl + ttl / 2).await, ErrorKind::Timeout, "");
+    assert!(scheduler.is_running());
+    drop(scheduler);
+    assert!(client.lock("a").timeout(LONG).await?.fence() > dead.fence());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_the_clock_of_another_holder_does_not_count() -> Result<()> {
+    let client = client(&(server().account("clocks").url() + "&skew=0s")).await;
+    for (name, year, seconds) in [("behind", 2001, 600), ("ahead", 2201, 1)] {
+        let spec =
+            format!("holderIdentity: go, leaseDurationSeconds: {seconds}, renewTime: '{year}-01-01T00:00:00.000000Z'");
+        server().apply("clocks", &lease(&format!("name: {name}"), &spec));
+    }
+    assert!(client.lock("behind").try_lock().await?.is_none());
+    client.lock("ahead").timeout(LONG).await?.release().await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_only_our_own_unused_leases_are_deleted_and_other_fields_are_kept() -> Result<()> {
+    let account = server().account("guest");
+    server().apply("guest", &lease("name: theirs, labels: {team: red}, annotations: {note: blue}", ""));
+    let proxy = server().proxy(&account);
+    let past = Gateway::http(move |request| Gateway::shift_date(&proxy.send(request), -3 * 3600));
+    let early = client(&format!("kubernetes://guest?server=http://127.0.0.1:{}", past.port())).await;
+    // Leases are deleted in the order of their names.
+    for name in ["theirs", "unused"] {
+        early.lock(name).await?.release().await?;
+    }
+    early.lock("held").build()?.lease(Duration::from_secs(24 * 3600)).await?;
+    let late = client(&account.url()).await;
+    late.lock("new").await?.release().await?;
+    let get = |path: &str| server().kubectl(&["-n", "guest", "get", "leases", &format!("-o=jsonpath={path}")]);
+    eventually("the unused Lease is deleted", || !get("{..name}").contains("unused"));
+    assert_eq!(get("{..name} {..team} {..note}"), "held new theirs red blue");
+    Ok(())
+}
+
+fn lease(metadata: &str, spec: &str) -> String {
+    format!("apiVersion: coordination.k8s.io/v1\nkind: Lease\nmetadata: {{{metadata}}}\nspec: {{{spec}}}\n")
+}
