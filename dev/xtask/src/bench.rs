@@ -11,7 +11,7 @@
 //! for one machine. The table marks missed limits. The command fails only if a program fails.
 
 use crate::run::{cargo, run, watch};
-use crate::{Outcome, servers};
+use crate::{Outcome, kubernetes, servers};
 
 /// Runs all benchmarks, or those named.
 pub(crate) fn main(names: &[&str]) -> Outcome {
@@ -34,7 +34,12 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
     }
     let (mut figures, mut failed) = (Vec::new(), Vec::new());
     for bench in &each {
-        failed.extend(watch(&mut cargo(bench), |line| figures.extend(Figure::read(line))).err());
+        let mut command = cargo(bench);
+        if bench.ends_with(" kubernetes") {
+            // Without its programs, only this benchmark fails.
+            failed.extend(kubernetes::programs().map(|folder| command.env("KUBERNETES_BIN", folder)).err());
+        }
+        failed.extend(watch(&mut command, |line| figures.extend(Figure::read(line))).err());
         if bench.ends_with(" monitoring") {
             match facade_unheard() {
                 Ok(more) => figures.extend(more),

@@ -19,6 +19,7 @@ mod chaos;
 mod ci;
 mod compat;
 mod imports;
+mod kubeconfig;
 mod kubernetes;
 mod layers;
 mod package;

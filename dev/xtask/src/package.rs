@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::kubeconfig::cargo_with_kube;
 use crate::run::{cargo, command, output, read, run, target_folder};
 use crate::{Outcome, servers, toolchain};
 
@@ -16,7 +17,7 @@ pub(crate) fn main() -> Outcome {
     servers::ensure_musl()?;
     servers::ensure_protoc()?;
     toolchain::add_target(&target)?;
-    run(&mut cargo(&format!("build --release --package tenure-cli --features etcd --target {target}")))?;
+    run(&mut cargo_with_kube(&format!("build --release --package tenure-cli --features etcd --target {target}")))?;
     package(&target_folder().join(target).join("release/tenure"))
 }
 
