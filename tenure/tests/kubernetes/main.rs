@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 
 mod accounts;
+mod holders;
 mod neighbours;
 mod proxies;
 

@@ -10,7 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::connection::{Answer, Connection, request};
-use super::errors::{after_write, explain};
+use super::errors::{after_write, ambiguous, explain};
 use super::lease::{KIND, Kind, Lease};
 use crate::base::env::Env;
 use crate::base::error::{Error, Result};
@@ -27,8 +27,15 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct Api {
     pub(super) connection: Connection,
     pub(super) namespace: String,
-    /// Changes of one Lease take turns, because they would only conflict with each other.
-    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    turns: Mutex<HashMap<String, Arc<Turns>>>,
+}
+
+/// Changes of one Lease take turns, because they would only conflict with each other.
+#[derive(Default)]
+struct Turns {
+    /// All changes but renewals wait here first, so a renewal has at most one of them ahead of it.
+    others: tokio::sync::Mutex<()>,
+    all: tokio::sync::Mutex<()>,
 }
 
 /// The result of a change, and whether the Lease must be written for it to count.
@@ -81,6 +88,7 @@ impl Api {
     pub(super) async fn change<T>(
         &self,
         name: &str,
+        is_renewal: bool,
         mut decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
     ) -> Result<T> {
         let env = Env::system();
@@ -89,7 +97,7 @@ impl Api {
             loop {
                 let begun = env.now();
                 let mut lease =
-                    self.get(name).await.map_err(|error| if has_written { after_write(error) } else { error })?;
+                    self.get(name).await.map_err(|error| if has_written { ambiguous(error) } else { error })?;
                 let result = match decide(&mut lease)? {
                     Decision::Write(result) => result,
                     Decision::Keep(result) => return Ok(result),
@@ -102,15 +110,17 @@ impl Api {
                 env.sleep(env.jitter((2 * (env.now() - begun)).min(PAUSE))).await;
             }
         });
-        let turn = self.turn(name).lock_owned().await;
+        let turns = self.turns(name);
+        let among_others = if is_renewal { None } else { Some(turns.others.lock().await) };
+        let turn = turns.all.lock().await;
         if let Some(result) = env.timeout(TURN, &mut change).await {
             return result;
         }
-        drop(turn);
+        drop((turn, among_others));
         change.await
     }
 
-    fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
+    fn turns(&self, name: &str) -> Arc<Turns> {
         let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(name.to_owned()).or_default().clone()

@@ -43,9 +43,12 @@ pub(super) fn unanswered(cause: impl Into<Box<dyn std::error::Error + Send + Syn
 /// The same error for an operation that has sent a write, which the server may have carried out.
 pub(super) fn after_write(error: Error) -> Error {
     match error.kind() {
-        ErrorKind::Unavailable | ErrorKind::Unsupported | ErrorKind::Corrupt => {
-            Error::with_source(ErrorKind::NoReply, error.to_string(), error)
-        }
+        ErrorKind::Unavailable | ErrorKind::Unsupported | ErrorKind::Corrupt => ambiguous(error),
         _ => error,
     }
+}
+
+/// The same for any error of a later request, because even a refusal says nothing about the write before it.
+pub(super) fn ambiguous(error: Error) -> Error {
+    Error::with_source(ErrorKind::NoReply, error.to_string(), error)
 }

@@ -196,7 +196,7 @@ impl Inner {
             }
             Ok(decision)
         };
-        let reply = self.api.change(&Kind::Lock.name(&key), decide).await?;
+        let reply = self.api.change(&Kind::Lock.name(&key), matches!(op, Op::Renew(_)), decide).await?;
         if creates {
             self.executor.spawn(async move { self.upkeep.after_creation(&self.api).await });
         }
@@ -236,7 +236,12 @@ impl Store for Kubernetes {
                 None => self.read(key).await,
             }
         };
-        join_all(keys.iter().map(read)).await
+        let mut snapshots = Vec::with_capacity(keys.len());
+        // The other half stays free for renewals.
+        for keys in keys.chunks(connection::REQUESTS / 2) {
+            snapshots.extend(join_all(keys.iter().map(read)).await);
+        }
+        snapshots
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {

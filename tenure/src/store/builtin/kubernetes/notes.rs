@@ -25,7 +25,7 @@ impl NoteStore for Kubernetes {
             lease.set_data(Kind::Note, &key, &[&note.version.to_be_bytes(), &note.value[..]].concat());
             Ok(Decision::Write(note.clone()))
         };
-        self.run(|inner| async move { inner.api.change(&name, raise).await }).await
+        self.run(|inner| async move { inner.api.change(&name, false, raise).await }).await
     }
 
     async fn list(&self) -> Result<Vec<Key>> {

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-use super::super::errors::unanswered;
+use super::super::errors::{ambiguous, unanswered};
 use super::super::url::Endpoint;
 use super::{Connection, collect};
 use crate::base::env::{Env, Executor, Moment, call_program};
@@ -71,14 +71,21 @@ impl Direct {
     }
 
     async fn send_on_any(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+        let mut lost_write = None;
         // The server may have closed a connection that rested. A request that closes its connection wants a new one.
         if !request.headers().contains_key(CONNECTION)
-            && let Some(sender) = self.take_idle()
-            && let Ok(response) = self.send_on(sender, request.clone()).await
+            && let Some(mut sender) = self.take_idle()
+            && sender.ready().await.is_ok()
         {
-            return Ok(response);
+            match self.send_on(sender, request.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(error) => lost_write = (!request.method().is_safe()).then_some(error),
+            }
         }
-        self.send_on(self.connect().await?, request).await
+        let result = async { self.send_on(self.connect().await?, request).await }.await;
+        // If the repetition is refused, the first write may still have been carried out.
+        let is_settled = result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 200..300 | 409));
+        lost_write.filter(|_| !is_settled).map_or(result, |error| Err(ambiguous(error)))
     }
 
     fn take_idle(&self) -> Option<Sender> {

@@ -24,7 +24,7 @@ pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 type Transport = dyn Fn(Request<Vec<u8>>) -> BoxFuture<'static, Result<Response<Bytes>>> + Send + Sync;
 
 /// How many requests may be under way.
-const REQUESTS: usize = 16;
+pub(super) const REQUESTS: usize = 16;
 /// The largest reply, in bytes.
 const MAX_REPLY: usize = 64 << 20;
 /// An API server gives up on a request after this time.

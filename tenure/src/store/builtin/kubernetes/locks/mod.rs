@@ -67,12 +67,11 @@ pub(super) fn read(lease: &Lease, padding: Duration) -> Result<Snapshot> {
 
 /// Whether the Lease is ours, and nobody has used it for long.
 pub(super) fn is_abandoned(lease: &Lease) -> bool {
-    let is_old = |(record, foreign): (Record, Option<Entry>)| {
-        foreign.is_none() && record.expires.saturating_add(KEPT) < lease.now
-    };
+    let Ok(Some(record)) = lease.data(Record::from_bytes) else { return false };
     lease.was_created_by_us()
         && lease.key(Kind::Lock).is_some()
-        && load(lease, Duration::from_micros(KEPT)).is_ok_and(is_old)
+        && spec::is_ours(lease, &record)
+        && record.expires.saturating_add(KEPT) < lease.now
 }
 
 /// The record, and the holder of another library if the Lease has one.

@@ -9,13 +9,15 @@ use super::super::lease::{Lease, hash};
 use crate::record::{Entry, Inbox, Micros, Owner, Permits, Record, RequestId, micros};
 
 const SECOND: Micros = 1_000_000;
+/// The fields that a free lock of ours does not have.
+const OF_A_HOLDER: [&str; 4] = ["holderIdentity", "acquireTime", "renewTime", "leaseDurationSeconds"];
 
 /// Writes the record's holders into the `spec`, so that other libraries stay out until the last of them has expired.
 pub(super) fn mirror(lease: &mut Lease, record: &Record) {
     let (now, is_new) = (lease.now, lease.exists() && !names_holder_of(lease, record));
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
-        for field in ["holderIdentity", "acquireTime", "renewTime", "leaseDurationSeconds"] {
+        for field in OF_A_HOLDER {
             spec[field] = Value::Null;
         }
         return;
@@ -35,6 +37,11 @@ pub(super) fn names_holder_of(lease: &Lease, record: &Record) -> bool {
     identity(lease)
         .zip(record.holders.first())
         .is_some_and(|(identity, first)| identity.ends_with(&first.id.to_string()))
+}
+
+/// Whether the `spec` is as we have left it. Another library leaves some fields also when it releases the Lease.
+pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
+    names_holder_of(lease, record) || OF_A_HOLDER.iter().all(|field| lease.json["spec"][field].is_null())
 }
 
 /// The holder in the `spec`, unless it has expired.
