@@ -130,7 +130,8 @@ async fn on_kubernetes_a_lease_that_another_library_has_taken_over_is_not_delete
         early.lock(name).await?.release().await?;
     }
     // client-go leaves this between two leaders.
-    let released = r#"{"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}}"#;
+    let released =
+        r#"{"spec": {"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": "2026-01-01T00:00:00.123456Z"}}"#;
     server().kubectl(&["-n", "heir", "patch", "lease", "taken", "-p", released]);
     let _guard = client(&account.url()).await.lock("new").await?;
     let names = || server().kubectl(&["-n", "heir", "get", "leases", "-o=jsonpath={..name}"]);

@@ -74,6 +74,22 @@ async fn on_kubernetes_only_our_own_unused_leases_are_deleted_and_other_fields_a
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_a_lease_that_was_created_empty_is_watched_and_is_released_as_by_client_go() -> Result<()> {
+    let client = client(&(server().account("empty").url() + "&skew=0s")).await;
+    server().apply("empty", &lease("name: a", ""));
+    let held = r#"{"metadata": {"managedFields": [{}]},
+        "spec": {"holderIdentity": "go", "leaseDurationSeconds": 2, "renewTime": "2001-01-01T00:00:00.000000Z"}}"#;
+    server().kubectl(&["-n", "empty", "patch", "lease", "a", "--type=merge", "-p", held]);
+    let get = |path: &str| server().kubectl(&["-n", "empty", "get", "lease", "a", &format!("-o=jsonpath={path}")]);
+    assert_eq!(get("{.metadata.managedFields}"), "");
+    assert!(client.lock("a").try_lock().await?.is_none());
+    client.lock("a").timeout(LONG).await?.release().await?;
+    assert!(get("{.spec}").contains(r#"Z","holderIdentity":"","leaseDurationSeconds":1,"#), "{}", get("{.spec}"));
+    Ok(())
+}
+
 fn lease(metadata: &str, spec: &str) -> String {
     format!("apiVersion: coordination.k8s.io/v1\nkind: Lease\nmetadata: {{{metadata}}}\nspec: {{{spec}}}\n")
 }

@@ -2,6 +2,7 @@
 //! `kubectl config use-context` would take its locks where the other machines do not look.
 
 use std::env;
+use std::fs::File;
 use std::io::{IsTerminal, stdin};
 use std::path::PathBuf;
 
@@ -39,6 +40,17 @@ pub(super) fn read() -> Result<Config> {
             server(&config)
         );
         return Err(Error::new(ErrorKind::Invalid, message));
+    }
+    // kube would print this path, which may be a token in the wrong field.
+    if config.auth_info.token.is_none()
+        && config.auth_info.token_file.as_ref().is_some_and(|file| File::open(file).is_err())
+    {
+        return Err(unusable(&context.files, "its tokenFile cannot be read"));
+    }
+    // kube would panic.
+    let login = serde_json::to_value(&config.auth_info).unwrap_or_default();
+    if login["token"].as_str().is_some_and(|token| token.contains(char::is_control)) {
+        return Err(unusable(&context.files, "its token has a line break or another control character"));
     }
     config.default_namespace = context.namespace;
     // The store obeys Retry-After itself, for all its requests together.

@@ -14,6 +14,7 @@ use super::errors::{after_write, ambiguous, explain};
 use super::lease::{KIND, Kind, Lease};
 use crate::base::env::Env;
 use crate::base::error::{Error, Result};
+use crate::record::Micros;
 
 /// Each user who has logged in may read this path.
 pub(super) const GROUP: &str = "/apis/coordination.k8s.io/v1";
@@ -28,6 +29,8 @@ pub(super) struct Api {
     pub(super) connection: Connection,
     pub(super) namespace: String,
     turns: Mutex<HashMap<String, Arc<Turns>>>,
+    /// The `resourceVersion` and the [`Lease::first_seen`] of each Lease without `managedFields`.
+    versions: Mutex<HashMap<String, (Value, Micros)>>,
 }
 
 /// Changes of one Lease take turns, because they would only conflict with each other.
@@ -46,7 +49,7 @@ pub(super) enum Decision<T> {
 
 impl Api {
     pub(super) fn new(connection: Connection, namespace: String) -> Self {
-        Self { connection, namespace, turns: Mutex::default() }
+        Self { connection, namespace, turns: Mutex::default(), versions: Mutex::default() }
     }
 
     pub(super) async fn ping(&self) -> Result<()> {
@@ -57,11 +60,26 @@ impl Api {
     pub(super) async fn get(&self, name: &str) -> Result<Lease> {
         let mut answer = self.send(Method::GET, &format!("/{name}"), None).await?;
         let lease = match answer.code {
-            200 => Lease::parse(answer.body.take(), answer.date()?),
+            200 => self.parse(answer.body.take(), answer.date()?),
             _ if is_absent(&answer) => Some(Lease::absent(name, answer.date()?)),
             _ => None,
         };
         lease.ok_or_else(|| self.refused(&answer, "get"))
+    }
+
+    /// The server records no times for a Lease that was created empty. So we watch for how long it stays the same, as client-go does.
+    fn parse(&self, json: Value, now: Micros) -> Option<Lease> {
+        let mut lease = Lease::parse(json, now)?;
+        let metadata = &lease.json["metadata"];
+        if metadata["managedFields"].as_array().into_iter().flatten().all(|entry| entry["time"].is_null()) {
+            let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+            let seen = versions.entry(lease.name().to_owned()).or_default();
+            if seen.0 != metadata["resourceVersion"] {
+                *seen = (metadata["resourceVersion"].clone(), now);
+            }
+            lease.first_seen = seen.1;
+        }
+        Some(lease)
     }
 
     /// The Leases that have the label of that kind.
@@ -74,7 +92,7 @@ impl Api {
                 return Err(self.refused(&answer, "list"));
             };
             let now = answer.date()?;
-            leases.extend(items.into_iter().filter_map(|item| Lease::parse(item, now)));
+            leases.extend(items.into_iter().filter_map(|item| self.parse(item, now)));
             match answer.body["metadata"]["continue"].as_str() {
                 None | Some("") => return Ok(leases),
                 Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),

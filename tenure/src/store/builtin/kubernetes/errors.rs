@@ -10,11 +10,12 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
     let said: String = said.chars().filter(|c| !c.is_control()).take(500).collect();
     let add_rule = format!(
         "Add this rule to the account's Role in the namespace {namespace}: \
-         {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}"
+         {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}. If the Role has it, check its RoleBinding"
     );
     let (kind, advice) = match code {
         401 => (ErrorKind::Denied, "The token is missing, wrong or expired: give a valid one"),
         403 if said.contains("exceeded quota") => (ErrorKind::Denied, "Raise the namespace's quota of Leases"),
+        403 if said.contains("status unknown for quota") => (ErrorKind::Unavailable, "Wait until the quota is counted"),
         403 if said.contains("being terminated") => (ErrorKind::Denied, "Use another namespace"),
         403 if verbs.is_empty() => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
         403 => (ErrorKind::Denied, &*add_rule),

@@ -56,6 +56,8 @@ pub(super) struct Lease {
     pub(super) json: Value,
     /// The `Date` of the reply.
     pub(super) now: Micros,
+    /// If the Lease has no `managedFields`: the `Date` at which this process first read this version of it.
+    pub(super) first_seen: Micros,
 }
 
 impl Lease {
@@ -65,13 +67,14 @@ impl Lease {
         let maps = [&json["spec"], &metadata["labels"], &metadata["annotations"]];
         let is_valid = ["name", "uid", "resourceVersion"].iter().all(|field| metadata[field].is_string())
             && maps.iter().all(|map| map.is_object() || map.is_null());
-        is_valid.then_some(Self { json, now })
+        is_valid.then_some(Self { json, now, first_seen: now })
     }
 
     /// A Lease that does not exist yet.
     pub(super) fn absent(name: &str, now: Micros) -> Self {
         let metadata = json!({ "name": name, "annotations": { CREATED: "true" } });
-        Self { json: json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata }), now }
+        let json = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata });
+        Self { json, now, first_seen: now }
     }
 
     pub(super) fn exists(&self) -> bool {

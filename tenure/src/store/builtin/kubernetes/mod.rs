@@ -196,11 +196,12 @@ impl Inner {
             }
             Ok(decision)
         };
-        let reply = self.api.change(&Kind::Lock.name(&key), matches!(op, Op::Renew(_)), decide).await?;
+        let reply = self.api.change(&Kind::Lock.name(&key), matches!(op, Op::Renew(_)), decide).await;
+        // This also follows a refusal, because our old Leases may have used up the namespace's quota.
         if creates {
             self.executor.spawn(async move { self.upkeep.after_creation(&self.api).await });
         }
-        Ok(reply)
+        reply
     }
 }
 

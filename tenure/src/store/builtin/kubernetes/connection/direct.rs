@@ -98,7 +98,8 @@ impl Direct {
         let mut attempt = Attempt { direct: self, is_served: false };
         sender.ready().await.map_err(|error| self.failed(error))?;
         let response = collect(sender.send_request(request).await.map_err(|error| self.failed(error))?).await?;
-        attempt.is_served = !response.status().is_server_error();
+        // Behind a load balancer, a new connection may reach a server that does not refuse.
+        attempt.is_served = !matches!(response.status().as_u16(), 401 | 429 | 500..);
         lock(&self.idle).push((sender, Env::system().now()));
         Ok(response)
     }

@@ -9,17 +9,17 @@ use super::super::lease::{Lease, hash};
 use crate::record::{Entry, Inbox, Micros, Owner, Permits, Record, RequestId, micros};
 
 const SECOND: Micros = 1_000_000;
-/// The fields that a free lock of ours does not have.
-const OF_A_HOLDER: [&str; 4] = ["holderIdentity", "acquireTime", "renewTime", "leaseDurationSeconds"];
 
 /// Writes the record's holders into the `spec`, so that other libraries stay out until the last of them has expired.
 pub(super) fn mirror(lease: &mut Lease, record: &Record) {
     let (now, is_new) = (lease.now, lease.exists() && !names_holder_of(lease, record));
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
-        for field in OF_A_HOLDER {
-            spec[field] = Value::Null;
-        }
+        // client-go releases a Lease in this form. The Java clients fail on one that lacks a field.
+        spec["holderIdentity"] = "".into();
+        spec["leaseDurationSeconds"] = 1.into();
+        spec["acquireTime"] = text(now);
+        spec["renewTime"] = text(now);
         return;
     };
     let meta: Value = serde_json::from_slice(&first.meta).unwrap_or_default();
@@ -39,18 +39,19 @@ pub(super) fn names_holder_of(lease: &Lease, record: &Record) -> bool {
         .is_some_and(|(identity, first)| identity.ends_with(&first.id.to_string()))
 }
 
-/// Whether the `spec` is as we have left it. Another library leaves some fields also when it releases the Lease.
+/// Whether the `spec` is as we have left it. Our times are whole seconds, unlike those with which client-go releases a Lease.
 pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
-    names_holder_of(lease, record) || OF_A_HOLDER.iter().all(|field| lease.json["spec"][field].is_null())
+    let is_our_time = time(&lease.json["spec"]["renewTime"]).is_some_and(|time| time % SECOND == 0);
+    names_holder_of(lease, record) || (identity(lease).is_none() && is_our_time)
 }
 
 /// The holder in the `spec`, unless it has expired.
 pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> {
     let (identity, metadata, spec) = (identity(lease)?, &lease.json["metadata"], &lease.json["spec"]);
-    // The server writes the times in `managedFields`. `renewTime` is on the holder's clock, so it only counts without them.
+    // The server writes the times in `managedFields`. `renewTime` is on the holder's clock, so it never counts.
     let written =
         metadata["managedFields"].as_array().into_iter().flatten().filter_map(|entry| time(&entry["time"])).max();
-    let renewed = written.or_else(|| time(&spec["renewTime"])).or_else(|| time(&metadata["creationTimestamp"]))?;
+    let renewed = written.unwrap_or(lease.first_seen);
     let duration = Duration::from_secs(spec["leaseDurationSeconds"].as_u64().unwrap_or(0));
     let until = renewed + micros(duration) + micros(padding);
     (until > lease.now).then(|| Entry {
