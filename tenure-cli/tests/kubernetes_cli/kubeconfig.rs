@@ -54,6 +54,12 @@ fn errors_show_no_secret() {
         let said = ends_with(code, &mut tenure(&store, "ls"));
         assert!(said.contains(why) && said.contains("kubectl") && !said.contains("s3cret"), "{said}");
     };
+    let token = format!("token: '{}'", read_to_string(&account.token_file).unwrap());
+    for (mistake, why) in [("tokenFile: s3cret", "tokenFile"), (r#"token: "s3cret\n""#, "line break")] {
+        edit(&store, &token, mistake);
+        fails(64, why);
+        edit(&store, mistake, &token);
+    }
     use_plugin(&store, &account, "echo s3cret; echo log in first >&2; exit 1");
     fails(69, "log in first");
     store.script("plugin", "echo '{s3cret'");

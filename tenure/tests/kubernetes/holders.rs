@@ -102,6 +102,33 @@ async fn on_kubernetes_a_release_that_is_refused_after_its_write_ends_the_lease(
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_a_renewal_leaves_a_connection_that_refuses() -> Result<()> {
+    for code in [401, 429] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (port, epoch) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+        let current = epoch.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let (opened, current) = (current.load(SeqCst), current.clone());
+                let answer = move |request: &str| match opened == current.load(SeqCst) {
+                    true => Some(API.send(request)),
+                    false => Some(format!("HTTP/1.0 {code} No\r\nContent-Length: 0\r\n\r\n")),
+                };
+                std::thread::spawn(move || keep_alive(&stream, answer));
+            }
+        });
+        let mut lease = client(&url(port)).await.lock(format!("pinned-{code}")).build()?.lease(LONG).await?;
+        epoch.fetch_add(1, SeqCst);
+        assert!(
+            lease.refresh().await.is_ok() || lease.refresh().await.is_ok() || lease.refresh().await.is_ok(),
+            "{code}"
+        );
+    }
+    Ok(())
+}
+
 /// Serves one connection until there is no answer. The store only repeats a request on a connection that it has used before.
 fn keep_alive(mut stream: &TcpStream, answer: impl Fn(&str) -> Option<String>) -> Option<()> {
     let mut reader = BufReader::new(stream);
