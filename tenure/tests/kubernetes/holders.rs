@@ -119,7 +119,9 @@ async fn on_kubernetes_a_renewal_leaves_a_connection_that_refuses() -> Result<()
                 std::thread::spawn(move || keep_alive(&stream, answer));
             }
         });
-        let mut lease = client(&url(port)).await.lock(format!("pinned-{code}")).build()?.lease(LONG).await?;
+        // Another client creates the Lease, because the cleaning up after that would keep the first connection busy.
+        let first = client(&url(API.port)).await.lock(format!("pinned-{code}")).build()?.lease(LONG).await?;
+        let mut lease = client(&url(port)).await.resume(first.ticket().clone()).await?;
         epoch.fetch_add(1, SeqCst);
         assert!(
             lease.refresh().await.is_ok() || lease.refresh().await.is_ok() || lease.refresh().await.is_ok(),
