@@ -90,7 +90,8 @@ test("a failed job comes first, with its exit code", async () => {
   }
   await section("Jobs").getByText("exit code 3").waitFor();
   assert.deepEqual(await section("Jobs").getByRole("link").allTextContents(), ["report", "backup"]);
-  assert.equal(await page.getByRole("region").first().getAttribute("aria-label"), "Jobs");
+  // The job's history is read after its state, so it can show the failure one sample earlier.
+  await page.getByRole("region").first().and(section("Jobs")).waitFor();
 });
 
 test("the keyboard retries a job, and its failure stays after the success, with its output as text", async () => {
