@@ -1,4 +1,4 @@
-//! What stands in front of API servers: a proxy for HTTP that a test controls, and a load balancer.
+//! Two gateways for API servers: a proxy for HTTP that a test controls, and a load balancer.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! What the refusals of the API server mean, and what to do about them.
+//! Turns the refusals of the API server into errors with advice.
 
 use serde_json::Value;
 

@@ -16,7 +16,7 @@ const DATA: &str = "tenure/data";
 /// Marks a Lease that tenure has created.
 const CREATED: &str = "tenure/created";
 
-/// What a Lease stores.
+/// The kind of data in a Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Lock,
