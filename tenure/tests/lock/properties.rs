@@ -1,18 +1,21 @@
 //! A store from another crate says how the client is to treat it.
 
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
 use async_trait::async_trait;
 use tenure::internals::Env;
 use tenure::record::{Op, Reply, RequestId};
-use tenure::store::{Capabilities, Properties, Snapshot, Store, Watch};
+use tenure::store::{Capabilities, Memory, NoteStore, Properties, Snapshot, Store, Watch};
 use tenure::{Client, Key, Result};
 
 use crate::common::{Chaos, ms};
 
 #[derive(Debug)]
-struct Own(Chaos, &'static str, Option<Properties>);
+struct Own<S>(S, &'static str, Option<Properties>);
 
 #[async_trait]
-impl Store for Own {
+impl<S: Store> Store for Own<S> {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         self.0.apply(key, op).await
     }
@@ -27,6 +30,10 @@ impl Store for Own {
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
         self.0.watch(key, id)
+    }
+
+    fn note_store(&self) -> Option<&dyn NoteStore> {
+        self.0.note_store()
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -46,8 +53,7 @@ async fn a_waiter_follows_the_properties_of_its_store_or_else_those_of_its_kind(
     {
         let env = Env::simulated(1);
         let store = Chaos::new(env.clone());
-        let client =
-            || Client::builder(std::sync::Arc::new(Own(store.clone(), kind, properties))).env(env.clone()).build();
+        let client = || Client::builder(Arc::new(Own(store.clone(), kind, properties))).env(env.clone()).build();
         let _guard = client()?.lock("a").ttl(ms(600_000)).await?;
         let waiter = tokio::spawn(client()?.lock("a").into_future());
         tokio::time::sleep(ms(30_000)).await;
@@ -58,4 +64,45 @@ async fn a_waiter_follows_the_properties_of_its_store_or_else_those_of_its_kind(
         waiter.abort();
     }
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_follows_its_machine_if_the_store_has_no_wall_clock() -> Result<()> {
+    for has_one in [true, false] {
+        let (server, machine) = (Env::simulated(1), Env::simulated(2));
+        machine.skew(24 * 3600 * 1_000_000);
+        let store = Own(Memory::with_env(server.clone()), "own", Some(Properties::new().wall_clock(has_one)));
+        let job = Client::builder(Arc::new(store)).env(machine.clone()).build()?.job("a").every(ms(1_000));
+        job.run_until(tokio::time::sleep(ms(3_000)), async |_| Ok(())).await?;
+        let started = job.info().await?.unwrap().last_run.unwrap().started.duration_since(UNIX_EPOCH).unwrap();
+        let now = if has_one { server.wall() } else { machine.wall() };
+        assert!(started.abs_diff(ms(now / 1_000)) <= ms(3_000), "{has_one}: {started:?}, {now}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_passes_from_task_to_task_only_as_often_as_its_store_allows() -> Result<()> {
+    for (passes, grants) in [(0, 6), (2, 2)] {
+        let env = Env::simulated(1);
+        let store = Chaos::new(env.clone());
+        let own = Own(store.clone(), "own", Some(Properties::new().max_passes(passes)));
+        let lock = Client::builder(Arc::new(own)).env(env).build()?.lock("a").keep_for(ms(1_000)).build()?;
+        for _ in 0..6 {
+            let guard = lock.lock().await?;
+            tokio::time::sleep(ms(5)).await;
+            guard.release().await?;
+        }
+        assert_eq!(store.acquires(), grants);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_store_that_allows_our_thread_gets_renewals_while_the_runtime_is_blocked() -> Result<()> {
+    let store = Chaos::new(Env::system());
+    let client = Client::new(Own(store.clone(), "own", Some(Properties::new().own_thread(true))));
+    let guard = client.lock("a").ttl(ms(3_000)).await?;
+    testkit::eventually("it is renewed", || store.take_sends().iter().any(|send| send.is_renewal()));
+    guard.release().await
 }
