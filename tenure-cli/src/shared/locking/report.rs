@@ -70,8 +70,8 @@ pub(crate) enum Event {
     Recording,
     /// The job's result could not be written.
     NotRecorded { error: String },
-    /// Renewals fail, and the lock expires soon.
-    RenewalFailing { remaining_ms: u64 },
+    /// Renewals fail, and the lock expires soon. There is no `error` while the first renewal waits for its reply.
+    RenewalFailing { remaining_ms: u64, error: Option<String> },
     /// The lock was lost.
     Lost { reason: String },
     /// The command was ended because the lock was lost, or was about to expire.
@@ -256,8 +256,9 @@ impl Event {
             Event::NotRecorded { error } => {
                 format!("cannot record the result of {name}, so it counts as interrupted: {error}")
             }
-            Event::RenewalFailing { remaining_ms } => {
-                format!("cannot renew {name}; the lock expires in {}", time(remaining_ms))
+            Event::RenewalFailing { remaining_ms, error } => {
+                let cause = error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+                format!("cannot renew {name}; the lock expires in {}{cause}", time(remaining_ms))
             }
             Event::Lost { reason } => format!("lost the lock \"{name}\": {reason}"),
             Event::Stopped { command, reason } => {

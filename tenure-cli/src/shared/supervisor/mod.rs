@@ -36,7 +36,7 @@ use crate::shared::store::Choice;
 /// Runs the command until it ends. It gets the variables of the lock besides `environment`. `streams` replace its
 /// stdout and stderr. A process may call this any number of times, one after the other.
 pub(crate) async fn run_command(
-    guard: &Guard,
+    (client, guard): (&Client, &Guard),
     store: &Choice,
     options: &Supervision,
     reporter: Reporter<'_>,
@@ -68,7 +68,7 @@ pub(crate) async fn run_command(
     }
     let child = Child::spawn(&options.command, guard.id(), options.is_daemon, environment, streams, reporter.out)
         .map_err(cannot_start)?;
-    Supervisor::new(child, watchdog, guard, options, reporter).run(signals).await
+    Supervisor::new(child, watchdog, guard, options, reporter).run(client.events(), signals).await
 }
 
 /// Releases the lock; `false` if it had been lost before and that is to fail the command. If the store fails, it closes the

@@ -7,7 +7,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use tenure::{Guard, HoldState, Loss};
+use tenure::{EventKind, Events, Guard, HoldState, Loss};
 
 use super::deadline::{Step, next_step, time_to_kill};
 use super::ending::Ending;
@@ -74,9 +74,9 @@ impl<'a> Supervisor<'a> {
         this
     }
 
-    /// Waits until the command has ended.
-    pub(crate) async fn run(mut self, signals: &mut Signals) -> Result<Ending> {
-        let end = self.wait_for_command(signals).await?;
+    /// Waits until the command has ended. `events` are those of the guard's client.
+    pub(crate) async fn run(mut self, events: Events, signals: &mut Signals) -> Result<Ending> {
+        let end = self.wait_for_command(events, signals).await?;
         let is_passed_on = self.end_signal.is_some();
         // HUP can also tell a program to read its settings again.
         let ends = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
@@ -114,10 +114,10 @@ impl<'a> Supervisor<'a> {
         by.map_or(Ending::Lost { reason }, |by| Ending::Broken { by })
     }
 
-    async fn wait_for_command(&mut self, signals: &mut Signals) -> Result<ExitStatus> {
+    async fn wait_for_command(&mut self, mut events: Events, signals: &mut Signals) -> Result<ExitStatus> {
         let mut lost = pin!(self.guard.lost());
         let mut max_hold = self.options.max_hold.map(|limit| clock::now() + limit);
-        let mut check_at = clock::now();
+        let (mut check_at, mut renewal_error) = (clock::now(), None);
         loop {
             tokio::select! {
                 biased;
@@ -126,8 +126,13 @@ impl<'a> Supervisor<'a> {
                     self.kill_at = None;
                     self.signal(Signal::SIGKILL);
                 }
+                Some(event) = events.recv() => match event.kind {
+                    EventKind::Suspect { error, .. } => renewal_error = Some(error),
+                    EventKind::Renewed { .. } => renewal_error = None,
+                    _ => {}
+                },
                 () = clock::sleep_until(check_at), if self.loss.is_none() && self.code != Some(LOST) => {
-                    check_at = clock::now() + self.check_deadline();
+                    check_at = clock::now() + self.check_deadline(renewal_error.clone());
                 }
                 () = until(max_hold) => {
                     max_hold = None;
@@ -167,7 +172,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Stops the command if the lock can hardly be renewed in time. Returns when to check again.
-    fn check_deadline(&mut self) -> Duration {
+    fn check_deadline(&mut self, error: Option<String>) -> Duration {
         self.feed_watchdog();
         let remaining = self.guard.remaining();
         match next_step(remaining, self.guard.state() == HoldState::Suspect, self.options.grace) {
@@ -178,7 +183,7 @@ impl<'a> Supervisor<'a> {
             }
             Step::StopWithin(_) if self.has_acted => SOON,
             Step::StopWithin(time) => {
-                self.reporter.say(&Event::RenewalFailing { remaining_ms: ms(remaining) });
+                self.reporter.say(&Event::RenewalFailing { remaining_ms: ms(remaining), error });
                 self.act(time);
                 time
             }

@@ -97,7 +97,7 @@ async fn take_terms(
         };
         let guard = unless_told_to_end(signals, won).await??;
         report.say(&Change::Leading { fence: guard.fence().get() });
-        let end = run_command(&guard, store, supervision, report.reporter, signals, Vec::new(), None).await;
+        let end = run_command((client, &guard), store, supervision, report.reporter, signals, Vec::new(), None).await;
         // The orphans must be gone before the lock expires, too.
         orphans::stop(supervision.grace.min(guard.remaining() / 2)).await;
         if signals.told_to_end.is_some() {

@@ -139,8 +139,8 @@ impl Steps<'_> {
         let output = self.options.job.keep_output.then(Tail::start).transpose().map_err(cannot_start)?;
         let guard = self.acquire(&client, &lock).await?;
         let ending = match due {
-            Some(due) => self.run_attempt(&guard, due, output).await,
-            None => self.run_plain(&guard).await,
+            Some(due) => self.run_attempt(&client, &guard, due, output).await,
+            None => self.run_plain(&client, &guard).await,
         };
         self.duties.held = Some((client, guard));
         Ok(ending?.end())
@@ -208,8 +208,8 @@ impl Steps<'_> {
     }
 
     /// Runs a command that is no job.
-    async fn run_plain(&mut self, guard: &Guard) -> Result<Ending, Stop> {
-        let ending = self.supervise(guard, Vec::new(), None).await?;
+    async fn run_plain(&mut self, client: &Client, guard: &Guard) -> Result<Ending, Stop> {
+        let ending = self.supervise(client, guard, Vec::new(), None).await?;
         report_kill(&ending, &self.supervision, self.reporter);
         Ok(ending)
     }
@@ -217,6 +217,7 @@ impl Steps<'_> {
     /// Begins an attempt, runs the command, and records its result.
     async fn run_attempt(
         &mut self,
+        client: &Client,
         guard: &Guard,
         mut due: Due<'_>,
         output: Option<(Tail, [Stdio; 2])>,
@@ -228,7 +229,7 @@ impl Steps<'_> {
         let (tail, streams) = output.unzip();
         let mut ending = match self.report_interrupted(&attempt).await {
             Some(signal) => Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true }),
-            None => self.supervise(guard, job::environment(&attempt), streams).await,
+            None => self.supervise(client, guard, job::environment(&attempt), streams).await,
         };
         let output = self.collect_output(tail, &mut ending).await;
         self.duties.failed = job::end(attempt, &ending, output, self.reporter, &mut self.signals).await;
@@ -243,12 +244,13 @@ impl Steps<'_> {
 
     async fn supervise(
         &mut self,
+        client: &Client,
         guard: &Guard,
         environment: Vec<(&str, String)>,
         streams: Option<[Stdio; 2]>,
     ) -> Result<Ending> {
         let Self { store, supervision, reporter, signals, .. } = self;
-        let ending = run_command(guard, store, supervision, *reporter, signals, environment, streams).await;
+        let ending = run_command((client, guard), store, supervision, *reporter, signals, environment, streams).await;
         self.duties.was_held_to_the_end = guard.is_held();
         ending
     }
