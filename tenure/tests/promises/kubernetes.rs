@@ -71,7 +71,7 @@ impl Namespace {
 
     /// The URL for an account of another namespace that may only read this one.
     pub(crate) fn add_reader(&self) -> String {
-        let (server, namespace) = (Kubernetes::shared(), &self.account.namespace);
+        let (server, namespace) = (self.own.first().unwrap_or_else(|| Kubernetes::shared()), &self.account.namespace);
         let user = format!("--serviceaccount={namespace}-reader:shop");
         server.kubectl(&["-n", namespace, "create", "role", "reader", "--verb=get,list", "--resource=leases"]);
         server.kubectl(&["-n", namespace, "create", "rolebinding", "reader", "--role=reader", &user]);

@@ -64,8 +64,7 @@ fn main() -> ExitCode {
         trials.push(trial(format!("{}::workload", kind.name()), move || run(workload::play(kind))));
         for incident in Incident::ALL.into_iter().filter(|incident| incident.can_happen_to(kind)) {
             trials.push(survival_trial(kind, incident));
-            // An API server keeps no data, so it is the same after its restart.
-            if incident != Incident::WrongClock && kind != Kind::Kubernetes {
+            if incident != Incident::WrongClock {
                 trials.extend(promise_trials(kind, Some(incident)));
             }
         }

@@ -272,12 +272,23 @@ fn etcd() -> Setting {
     })
 }
 
-/// One API server and one account for all, and connections for each handle.
+/// Two API servers and one account for all. The handles of a test connect to the servers in turn.
 #[cfg(feature = "kubernetes")]
 fn kubernetes() -> Setting {
-    let url = std::sync::LazyLock::new(|| testkit::Kubernetes::shared().account("conformance").url() + "&skew=0s");
-    let open = |url: String| async move { tenure::store::Kubernetes::connect(&url).await.expect("the server answers") };
-    Arc::new(move || subject(String::clone(&url), open))
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    let cluster = std::sync::LazyLock::new(|| {
+        let first = testkit::Kubernetes::shared();
+        (first.account("conformance"), first.start_peer())
+    });
+    Arc::new(move || {
+        let ((account, second), turn) = (&*cluster, Arc::new(AtomicUsize::new(0)));
+        let urls = [account.url(), account.url_at(second.port())].map(|url| url + "&skew=0s");
+        subject((urls, turn), |(urls, turn)| {
+            let turn = turn.fetch_add(1, Relaxed) % 2;
+            async move { tenure::store::Kubernetes::connect(&urls[turn]).await.expect("the server answers") }
+        })
+    })
 }
 
 /// Six nodes for all, of which each lock has a shard.
