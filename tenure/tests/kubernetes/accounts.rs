@@ -1,9 +1,9 @@
 //! Rights and tokens.
 
-use tenure::ErrorKind::{Denied, Overloaded};
+use tenure::ErrorKind::{Denied, Invalid, Overloaded};
 use tenure::store::Note;
 use tenure::{Key, Result, block_on};
-use testkit::eventually;
+use testkit::{Account, eventually};
 
 use crate::{assert_fails, client, server};
 
@@ -49,6 +49,23 @@ async fn on_kubernetes_a_role_for_one_name_serves_that_lock_up_to_its_limit() ->
     leases[0].refresh().await?;
     leases[0].release().await?;
     semaphore.lock().await?.release().await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_a_misspelt_namespace_does_not_pass_for_an_empty_one() -> Result<()> {
+    let kubectl = |args: &str| server().kubectl(&args.split(' ').collect::<Vec<_>>());
+    kubectl("create clusterrolebinding operator --clusterrole=cluster-admin --serviceaccount=operator:shop");
+    let operator = server().account("operator");
+    // The second account may not ask whether its namespace exists.
+    for account in [&operator, &server().account("tenant")] {
+        assert!(client(&account.url()).await.jobs().await?.is_empty());
+    }
+    let misspelt = client(&Account { namespace: "oeprator".to_owned(), ..operator }.url()).await;
+    assert_fails(misspelt.jobs().await, Invalid, "Create the namespace");
+    assert_fails(misspelt.list().await, Invalid, "Create the namespace");
+    assert_fails(misspelt.lock("a").await, Invalid, "Create the namespace");
+    Ok(())
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tenure::{ErrorKind, Result};
+use tenure::store::Kubernetes;
+use tenure::{Client, ErrorKind, Result};
 use testkit::{Gateway, eventually};
 use tokio::time::sleep;
 
@@ -87,6 +88,41 @@ async fn on_kubernetes_a_lease_that_was_created_empty_is_watched_and_is_released
     assert!(client.lock("a").try_lock().await?.is_none());
     client.lock("a").timeout(LONG).await?.release().await?;
     assert!(get("{.spec}").contains(r#"Z","holderIdentity":"","leaseDurationSeconds":1,"#), "{}", get("{.spec}"));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_unused_leases_that_fill_the_quota_are_deleted() -> Result<()> {
+    let account = server().account("quota");
+    let proxy = server().proxy(&account);
+    let past = Gateway::http(move |request| Gateway::shift_date(&proxy.send(request), -3 * 3600));
+    let early = client(&format!("kubernetes://quota?server=http://127.0.0.1:{}", past.port())).await;
+    early.lock("unused").await?.release().await?;
+    let kubectl = |args: &str| server().kubectl(&args.split(' ').collect::<Vec<_>>());
+    kubectl("-n quota create quota a --hard=count/leases.coordination.k8s.io=1");
+    // In a cluster, a controller does this counting.
+    let one = r#"{"count/leases.coordination.k8s.io":"1"}"#;
+    kubectl(&format!(r#"-n quota patch quota a --subresource=status -p {{"status":{{"hard":{one},"used":{one}}}}}"#));
+    let late = client(&account.url()).await;
+    assert_fails(late.lock("new").timeout(LONG).await, ErrorKind::Denied, "Raise the namespace's quota");
+    eventually("the unused Lease is deleted", || kubectl("-n quota get leases -o=name").is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_other_libraries_stay_out_for_the_ttl_and_the_skew() -> Result<()> {
+    let store = Kubernetes::connect(&server().account("skew").url()).await?;
+    assert_fails(store.clone().with_skew(Duration::from_secs(601)), ErrorKind::Invalid, "skew");
+    let client =
+        Client::builder(std::sync::Arc::new(store.with_skew(Duration::from_secs(30))?)).op_timeout(LONG / 4).build()?;
+    let lease = client.lock("a").build()?.lease(LONG).await?;
+    assert!(lease.remaining() <= LONG);
+    assert_eq!(
+        server().kubectl(&["-n", "skew", "get", "lease", "a", "-o=jsonpath={.spec.leaseDurationSeconds}"]),
+        "151"
+    );
     Ok(())
 }
 

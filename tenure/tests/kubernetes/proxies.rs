@@ -82,6 +82,23 @@ async fn on_kubernetes_a_repeated_write_counts_once() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_a_release_whose_repetition_is_refused_ends_the_lease() -> Result<()> {
+    for code in [401, 403] {
+        let repeat = move |request: &str| {
+            let reply = API.send(request);
+            if request.contains(r#""holderIdentity":"""#) { format!("HTTP/1.0 {code} No\r\n\r\n") } else { reply }
+        };
+        let (client, _gateway) = behind("PUT", repeat).await;
+        let mut lease = client.lock("refused").build()?.lease(LONG).await?;
+        let released = lease.release().await;
+        assert!(!client.info("refused").await?.is_locked() && !lease.is_held());
+        assert_fails(released, ErrorKind::NoReply, &format!("answered {code}"));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
 async fn on_kubernetes_nothing_is_sent_before_the_end_of_retry_after() -> Result<()> {
     let times = Arc::new(Mutex::new(Vec::new()));
     let seen = times.clone();

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct Api {
     pub(super) connection: Connection,
     pub(super) namespace: String,
+    /// The server has refused to say whether the namespace exists. Asking again would fill its audit log.
+    is_namespace_hidden: AtomicBool,
     turns: Mutex<HashMap<String, Arc<Turns>>>,
     /// The `resourceVersion` and the [`Lease::first_seen`] of each Lease without `managedFields`.
     versions: Mutex<HashMap<String, (Value, Micros)>>,
@@ -49,7 +52,13 @@ pub(super) enum Decision<T> {
 
 impl Api {
     pub(super) fn new(connection: Connection, namespace: String) -> Self {
-        Self { connection, namespace, turns: Mutex::default(), versions: Mutex::default() }
+        Self {
+            connection,
+            namespace,
+            is_namespace_hidden: false.into(),
+            turns: Mutex::default(),
+            versions: Mutex::default(),
+        }
     }
 
     pub(super) async fn ping(&self) -> Result<()> {
@@ -98,6 +107,21 @@ impl Api {
                 Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),
             }
         }
+    }
+
+    /// Fails if the namespace does not exist. The server lists such a namespace like an empty one.
+    pub(super) async fn check_namespace(&self) -> Result<()> {
+        if self.is_namespace_hidden.load(Relaxed) {
+            return Ok(());
+        }
+        let path = format!("/api/v1/namespaces/{}", self.namespace);
+        let answer = self.connection.send_once(request(Method::GET, &path, None)).await?;
+        let error = self.refused(&answer, "");
+        if error.is_transient() || (answer.code == 404 && answer.body["details"]["kind"] == "namespaces") {
+            return Err(error);
+        }
+        self.is_namespace_hidden.store(answer.code != 200, Relaxed);
+        Ok(())
     }
 
     /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.

@@ -10,9 +10,11 @@ use serde_json::json;
 use super::Kubernetes;
 use super::api::GROUP;
 use super::connection::{Cause, Connection, request};
+use super::lease::Kind;
 use super::url::{self, Config, Pod};
 use crate::base::env::{Env, Executor};
 use crate::base::error::Result;
+use crate::base::key::Key;
 use crate::store::wrappers::Lazy;
 
 /// A `kubernetes://` URL.
@@ -32,6 +34,11 @@ impl KubernetesUrl {
     /// Whether neither the URL nor a pod says how to reach the server.
     pub fn needs_kubeconfig(&self) -> bool {
         !self.0.has_connection() && Pod::here().is_none()
+    }
+
+    /// The namespace of the URL, or else that of the pod.
+    pub fn namespace(&self) -> Option<String> {
+        self.0.namespace.clone().or_else(|| Some(self.0.clone().complete(Pod::here).ok()?.0))
     }
 
     /// As [`Kubernetes::over`], with the URL's `skew`, and its namespace if it has one. It sends nothing.
@@ -116,5 +123,22 @@ impl KubernetesHealth {
             Ok(Self { namespace: api.namespace.clone(), missing_rights, skew, clocks_apart, connections })
         });
         health.await
+    }
+
+    /// Deletes the Lease of a lock, with its last fence. So nobody may ever use that name again.
+    ///
+    /// # Errors
+    ///
+    /// Those of the store.
+    ///
+    /// # Cancel safety
+    ///
+    /// The Lease may stay.
+    pub async fn delete_trial(store: &Kubernetes, key: &Key) -> Result<()> {
+        let lease = store.lease(Kind::Lock, key).await?;
+        if lease.exists() {
+            store.run(|inner| async move { inner.api.delete(&lease).await }).await?;
+        }
+        Ok(())
     }
 }

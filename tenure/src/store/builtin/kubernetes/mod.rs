@@ -170,6 +170,9 @@ impl Kubernetes {
 
     async fn leases(&self, kind: Kind) -> Result<HashMap<Key, Lease>> {
         let leases = self.run(|inner| async move { inner.api.list(kind).await }).await?;
+        if leases.is_empty() {
+            self.run(|inner| async move { inner.api.check_namespace().await }).await?;
+        }
         Ok(leases.into_iter().filter_map(|lease| Some((lease.key(kind)?, lease))).collect())
     }
 
@@ -201,7 +204,8 @@ impl Inner {
         if creates {
             self.executor.spawn(async move { self.upkeep.after_creation(&self.api).await });
         }
-        reply
+        // A proxy may have repeated the write, and passed on only the second answer. So the holder must not rely on a refusal.
+        if matches!(op, Op::Release(_)) && role == Role::Holder { reply.map_err(errors::ambiguous) } else { reply }
     }
 }
 

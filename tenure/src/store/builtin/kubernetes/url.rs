@@ -101,22 +101,25 @@ pub(super) fn namespace(name: &str) -> Result<String> {
 
 impl Config {
     /// Whether an option says how to reach the server.
-    #[cfg(feature = "internals")]
     pub(super) fn has_connection(&self) -> bool {
         self.server.is_some() || self.token_file.is_some() || self.tls != Tls::new(TLS)
     }
 
     /// The namespace and the server. The pod's token never goes to a server that the URL names.
     pub(super) fn complete(self, pod: impl FnOnce() -> Option<Pod>) -> Result<(String, Endpoint)> {
+        let advice = if self.has_connection() {
+            "Its options for a token or for TLS need a server: add server=https://host:port, or remove them"
+        } else {
+            "Run `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001"
+        };
         let Self { namespace, server, mut tls, token_file, .. } = self;
         if let (Some((address, is_tls)), Some(namespace)) = (server, &namespace) {
             return Ok((namespace.clone(), Endpoint { address, tls: is_tls.then_some(tls), token_file }));
         }
         let Pod { address, account } = pod().ok_or_else(|| {
-            invalid(
-                "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). Run \
-                 `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001",
-            )
+            invalid(format!(
+                "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). {advice}"
+            ))
         })?;
         let namespace = namespace.map_or_else(|| own_namespace(&account.join("namespace")), Ok)?;
         tls.ca.get_or_insert_with(|| account.join("ca.crt"));
@@ -153,7 +156,10 @@ mod tests {
             assert_eq!(endpoint.tls.unwrap().ca, Some(account.path().join("ca.crt")));
         }
         assert_eq!(complete("kubernetes://b?server=https://127.0.0.1").unwrap().1.token_file, None);
-        assert!(parse("kubernetes://").unwrap().complete(|| None).unwrap_err().to_string().contains("no pod"));
+        for (url, advice) in [("kubernetes://", "kubectl proxy"), ("kubernetes://b?token_file=t", "add server=")] {
+            let error = parse(url).unwrap().complete(|| None).unwrap_err().to_string();
+            assert!(error.contains("no pod") && error.contains(advice), "{error}");
+        }
     }
 
     #[test]

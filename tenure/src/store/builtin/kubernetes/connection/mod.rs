@@ -107,7 +107,8 @@ impl Connection {
         ready.is_ok_and(|ready| ready.code >= 500 || (ready.code == 403 && self.has_succeeded.load(Relaxed)))
     }
 
-    async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
+    /// Sends a request, and returns any answer as it is.
+    pub(super) async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
         let (env, _room) = (Env::system(), self.room.acquire().await);
         let pause = Moment(self.paused_until.load(Relaxed)) - env.now();
         if pause > SHORT_PAUSE {
