@@ -15,6 +15,7 @@ fn on_kubernetes_each_missing_right_comes_with_its_rule() {
     let store = Store::at(SERVER.account("healthy").url());
     let said = ends_with(0, &mut tenure(&store, "doctor"));
     has(&said, &["permissions:", "clock:", "taken and released", "0 errors, 0 warnings, 0 notes"]);
+    assert_eq!(SERVER.kubectl(&["-n", "healthy", "get", "leases", "-o=name"]), "");
 
     let store = Store::at(SERVER.account_with("locks-only", "get, create, update").url());
     has(&ends_with(0, &mut tenure(&store, "doctor")), &["verbs: [list]", "verbs: [delete]", "taken and released"]);

@@ -35,9 +35,15 @@ fn use_plugin(store: &Store, account: &Account, script: &str) {
 #[test]
 #[ignore = "needs kube-apiserver"]
 fn the_files_and_the_namespace_are_found_as_by_kubectl() {
-    let (store, _) = home("found");
+    let (store, account) = home("found");
+    let place = format!("using kubernetes://found?server=https://127.0.0.1:{}", account.port);
+    has(&ends_with(0, &mut tenure(&store, "ls")), &[&format!("{place} (from TENURE_STORE, context test)")]);
+    has(&ends_with(0, &mut tenure(&store, "ls --store kubernetes://?skew=1s")), &[&format!("{place}&skew=1s")]);
     has(&ends_with(0, &mut tenure(&store, "doctor")), &["namespace found", "taken and released"]);
-    has(&ends_with(69, &mut tenure(&store, "ls --store kubernetes://other")), &["namespace other"]);
+    has(
+        &ends_with(69, &mut tenure(&store, "ls --store kubernetes://other")),
+        &["using kubernetes://other?", "namespace other"],
+    );
 
     write(store.path("first"), "current-context: b\ncontexts: [{name: b, context: {cluster: test, user: test}}]")
         .unwrap();

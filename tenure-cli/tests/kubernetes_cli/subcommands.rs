@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use rustix::process::Signal;
 
-use crate::support::{Running, Store, eventually, number_in};
+use crate::support::{Running, Store, eventually, number_in, text, with_mounts};
 use crate::{SERVER, ends_with, has, read, tenure};
 
 #[test]
@@ -112,4 +112,22 @@ fn in_a_kubernetes_pod_the_variables_of_a_crontab_only_reach_its_commands() {
     has(&jobs("history report"), &["succeeded"]);
     jobs("pause report");
     has(&jobs(""), &["paused"]);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn in_a_kubernetes_pod_the_url_needs_no_setting() {
+    let testkit::Account { ca, token_file, port, .. } = SERVER.account("pod");
+    // The new file system hides any account that this machine has.
+    let script = format!(
+        "set -e; mount -t tmpfs none /var/run; files=/var/run/secrets/kubernetes.io/serviceaccount; mkdir -p $files
+         cp '{ca}' $files/ca.crt; cp '{token_file}' $files/token; printf pod > $files/namespace
+         export KUBERNETES_SERVICE_HOST=127.0.0.1 KUBERNETES_SERVICE_PORT={port} TENURE_STORE=kubernetes://
+         \"$TENURE\" run deploy -- \"$TENURE\" ls 2>&1"
+    );
+    with_mounts(&script, |output| {
+        assert!(output.status.success(), "{output:?}");
+        has(&text(&output.stdout), &["using kubernetes://pod (from", "deploy"]);
+        has(&SERVER.kubectl(&["-n", "pod", "get", "leases"]), &["deploy"]);
+    });
 }

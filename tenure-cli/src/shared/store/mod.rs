@@ -45,13 +45,17 @@ pub(crate) struct StoreName {
     pub(crate) store: String,
     /// `--store`, `TENURE_STORE`, a file's path, or `default`.
     store_from: String,
+    /// The context of the kubeconfig that names the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store_context: Option<String>,
 }
 
 impl fmt::Display for StoreName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.store_from.as_str() {
-            "default" => write!(f, "{} (no store configured)", self.store),
-            from => write!(f, "{} (from {from})", self.store),
+        match (self.store_from.as_str(), &self.store_context) {
+            ("default", _) => write!(f, "{} (no store configured)", self.store),
+            (from, None) => write!(f, "{} (from {from})", self.store),
+            (from, Some(context)) => write!(f, "{} (from {from}, context {context})", self.store),
         }
     }
 }
@@ -117,16 +121,17 @@ impl Choice {
     }
 
     pub(crate) fn name(&self) -> StoreName {
-        let store = match Layout::of(&self.url) {
-            Ok(Layout::File(path)) => format!("sqlite:{}", path.display()),
+        let (store, store_context) = match Layout::of(&self.url) {
+            Ok(Layout::File(path)) => (format!("sqlite:{}", path.display()), None),
             Ok(Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) => {
                 let nodes: Vec<&str> = nodes.iter().map(Node::name).collect();
                 let slashes = if self.url.contains("://") { "//" } else { "" };
-                format!("{}:{slashes}{}", scheme(&self.url), nodes.join(","))
+                (format!("{}:{slashes}{}", scheme(&self.url), nodes.join(",")), None)
             }
-            Ok(_) => without_secrets(&self.url),
+            Ok(Layout::Kubernetes) => kubernetes::describe(&self.url),
+            Ok(_) => (without_secrets(&self.url), None),
             // It may be a password in the wrong place.
-            Err(_) => "an invalid URL".to_owned(),
+            Err(_) => ("an invalid URL".to_owned(), None),
         };
         let store_from = match &self.source {
             Source::Option => "--store".to_owned(),
@@ -134,7 +139,7 @@ impl Choice {
             Source::File { path, .. } => path.display().to_string(),
             Source::Default { .. } => "default".to_owned(),
         };
-        StoreName { store, store_from }
+        StoreName { store, store_from, store_context }
     }
 
     /// The configuration file with the URL, if it contains a password that every user of the machine can read.

@@ -6,7 +6,7 @@ use tenure::internals::KubernetesHealth;
 use tenure::{Error, ErrorKind};
 
 use super::finding::{Findings, Level};
-use super::server;
+use super::{server, trial};
 use crate::shared::store::kubernetes;
 use crate::shared::{clock, duration};
 
@@ -36,6 +36,18 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         }
     }
     true
+}
+
+/// Takes a lock, and deletes its Lease. Otherwise a doctor that serves as a probe would fill the namespace.
+pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
+    let store = match kubernetes::open(url).await {
+        Ok(store) => store,
+        Err(error) => return trial::failed(&error, findings),
+    };
+    for key in trial::check(&store, trial::LIMIT, false, findings).await {
+        // A missing right has its own finding. After any other error, the usual cleaning up deletes the Lease.
+        clock::timeout(trial::LIMIT, KubernetesHealth::delete_trial(&store, &key)).await;
+    }
 }
 
 fn rights(KubernetesHealth { namespace, missing_rights, .. }: &KubernetesHealth, findings: &mut Findings) {

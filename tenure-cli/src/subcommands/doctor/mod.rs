@@ -153,6 +153,9 @@ impl<'a> Doctor<'a> {
         let ttl = match layout {
             // The file's own note says that no lock was tried.
             Layout::File(path) if !path.exists() => return,
+            Layout::Kubernetes => {
+                return kubernetes::try_lock(node.map_or(self.store.url(), Node::url), &mut self.findings).await;
+            }
             // Each node of the URL had its trial. A lock of the whole would store this URL's members in a new quorum.
             Layout::Quorum { .. } | Layout::Ring(_) if !group::has_other_members(&self.findings.all[first..]) => return,
             Layout::Quorum { longest_ttl, .. } => trial::LIMIT.min(*longest_ttl),
@@ -177,7 +180,7 @@ impl<'a> Doctor<'a> {
             _ => self.open(node).await,
         };
         match store {
-            Ok(Some(store)) => trial::check(&*store, ttl, may_be_denied, &mut self.findings).await,
+            Ok(Some(store)) => _ = trial::check(&*store, ttl, may_be_denied, &mut self.findings).await,
             Ok(None) => self.findings.note("lock", "none was tried, because the file is empty", file::FIRST_RUN, &[]),
             Err(error) => trial::failed(&error, &mut self.findings),
         }

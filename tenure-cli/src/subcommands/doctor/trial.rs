@@ -17,7 +17,8 @@ pub(super) const LIMIT: Duration = Duration::from_secs(10);
 const NAMES: u32 = 10_000;
 
 /// Tries a lock on each server among which the store spreads its locks. `may_be_denied`: this user may rightly lack the right to it.
-pub(super) async fn check(store: &dyn Store, ttl: Duration, may_be_denied: bool, findings: &mut Findings) {
+/// Returns the names of those locks.
+pub(super) async fn check(store: &dyn Store, ttl: Duration, may_be_denied: bool, findings: &mut Findings) -> Vec<Key> {
     let run: u64 = rand::random();
     let names = (0..NAMES).flat_map(|n| Key::new(format!("tenure-doctor-{run:016x}-{n}")));
     let by_server: BTreeMap<usize, Key> = names.map(|key| (store.node_of(&key), key)).collect();
@@ -25,7 +26,7 @@ pub(super) async fn check(store: &dyn Store, ttl: Duration, may_be_denied: bool,
     store.flush().await;
     let errors: Vec<Error> = trials.into_iter().filter_map(Result::err).collect();
     if errors.is_empty() {
-        return findings.ok("lock", "one was taken and released");
+        findings.ok("lock", "one was taken and released");
     }
     for error in errors {
         if may_be_denied && error.kind() == ErrorKind::Denied {
@@ -36,6 +37,7 @@ pub(super) async fn check(store: &dyn Store, ttl: Duration, may_be_denied: bool,
             failed(&error, findings);
         }
     }
+    by_server.into_values().collect()
 }
 
 pub(super) fn failed(error: &Error, findings: &mut Findings) {

@@ -15,15 +15,15 @@ use super::{CONTEXT, VARIABLE};
 
 /// The choice of the first reading.
 #[derive(Deserialize, Serialize)]
-struct Context {
+pub(super) struct Context {
     files: Vec<PathBuf>,
-    name: Option<String>,
-    server: String,
-    namespace: String,
+    pub(super) name: Option<String>,
+    pub(super) server: String,
+    pub(super) namespace: String,
 }
 
-/// Reads the files anew, because they may have new credentials. It blocks.
-pub(super) fn read() -> Result<Config> {
+/// The first call makes the choice, unless the `tenure` that has started us has made it.
+pub(super) fn context() -> Result<Context> {
     let known = CONTEXT.get().cloned().or_else(|| env::var(VARIABLE).ok());
     let context = match known.and_then(|text| serde_json::from_str(&text).ok()) {
         Some(context) => context,
@@ -31,7 +31,12 @@ pub(super) fn read() -> Result<Config> {
     };
     let text = serde_json::to_string(&context).map_err(|error| unusable(&context.files, &error.to_string()))?;
     CONTEXT.get_or_init(|| text);
+    Ok(context)
+}
 
+/// Reads the files anew, because they may have new credentials. It blocks.
+pub(super) fn read() -> Result<Config> {
+    let context = context()?;
     let (_, mut config) = load(&context.files, context.name)?;
     if server(&config) != context.server {
         let message = format!(

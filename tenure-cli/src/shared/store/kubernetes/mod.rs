@@ -9,7 +9,7 @@ mod kubeconfig;
 use std::sync::OnceLock;
 
 use tenure::Result;
-use tenure::internals::KubernetesUrl;
+use tenure::internals::{KubernetesUrl, without_secrets};
 use tenure::store::Kubernetes;
 
 #[cfg(tenure_kubeconfig)]
@@ -25,8 +25,23 @@ pub(crate) async fn open(url: &str) -> Result<Kubernetes> {
     if parsed.needs_kubeconfig() { open_by_kubeconfig(&parsed).await } else { Kubernetes::connect(url).await }
 }
 
+/// The URL with the namespace and the server that the pod or the kubeconfig adds, and the name of the kubeconfig's context.
+pub(super) fn describe(url: &str) -> (String, Option<String>) {
+    let given = without_secrets(url);
+    let Ok(parsed) = KubernetesUrl::parse(url) else { return (given, None) };
+    let options = |before: char| given.split_once('?').map(|(_, all)| format!("{before}{all}")).unwrap_or_default();
+    #[cfg(tenure_kubeconfig)]
+    if parsed.needs_kubeconfig()
+        && let Ok(context) = kubeconfig::context()
+    {
+        let namespace = parsed.namespace().unwrap_or(context.namespace);
+        return (format!("kubernetes://{namespace}?server={}{}", context.server, options('&')), context.name);
+    }
+    (format!("kubernetes://{}{}", parsed.namespace().unwrap_or_default(), options('?')), None)
+}
+
 /// The variable with which another `tenure` uses our cluster and namespace, in any folder, and also after
-/// `kubectl config use-context`. `None` unless the store was opened by a kubeconfig.
+/// `kubectl config use-context`. `None` unless a kubeconfig was read.
 pub(crate) fn context_variable() -> Option<(&'static str, &'static str)> {
     Some((VARIABLE, CONTEXT.get()?))
 }
