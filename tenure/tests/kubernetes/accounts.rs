@@ -64,6 +64,8 @@ async fn on_kubernetes_a_misspelt_namespace_does_not_pass_for_an_empty_one() -> 
     let misspelt = client(&Account { namespace: "oeprator".to_owned(), ..operator }.url()).await;
     assert_fails(misspelt.jobs().await, Invalid, "Create the namespace");
     assert_fails(misspelt.list().await, Invalid, "Create the namespace");
+    assert_fails(misspelt.info("a").await, Invalid, "Create the namespace");
+    assert_fails(misspelt.job("a").info().await, Invalid, "Create the namespace");
     assert_fails(misspelt.lock("a").await, Invalid, "Create the namespace");
     Ok(())
 }

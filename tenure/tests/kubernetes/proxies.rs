@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use tenure::record::{Acquire, Op, Permits, Release, RequestId};
+use tenure::store::Note;
 use tenure::{Client, ErrorKind, Key, Result};
 use testkit::{Gateway, KubectlProxy};
 
@@ -146,5 +147,36 @@ async fn on_kubernetes_clocks_within_the_skew_give_one_holder_and_rising_fences(
     let fence = second.fence();
     second.release().await?;
     assert!(first.fence() < fence && fence < slow.lock("skewed").await?.fence());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_conflicts_on_a_lease_that_nobody_changes_end_with_their_reason() -> Result<()> {
+    let refuse = |_: &str| "HTTP/1.0 409 Conflict\r\n\r\n{\"message\": \"frozen\"}".to_owned();
+    let ((writer, _writer), (remover, _remover)) = (behind("PUT", refuse).await, behind("DELETE", refuse).await);
+    let (key, notes, op) = (Key::new("frozen")?, remover.store().note_store().unwrap(), acquire(1));
+    notes.raise(&key, &Note::new(1, "")?).await?;
+    let both = async { tokio::join!(writer.store().apply(&key, &op), notes.remove(&key)) };
+    let (written, removed) = tokio::time::timeout(LONG / 4, both).await.expect("they end");
+    assert_fails(written, ErrorKind::NoReply, "frozen");
+    assert_fails(removed, ErrorKind::NoReply, "frozen");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver"]
+async fn on_kubernetes_the_question_for_the_namespace_is_rare_and_may_fail() -> Result<()> {
+    let proxy = Arc::new(server().proxy(&server().account("rarely")));
+    for code in [200, 403, 500] {
+        let (proxy, (asked, questions)) = (proxy.clone(), std::sync::mpsc::channel());
+        let gateway = Gateway::http(move |request| match request.starts_with("GET /api/v1/namespaces/") {
+            true => asked.send(()).map(|()| format!("HTTP/1.0 {code} So\r\n\r\n")).unwrap(),
+            false => proxy.send(request),
+        });
+        let client = client(&format!("kubernetes://rarely?server=http://127.0.0.1:{}", gateway.port())).await;
+        assert!(client.list().await?.is_empty() && client.jobs().await?.is_empty());
+        assert_eq!(questions.try_iter().count(), 1, "{code}");
+    }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -25,12 +25,16 @@ const PAGE: usize = 200;
 const TURN: Duration = Duration::from_secs(1);
 /// The longest pause after a conflict.
 const PAUSE: Duration = Duration::from_millis(200);
+/// So many conflicts on one version of a Lease are no race. A quota's counter can cause a few.
+const FUTILE: u32 = 5;
+/// For how long a namespace counts as existing.
+const TRUST: Duration = Duration::from_secs(60);
 
 pub(super) struct Api {
     pub(super) connection: Connection,
     pub(super) namespace: String,
-    /// The server has refused to say whether the namespace exists. Asking again would fill its audit log.
-    is_namespace_hidden: AtomicBool,
+    /// The [`Moment`](crate::base::env::Moment) until which nobody asks whether the namespace exists.
+    trusted_until: AtomicU64,
     turns: Mutex<HashMap<String, Arc<Turns>>>,
     /// The `resourceVersion` and the [`Lease::first_seen`] of each Lease without `managedFields`.
     versions: Mutex<HashMap<String, (Value, Micros)>>,
@@ -44,6 +48,26 @@ struct Turns {
     all: tokio::sync::Mutex<()>,
 }
 
+/// The conflicts of one operation.
+#[derive(Default)]
+pub(super) struct Conflicts {
+    version: Value,
+    /// How many that `resourceVersion` has had.
+    count: u32,
+}
+
+impl Conflicts {
+    /// Counts one, and returns whether another attempt may succeed.
+    fn may_pass(&mut self, lease: &Lease) -> bool {
+        let version = &lease.json["metadata"]["resourceVersion"];
+        if self.version != *version {
+            *self = Self { version: version.clone(), count: 0 };
+        }
+        self.count += 1;
+        self.count < FUTILE
+    }
+}
+
 /// The result of a change, and whether the Lease must be written for it to count.
 pub(super) enum Decision<T> {
     Write(T),
@@ -52,13 +76,7 @@ pub(super) enum Decision<T> {
 
 impl Api {
     pub(super) fn new(connection: Connection, namespace: String) -> Self {
-        Self {
-            connection,
-            namespace,
-            is_namespace_hidden: false.into(),
-            turns: Mutex::default(),
-            versions: Mutex::default(),
-        }
+        Self { connection, namespace, trusted_until: 0.into(), turns: Mutex::default(), versions: Mutex::default() }
     }
 
     pub(super) async fn ping(&self) -> Result<()> {
@@ -79,6 +97,7 @@ impl Api {
     /// The server records no times for a Lease that was created empty. So we watch for how long it stays the same, as client-go does.
     fn parse(&self, json: Value, now: Micros) -> Option<Lease> {
         let mut lease = Lease::parse(json, now)?;
+        self.trust_namespace();
         let metadata = &lease.json["metadata"];
         if metadata["managedFields"].as_array().into_iter().flatten().all(|entry| entry["time"].is_null()) {
             let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
@@ -109,19 +128,25 @@ impl Api {
         }
     }
 
-    /// Fails if the namespace does not exist. The server lists such a namespace like an empty one.
+    /// Fails if the server says that the namespace does not exist. It answers reads there as in an empty one.
     pub(super) async fn check_namespace(&self) -> Result<()> {
-        if self.is_namespace_hidden.load(Relaxed) {
+        if Env::system().now().0 < self.trusted_until.load(Relaxed) {
             return Ok(());
         }
         let path = format!("/api/v1/namespaces/{}", self.namespace);
-        let answer = self.connection.send_once(request(Method::GET, &path, None)).await?;
-        let error = self.refused(&answer, "");
-        if error.is_transient() || (answer.code == 404 && answer.body["details"]["kind"] == "namespaces") {
-            return Err(error);
+        match self.connection.send_once(request(Method::GET, &path, None)).await {
+            Ok(answer) if answer.code == 404 && answer.body["details"]["kind"] == "namespaces" => {
+                return Err(self.refused(&answer, ""));
+            }
+            // Each refusal is a line in the server's audit log.
+            Ok(answer) if answer.code == 403 => self.trusted_until.store(u64::MAX, Relaxed),
+            _ => self.trust_namespace(),
         }
-        self.is_namespace_hidden.store(answer.code != 200, Relaxed);
         Ok(())
+    }
+
+    fn trust_namespace(&self) {
+        self.trusted_until.fetch_max((Env::system().now() + TRUST).0, Relaxed);
     }
 
     /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.
@@ -135,21 +160,21 @@ impl Api {
     ) -> Result<T> {
         let env = Env::system();
         let mut change = pin!(async {
-            let mut has_written = false;
+            let mut conflicts = Conflicts::default();
             loop {
-                let begun = env.now();
+                let (begun, has_written) = (env.now(), conflicts.count > 0);
                 let mut lease =
                     self.get(name).await.map_err(|error| if has_written { ambiguous(error) } else { error })?;
                 let result = match decide(&mut lease)? {
                     Decision::Write(result) => result,
                     Decision::Keep(result) => return Ok(result),
                 };
-                if self.put(&lease).await.map_err(after_write)? {
+                if self.put(&lease, &mut conflicts).await.map_err(after_write)? {
                     return Ok(result);
                 }
-                has_written = true;
-                // The pause does not grow, because a renewal that has lost often is the most urgent one.
-                env.sleep(env.jitter((2 * (env.now() - begun)).min(PAUSE))).await;
+                // In a race the pause does not grow, because a renewal that has lost often is the most urgent one.
+                let is_race = conflicts.count == 1;
+                env.sleep(env.jitter(if is_race { (2 * (env.now() - begun)).min(PAUSE) } else { PAUSE })).await;
             }
         });
         let turns = self.turns(name);
@@ -170,27 +195,39 @@ impl Api {
 
     /// Returns `false` after a conflict. The conditions are the `resourceVersion` and the `uid` in the Lease: without the `uid`, a
     /// late write would bring back a deleted Lease. PUT also creates, because a Role with `resourceNames` allows no POST.
-    async fn put(&self, lease: &Lease) -> Result<bool> {
-        let answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
+    async fn put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<bool> {
+        let mut answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
+        let was_created = !lease.exists() && answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion";
+        if answer.code == 422 && was_created {
+            answer.code = 409;
+        }
         match answer.code {
             200 | 201 if answer.body["kind"] == "Lease" => Ok(true),
-            409 => Ok(false),
-            422 if !lease.exists() && answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion" => {
-                Ok(false)
-            }
+            409 if conflicts.may_pass(lease) => Ok(false),
             _ => Err(self.refused(&answer, if lease.exists() { "update" } else { "create, update" })),
         }
     }
 
+    /// Deletes the Lease of that name, if tenure has written it as that kind.
+    pub(super) async fn remove(&self, kind: Kind, name: &str) -> Result<()> {
+        let mut conflicts = Conflicts::default();
+        loop {
+            let lease = self.get(name).await?;
+            if lease.key(kind).is_none() || self.delete(&lease, &mut conflicts).await.map_err(after_write)? {
+                return Ok(());
+            }
+        }
+    }
+
     /// Returns `false` if the Lease has changed since it was read.
-    pub(super) async fn delete(&self, lease: &Lease) -> Result<bool> {
+    pub(super) async fn delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<bool> {
         let metadata = &lease.json["metadata"];
         let options =
             json!({ "preconditions": { "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"] } });
         let answer = self.send(Method::DELETE, &format!("/{}", lease.name()), Some(&options)).await?;
         match answer.code {
             200 | 202 => Ok(true),
-            409 => Ok(false),
+            409 if conflicts.may_pass(lease) => Ok(false),
             _ if is_absent(&answer) => Ok(true),
             _ => Err(self.refused(&answer, "delete")),
         }

@@ -22,6 +22,7 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         404 if status["details"]["kind"] == "namespaces" => {
             (ErrorKind::Invalid, "Create the namespace, or name another")
         }
+        409 => (ErrorKind::Unavailable, "Nobody changes the Lease, so look for a caching proxy or a webhook"),
         408 | 429 | 500.. => (ErrorKind::Unavailable, "Check that it and its etcd are up and not overloaded"),
         400 | 413 | 422 if status["kind"] == "Status" => {
             (ErrorKind::Invalid, "Check the Lease, and the cluster's admission policies for Leases")

@@ -135,10 +135,7 @@ impl KubernetesHealth {
     ///
     /// The Lease may stay.
     pub async fn delete_trial(store: &Kubernetes, key: &Key) -> Result<()> {
-        let lease = store.lease(Kind::Lock, key).await?;
-        if lease.exists() {
-            store.run(|inner| async move { inner.api.delete(&lease).await }).await?;
-        }
-        Ok(())
+        let name = Kind::Lock.name(key);
+        store.run(|inner| async move { inner.api.remove(Kind::Lock, &name).await }).await
     }
 }

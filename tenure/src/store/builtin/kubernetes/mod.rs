@@ -165,15 +165,23 @@ impl Kubernetes {
 
     async fn lease(&self, kind: Kind, key: &Key) -> Result<Lease> {
         let name = kind.name(key);
-        self.run(|inner| async move { inner.api.get(&name).await }).await
+        let lease = self.run(|inner| async move { inner.api.get(&name).await }).await?;
+        if !lease.exists() {
+            self.check_namespace().await?;
+        }
+        Ok(lease)
     }
 
     async fn leases(&self, kind: Kind) -> Result<HashMap<Key, Lease>> {
         let leases = self.run(|inner| async move { inner.api.list(kind).await }).await?;
         if leases.is_empty() {
-            self.run(|inner| async move { inner.api.check_namespace().await }).await?;
+            self.check_namespace().await?;
         }
         Ok(leases.into_iter().filter_map(|lease| Some((lease.key(kind)?, lease))).collect())
+    }
+
+    async fn check_namespace(&self) -> Result<()> {
+        self.run(|inner| async move { inner.api.check_namespace().await }).await
     }
 
     async fn names(&self, kind: Kind, is_listed: impl Fn(&Lease) -> bool) -> Result<Vec<Key>> {

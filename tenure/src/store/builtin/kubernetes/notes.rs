@@ -4,7 +4,6 @@ use async_trait::async_trait;
 
 use super::Kubernetes;
 use super::api::Decision;
-use super::errors::after_write;
 use super::lease::{Kind, Lease};
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -33,14 +32,8 @@ impl NoteStore for Kubernetes {
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        loop {
-            let lease = self.lease(Kind::Note, key).await?;
-            if lease.key(Kind::Note).is_none()
-                || self.run(|inner| async move { inner.api.delete(&lease).await.map_err(after_write) }).await?
-            {
-                return Ok(());
-            }
-        }
+        let name = Kind::Note.name(key);
+        self.run(|inner| async move { inner.api.remove(Kind::Note, &name).await }).await
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use super::api::Api;
+use super::api::{Api, Conflicts};
 use super::lease::Kind;
 use super::locks::is_abandoned;
 use crate::base::env::Env;
@@ -30,7 +30,7 @@ impl Upkeep {
         leases.retain(is_abandoned);
         leases.truncate(2 * EVERY as usize);
         for lease in leases {
-            if api.delete(&lease).await.is_err() {
+            if api.delete(&lease, &mut Conflicts::default()).await.is_err() {
                 return;
             }
         }
