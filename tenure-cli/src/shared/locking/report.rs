@@ -252,7 +252,7 @@ impl Event {
             Event::Killed { command, cause } => format!("{command} was {cause} while it held {name}"),
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
             Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
-            Event::Recording => format!("the store does not answer; still trying to record the result of {name}"),
+            Event::Recording => format!("the store fails; still trying to record the result of {name}"),
             Event::NotRecorded { error } => {
                 format!("cannot record the result of {name}, so it counts as interrupted: {error}")
             }

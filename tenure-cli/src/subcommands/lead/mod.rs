@@ -11,8 +11,8 @@ mod report;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tenure::Client;
 use tenure::leader::internals::{Campaign, TermEnd};
+use tenure::{Client, Fence};
 
 pub(crate) use self::args::Lead;
 use self::report::{Change, Report};
@@ -27,7 +27,7 @@ use crate::shared::process::orphans;
 use crate::shared::process::signals::Signals;
 use crate::shared::store::Choice;
 use crate::shared::supervisor::{Ending, Supervision, release, run_command};
-use crate::shared::view::lock::holders;
+use crate::shared::view::lock::who;
 
 /// A candidate that has waited for this long says who leads.
 const STANDBY: Duration = Duration::from_secs(1);
@@ -85,17 +85,18 @@ async fn take_terms(
         election = election.address(address);
     }
     let mut campaign = Campaign::new(&election, &identity::details(program))?;
-    let mut pause = Duration::ZERO;
+    let (mut pause, mut own) = (Duration::ZERO, None);
     loop {
         let won = async {
             tokio::select! {
                 biased;
                 guard = campaign.win() => guard,
                 never = report_outages(client.events(), report.reporter) => match never {},
-                never = report_standby(client, pause, report) => match never {},
+                never = report_standby(client, pause, own, report) => match never {},
             }
         };
         let guard = unless_told_to_end(signals, won).await??;
+        own = Some(guard.fence());
         report.say(&Change::Leading { fence: guard.fence().get() });
         let end = run_command((client, &guard), store, supervision, report.reporter, signals, Vec::new(), None).await;
         // The orphans must be gone before the lock expires, too.
@@ -123,12 +124,15 @@ fn explain(end: Result<Ending>) -> (TermEnd, String) {
     }
 }
 
-/// Reports the leader once, if we still wait a second after the `pause`.
-async fn report_standby(client: &Client, pause: Duration, report: Report<'_>) -> Infallible {
+/// Reports the leader once, if we still wait a second after the `pause`. `own` is the fence of our last term, whose release may
+/// have failed.
+async fn report_standby(client: &Client, pause: Duration, own: Option<Fence>, report: Report<'_>) -> Infallible {
     clock::sleep(pause).await;
     loop {
         clock::sleep(STANDBY).await;
-        if let Some(held_by) = holders(client, &report.options.name).await.ok().filter(|holders| !holders.is_empty()) {
+        let holders = client.info(&report.options.name).await.map(|info| info.holders).unwrap_or_default();
+        let held_by: Vec<_> = holders.iter().filter(|holder| own.is_none() || holder.fence != own).map(who).collect();
+        if !held_by.is_empty() {
             report.say(&Change::StandingBy { held_by });
             return std::future::pending().await;
         }
