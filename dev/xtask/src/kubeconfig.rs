@@ -16,9 +16,9 @@ pub(crate) fn cargo_with_kube(args: &str) -> Command {
 /// Lints and tests that build and the example. `programs` is the folder with kube-apiserver.
 pub(crate) fn check(programs: &Path) -> Result<(), String> {
     for args in [
-        "clippy --package tenure-cli --bins --example kube --test kubernetes_cli -- -D warnings",
+        "clippy --package tenure-cli --bins --example kube --tests -- -D warnings",
         "build --package tenure-cli --example kube",
-        "test --package tenure-cli --test kubernetes_cli -- --ignored kubeconfig::",
+        "test --package tenure-cli --bins --test kubernetes_cli -- --include-ignored kubeconfig:: as_kubectl::",
     ] {
         // In the usual folder, it would replace the command that other tests run.
         let folder = target_folder().join("kubeconfig");

@@ -1,6 +1,8 @@
 //! The build with kube: the kubeconfig, and the example.
 
 use std::fs::{File, create_dir, read_to_string, rename, write};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
@@ -36,30 +38,38 @@ fn use_plugin(store: &Store, account: &Account, script: &str) {
 #[ignore = "needs kube-apiserver"]
 fn the_files_and_the_namespace_are_found_as_by_kubectl() {
     let (store, account) = home("found");
-    let place = format!("using kubernetes://found?server=https://127.0.0.1:{}", account.port);
-    has(&ends_with(0, &mut tenure(&store, "ls")), &[&format!("{place} (from TENURE_STORE, context test)")]);
-    has(&ends_with(0, &mut tenure(&store, "ls --store kubernetes://?skew=1s")), &[&format!("{place}&skew=1s")]);
+    let place = format!("using kubernetes://found in the context test at https://127.0.0.1:{}", account.port);
+    has(&ends_with(0, &mut tenure(&store, "ls")), &[&place]);
+    has(&ends_with(0, &mut tenure(&store, "ls --store kubernetes://?skew=1s")), &["kubernetes://found?skew=1s in"]);
     has(&ends_with(0, &mut tenure(&store, "doctor")), &["namespace found", "taken and released"]);
     has(
         &ends_with(69, &mut tenure(&store, "ls --store kubernetes://other")),
-        &["using kubernetes://other?", "namespace other"],
+        &["using kubernetes://other in", "namespace other"],
     );
 
     write(store.path("first"), "current-context: b\ncontexts: [{name: b, context: {cluster: test, user: test}}]")
         .unwrap();
     let merged = ends_with(69, tenure(&store, "ls").env("KUBECONFIG", "missing:first:.kube/config"));
     has(&merged, &["serviceaccount:found:shop", "namespace default"]);
-    has(&ends_with(64, tenure(&store, "ls").env("KUBECONFIG", "missing")), &["missing", "does not exist"]);
+    has(&ends_with(64, tenure(&store, "ls").env("KUBECONFIG", "missing")), &["KUBECONFIG names no existing file"]);
 }
 
 #[test]
 #[ignore = "needs kube-apiserver"]
 fn errors_show_no_secret() {
     let (store, account) = home("secrets");
-    let fails = |code, why| {
+    let fails = |code, why: &str| {
         let said = ends_with(code, &mut tenure(&store, "ls"));
         assert!(said.contains(why) && said.contains("kubectl") && !said.contains("s3cret"), "{said}");
     };
+    for contents in ["token: s3cret".to_owned(), "s3cret".repeat(100)] {
+        assert!(!ends_with(64, tenure(&store, "ls").env("KUBECONFIG", contents)).contains("s3cret"));
+    }
+    let (server, port) = (format!("127.0.0.1:{}", account.port), testkit::free_port());
+    let with_secrets = format!("me:s3cret@127.0.0.1:{port}/?token=s3cret");
+    edit(&store, &server, &with_secrets);
+    fails(69, format!("https://127.0.0.1:{port} ").as_str());
+    edit(&store, &with_secrets, &server);
     let token = format!("token: '{}'", read_to_string(&account.token_file).unwrap());
     for (mistake, why) in [("tokenFile: s3cret", "tokenFile"), (r#"token: "s3cret\n""#, "line break")] {
         edit(&store, &token, mistake);
@@ -70,6 +80,8 @@ fn errors_show_no_secret() {
     fails(69, "log in first");
     store.script("plugin", "echo '{s3cret'");
     fails(69, "no credential");
+    edit(&store, "../plugin", "no-such-plugin, installHint: get it");
+    fails(69, "no-such-plugin: get it");
     edit(&store, "[s3cret]", "[s3cret");
     fails(64, "YAML");
 }
@@ -91,15 +103,17 @@ fn a_plugin_leaves_stdin_to_the_command() {
 fn cron_keeps_its_context_and_its_login() {
     let (store, account) = home("daemon");
     use_plugin(&store, &account, "test -z \"$PROFILE\" || exit 1");
-    let line =
-        format!("@every 5s echo \"$KUBECONFIG $PROFILE$TENURE_KUBE_CONTEXT.\" >> {}", store.path("seen").display());
+    let line = format!(
+        "@every 5s echo \"$KUBECONFIG $PROFILE ${{TENURE_KUBE_CONTEXT:+kept}}.\" >> {}",
+        store.path("seen").display()
+    );
     let crontab = format!("HOME={}\nKUBECONFIG=other\nPROFILE=backup\n{line}\n", store.path(".kube").display());
     write(store.path("crontab"), crontab).unwrap();
     let daemon = Running::start(tenure(&store, "cron --tz UTC crontab").env("KUBECONFIG", ".kube/config"));
     wait_for_file(&store.path("seen"));
     edit(&store, "current-context: test", "current-context: other");
     edit(&store, "namespace: daemon", "namespace: other");
-    let runs = || read(&store, "seen").matches("other backup.").count();
+    let runs = || read(&store, "seen").matches("other backup kept.").count();
     let before = runs();
     eventually("the job goes on", || runs() >= before + 2);
     daemon.signal(Signal::TERM);
@@ -153,4 +167,87 @@ fn the_example_leads_until_it_gets_term() {
     example.signal(Signal::TERM);
     assert_eq!(example.code(), 0);
     assert_eq!(SERVER.holder("example", "controller"), "");
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn a_nested_command_stays_in_the_namespace_and_says_so() {
+    let (store, _) = home("nested");
+    let inner = format!("'{}' run -n deploy -- true", env!("CARGO_BIN_EXE_tenure"));
+    store.script("same", &inner);
+    assert!(!ends_with(75, &mut tenure(&store, "run deploy -- ./same")).contains("TENURE_KUBE_CONTEXT"));
+    store.script("switch", &format!("sed -i 's/namespace: nested/namespace: other/' .kube/config; {inner}"));
+    has(
+        &ends_with(75, &mut tenure(&store, "run deploy -- ./switch")),
+        &["namespace other", "unset TENURE_KUBE_CONTEXT"],
+    );
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn the_settings_mean_what_they_mean_to_kubectl() {
+    let (store, account) = home("default");
+    let (token, original) = (read_to_string(&account.token_file).unwrap(), read(&store, ".kube/config"));
+    write(store.path(".kube/token"), format!("{token}\n")).unwrap();
+    write(store.path("first"), "current-context: ''").unwrap();
+    let (login, proxy) = (format!("token: '{token}'"), SERVER.proxy(&account));
+    let plain =
+        original.replace(&format!("https://127.0.0.1:{}", account.port), &format!("http://127.0.0.1:{}", proxy.port));
+    let no_proxy = format!("http://127.0.0.1:{}", testkit::free_port());
+    let cases = [
+        (original.clone(), Some(("KUBECONFIG", "first:.kube/config"))),
+        (original.clone(), Some(("HTTPS_PROXY", &*no_proxy))),
+        (original.replace("namespace: default", "namespace: ''"), None),
+        (original.replace(&login, "tokenFile: token"), None),
+        (original.replace(&login, "token: stale, tokenFile: token"), None),
+        (original.replace(&login, &format!("{login}, username: '', password: ''")), None),
+        (plain.replace(&login, "username: a, password: b"), None),
+    ];
+    let mut failed = Vec::new();
+    for (number, (config, variable)) in cases.into_iter().enumerate() {
+        write(store.path(".kube/config"), config).unwrap();
+        let mut kubectl = Command::new(testkit::kubernetes_bin("kubectl"));
+        kubectl.env_clear().env("HOME", store.dir.path()).current_dir(store.dir.path()).envs(variable);
+        ends_with(0, kubectl.args(["get", "leases"]));
+        let output = tenure(&store, "ls").envs(variable).output().unwrap();
+        failed.extend((!output.status.success()).then_some((number, output)));
+    }
+    assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn a_pipe_is_refused_because_it_cannot_be_read_again() {
+    let store = Store::at("kubernetes://".to_owned());
+    let mut command = tenure(&store, "ls");
+    has(&ends_with(64, command.env("KUBECONFIG", "/dev/stdin").stdin(std::process::Stdio::piped())), &["is a pipe"]);
+}
+
+#[test]
+fn requests_that_nobody_waits_for_are_closed() {
+    let (store, listener) = (Store::at("kubernetes://".to_owned()), TcpListener::bind("127.0.0.1:0").unwrap());
+    let config = format!(
+        "current-context: a\ncontexts: [{{name: a, context: {{cluster: a}}}}]\n\
+         clusters: [{{name: a, cluster: {{server: 'http://{}'}}}}]",
+        listener.local_addr().unwrap()
+    );
+    write(store.path("config"), config).unwrap();
+    let (closed, closings) = std::sync::mpsc::channel();
+    // It never answers a request for a Lease.
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let closed = closed.clone();
+            std::thread::spawn(move || {
+                let body = r#"{"kind": "APIResourceList"}"#;
+                let head = "HTTP/1.1 200 OK\r\nDate: Thu, 01 Jan 2026 00:00:00 GMT\r\nContent-Length:";
+                for _ in BufReader::new(&stream).lines().map_while(Result::ok).filter(|line| line.contains("/v1 HTTP"))
+                {
+                    write!(&stream, "{head} {}\r\n\r\n{body}", body.len()).unwrap();
+                }
+                closed.send(())
+            });
+        }
+    });
+    let mut standby = Running::start(tenure(&store, "lead a -- true").env("KUBECONFIG", "config"));
+    (0..3).for_each(|_| eventually("a request is closed", || closings.try_recv().is_ok()));
+    assert!(standby.child().try_wait().unwrap().is_none());
 }

@@ -131,3 +131,29 @@ fn in_a_kubernetes_pod_the_url_needs_no_setting() {
         has(&SERVER.kubectl(&["-n", "pod", "get", "leases"]), &["deploy"]);
     });
 }
+
+#[test]
+fn a_token_in_place_of_its_file_is_not_shown() {
+    let port = testkit::free_port();
+    let store = Store::at(format!("kubernetes://shop?server=http://127.0.0.1:{port}&token_file=s3cret"));
+    for (code, line) in [(64, "ls"), (64, "run -v a -- true"), (78, "doctor")] {
+        let said = ends_with(code, &mut tenure(&store, line));
+        assert!(said.contains("token_file=FILE") && !said.contains("s3cret"), "{said}");
+    }
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn on_kubernetes_a_leader_that_loses_a_right_names_it_and_does_not_stand_by_for_itself() {
+    let store = Store::at(SERVER.account("demoted").url() + "&skew=10s");
+    let log = std::fs::File::create(store.path("log")).unwrap();
+    let _leader = Running::start(tenure(&store, "lead --ttl 4s mailer -- sleep 600").stderr(log));
+    eventually("it leads", || read(&store, "log").contains("leading mailer"));
+    SERVER.account_with("demoted", "get");
+    eventually("its hold expires", || {
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        store.counts("mailer") == (0, 0)
+    });
+    let said = read(&store, "log");
+    assert!(said.contains("verbs: [update]") && !said.contains("standing by"), "{said}");
+}

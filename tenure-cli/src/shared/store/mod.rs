@@ -14,6 +14,7 @@ use tenure::internals::{Layout, Node, has_secrets, short, with_absolute_files, w
 use tenure::{Client, ErrorKind};
 
 use self::config::Configured;
+use self::kubernetes::Cluster;
 use crate::shared::exit::{Failure, Result, STORE};
 use crate::shared::output::Output;
 
@@ -45,17 +46,25 @@ pub(crate) struct StoreName {
     pub(crate) store: String,
     /// `--store`, `TENURE_STORE`, a file's path, or `default`.
     store_from: String,
-    /// The context of the kubeconfig that names the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
-    store_context: Option<String>,
+    cluster: Option<Cluster>,
+}
+
+impl StoreName {
+    /// The URL, with the cluster if the URL does not show it.
+    pub(crate) fn place(&self) -> String {
+        match &self.cluster {
+            Some(Cluster { context, server }) => format!("{} in the context {context} at {server}", self.store),
+            None => self.store.clone(),
+        }
+    }
 }
 
 impl fmt::Display for StoreName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.store_from.as_str(), &self.store_context) {
-            ("default", _) => write!(f, "{} (no store configured)", self.store),
-            (from, None) => write!(f, "{} (from {from})", self.store),
-            (from, Some(context)) => write!(f, "{} (from {from}, context {context})", self.store),
+        match self.store_from.as_str() {
+            "default" => write!(f, "{} (no store configured)", self.store),
+            from => write!(f, "{} (from {from})", self.place()),
         }
     }
 }
@@ -121,7 +130,7 @@ impl Choice {
     }
 
     pub(crate) fn name(&self) -> StoreName {
-        let (store, store_context) = match Layout::of(&self.url) {
+        let (store, cluster) = match Layout::of(&self.url) {
             Ok(Layout::File(path)) => (format!("sqlite:{}", path.display()), None),
             Ok(Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) => {
                 let nodes: Vec<&str> = nodes.iter().map(Node::name).collect();
@@ -139,7 +148,7 @@ impl Choice {
             Source::File { path, .. } => path.display().to_string(),
             Source::Default { .. } => "default".to_owned(),
         };
-        StoreName { store, store_from, store_context }
+        StoreName { store, store_from, cluster }
     }
 
     /// The configuration file with the URL, if it contains a password that every user of the machine can read.
@@ -196,6 +205,12 @@ impl Choice {
             Source::Variable => Some(self.absolute_url()),
             Source::Option => Some(without_secrets(&self.absolute_url())),
         }
+    }
+
+    /// The variables with which a `tenure` in a command or a hook uses our store.
+    pub(crate) fn variables<'a>(&self) -> impl Iterator<Item = (&'a str, String)> {
+        let context = kubernetes::context_variable().map(|(name, value)| (name, value.to_owned()));
+        self.url_for_command().map(|url| ("TENURE_STORE", url)).into_iter().chain(context)
     }
 
     /// The URL, with its password, as it works in every folder.

@@ -54,7 +54,7 @@ pub(crate) async fn run_command(
         ("TENURE_OWNER", format!("{}:{}", identity::host(), std::process::id())),
         (waiting::FENCES, fences.map(|fence| fence.to_string()).collect::<Vec<_>>().join(" ")),
     ]);
-    environment.extend(store.url_for_command().map(|url| ("TENURE_STORE", url)));
+    environment.extend(store.variables());
     // Before the command, which could start other processes and be killed at once.
     let watchdog =
         if options.on_lost == OnLost::Kill { Watchdog::start(store, guard, options.is_daemon).ok() } else { None };

@@ -113,7 +113,7 @@ async fn serve(
     let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
     let shared = Shared::new(client.clone(), store, log, parallel);
     let (number, file) = (count(crontab.jobs.len(), "job"), options.file.display());
-    log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().store));
+    log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().place()));
     let mut jobs = Jobs::new(&shared);
     jobs.replace(crontab.jobs);
     loop {

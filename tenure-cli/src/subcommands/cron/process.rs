@@ -145,7 +145,6 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
         hidden.insert("TENURE_STORE", for_command.as_deref());
     }
     let context = kubernetes::context_variable();
-    hidden.extend(context.map(|(name, _)| (name, None)));
     for (name, value) in job.variables() {
         if chooses_store(name) || (context.is_some() && may_change_login(name)) {
             hidden.insert(name, Some(value));

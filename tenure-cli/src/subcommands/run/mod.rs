@@ -290,7 +290,7 @@ impl Steps<'_> {
     async fn run_hook(&mut self, failed: &FailedAttempt) -> Option<Signal> {
         let script = self.options.job.on_failure.as_ref()?;
         let prepare = |hook: &mut Command| {
-            hook.arg(shell()).arg("-c").arg(script).envs(self.store.url_for_command().map(|url| ("TENURE_STORE", url)));
+            hook.arg(shell()).arg("-c").arg(script).envs(self.store.variables());
             Ok(())
         };
         let mut signal = None;

@@ -81,7 +81,7 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
     announce(server.address, &access, out);
 
     let ((sender, board), changed) = (watch::channel(Board::default()), &Notify::new());
-    let routes = Routes { access, board, store: store.name().store, options, changed, out };
+    let routes = Routes { access, board, store: store.name().place(), options, changed, out };
     let reads = read_again_and_again(reader, sender, changed, timeout);
     server.serve(async |request| routes.answer(&request).await, changes::LIMIT, reads).await;
     Ok(0)

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use hyper::{Request, Response, StatusCode};
 use kube::client::{AuthError, Body};
+use kube::config::ExecConfig;
 use tenure::internals::KubernetesUrl;
 use tenure::store::{Kubernetes, Store};
 use tenure::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::kubeconfig;
@@ -22,6 +23,9 @@ const CONNECT: Duration = Duration::from_secs(5);
 const REQUEST: Duration = Duration::from_secs(60);
 /// The shortest time between two logins.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+/// kube lacks some kinds of certificates and keys that kubectl has.
+const ADVICE: &str = "Check that `kubectl get leases` works. If it does, run `kubectl proxy`, and use \
+                      kubernetes://NAMESPACE?server=http://127.0.0.1:8001";
 
 #[derive(Clone)]
 struct Login {
@@ -34,12 +38,28 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
     let first = log_in().await?;
     let (login, runtime) = (Arc::new(Mutex::new(first.clone())), Handle::current());
     let store = url.over(first.client.default_namespace(), move |request| {
-        // A credential plugin may take longer than an operation waits. The task lets it finish for the next operation.
-        let task = runtime.spawn(clock::timeout(REQUEST, send(login.clone(), request)));
-        async { task.await.ok().flatten().unwrap_or_else(|| Err(unreachable("of the kubeconfig", "it is silent"))) }
+        let (sending, (mut reply, replied)) =
+            (clock::timeout(REQUEST, send(login.clone(), request)), oneshot::channel());
+        runtime.spawn(async move {
+            tokio::select! {
+                response = sending => drop(reply.send(response)),
+                () = given_up(&mut reply) => {}
+            }
+        });
+        async { replied.await.ok().flatten().unwrap_or_else(|| Err(unreachable("of the kubeconfig", "it is silent"))) }
     })?;
     clock::timeout(CONNECT, store.ping()).await.ok_or_else(|| unreachable(&first.server, "it is silent"))??;
     Ok(store)
+}
+
+/// Ends when nobody waits for the reply. But one such request at a time goes on: a credential plugin may take longer than an
+/// operation waits, and has to finish for the next one.
+async fn given_up<T>(reply: &mut oneshot::Sender<T>) {
+    static GOES_ON: Mutex<()> = Mutex::const_new(());
+    reply.closed().await;
+    if let Ok(_place) = GOES_ON.try_lock() {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// kube renews tokens that have an expiry, but neither certificates nor a token that somebody has replaced in the kubeconfig.
@@ -63,7 +83,7 @@ async fn send(shared: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Re
 
 impl Login {
     async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Body>> {
-        self.client.send(request.map(Body::from)).await.map_err(|error| explain(&self.server, &error))
+        self.client.send(request.map(Body::from)).await.map_err(|error| explain(&self.server, None, &error))
     }
 }
 
@@ -71,15 +91,16 @@ impl Login {
 async fn log_in() -> Result<Login> {
     let login = spawn_blocking(|| {
         let config = kubeconfig::read()?;
-        let server = kubeconfig::server(&config);
-        let client = kube::Client::try_from(config).map_err(|error| explain(&server, &error))?;
+        let server = kubeconfig::server(&config) + if config.proxy_url.is_some() { " (behind a proxy)" } else { "" };
+        let plugin = config.auth_info.exec.clone();
+        let client = kube::Client::try_from(config).map_err(|error| explain(&server, plugin.as_ref(), &error))?;
         Ok(Login { client, server, at: clock::now() })
     });
     login.await.map_err(|error| unreachable("of the kubeconfig", &error.to_string()))?
 }
 
 /// kube's own texts would show a plugin's arguments, variables and output, and a proxy's password.
-fn explain(server: &str, error: &kube::Error) -> Error {
+fn explain(server: &str, plugin: Option<&ExecConfig>, error: &kube::Error) -> Error {
     let causes = || std::iter::successors(Some(error as &dyn std::error::Error), |&error| error.source());
     let (kind, why) = match (causes().find_map(|cause| cause.downcast_ref::<AuthError>()), error) {
         // A plugin also fails while its own server is down, and a standby has to outlast that.
@@ -91,7 +112,12 @@ fn explain(server: &str, error: &kube::Error) -> Error {
             (ErrorKind::Denied, "its credential plugin printed no credential".to_owned())
         }
         (Some(AuthError::AuthExecStart(cause)), _) => {
-            (ErrorKind::Denied, format!("its credential plugin does not start: {cause}"))
+            let program = plugin.and_then(|plugin| plugin.command.as_ref()?.split(' ').next()).unwrap_or("it");
+            let hint =
+                plugin.and_then(|plugin| plugin.install_hint.as_ref()).map(|hint| format!(": {:.300}", hint.trim()));
+            let why =
+                format!("its credential plugin does not start: {cause}. Install {program}{}", hint.unwrap_or_default());
+            (ErrorKind::Denied, why)
         }
         (Some(error), _) => (ErrorKind::Unavailable, error.to_string()),
         (None, kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. }) => {
@@ -103,14 +129,10 @@ fn explain(server: &str, error: &kube::Error) -> Error {
         (None, error) => (ErrorKind::Invalid, error.to_string()),
     };
     let why = why.trim_end_matches([' ', '.']);
-    Error::new(
-        kind,
-        format!("cannot log in at {server} with the kubeconfig: {why}. Check that `kubectl get leases` works"),
-    )
+    Error::new(kind, format!("cannot log in at {server} with the kubeconfig: {why}. {ADVICE}"))
 }
 
 fn unreachable(server: &str, why: &str) -> Error {
-    let message =
-        format!("the Kubernetes API server {server} cannot be reached: {why}. Check that `kubectl get leases` works");
+    let message = format!("the Kubernetes API server {server} cannot be reached: {why}. {ADVICE}");
     Error::new(ErrorKind::Unavailable, message)
 }

@@ -1,6 +1,8 @@
 //! Opens `kubernetes://`. The library connects in a pod, and to a server that the URL names. Otherwise `kubeconfig.rs` chooses the
-//! cluster, and `connection.rs` reaches it with kube. Only a build with `--cfg tenure_kubeconfig` has these two files.
+//! cluster, and `connection.rs` reaches it with kube. Only a build with `--cfg tenure_kubeconfig` has the other files of this folder.
 
+#[cfg(tenure_kubeconfig)]
+mod as_kubectl;
 #[cfg(tenure_kubeconfig)]
 mod connection;
 #[cfg(tenure_kubeconfig)]
@@ -8,14 +10,16 @@ mod kubeconfig;
 
 use std::sync::OnceLock;
 
+use serde::Serialize;
 use tenure::Result;
 use tenure::internals::{KubernetesUrl, without_secrets};
 use tenure::store::Kubernetes;
 
 #[cfg(tenure_kubeconfig)]
 use self::connection::open as open_by_kubeconfig;
+use crate::shared::output::Output;
 
-/// Passes [`CONTEXT`] on to our own child processes.
+/// Passes [`CONTEXT`] on to child processes.
 const VARIABLE: &str = "TENURE_KUBE_CONTEXT";
 /// Describes the kubeconfig's context that this process uses. It contains no secret.
 static CONTEXT: OnceLock<String> = OnceLock::new();
@@ -25,20 +29,43 @@ pub(crate) async fn open(url: &str) -> Result<Kubernetes> {
     if parsed.needs_kubeconfig() { open_by_kubeconfig(&parsed).await } else { Kubernetes::connect(url).await }
 }
 
-/// The URL with the namespace and the server that the pod or the kubeconfig adds, and the name of the kubeconfig's context.
-pub(super) fn describe(url: &str) -> (String, Option<String>) {
+/// The cluster that a kubeconfig has chosen.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(not(tenure_kubeconfig), allow(dead_code, reason = "this build reads no kubeconfig"))]
+pub(super) struct Cluster {
+    pub(super) context: String,
+    pub(super) server: String,
+}
+
+/// The URL with the namespace that the pod or the kubeconfig adds. It names no files, because a secret may be in the place of one.
+pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
     let given = without_secrets(url);
     let Ok(parsed) = KubernetesUrl::parse(url) else { return (given, None) };
-    let options = |before: char| given.split_once('?').map(|(_, all)| format!("{before}{all}")).unwrap_or_default();
+    let is_shown = |option: &&str| option.starts_with("server=") || option.starts_with("skew=");
+    let options = given.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
+    let complete = |namespace: String| {
+        format!("kubernetes://{}?{options}", parsed.namespace().unwrap_or(namespace)).trim_end_matches('?').to_owned()
+    };
     #[cfg(tenure_kubeconfig)]
     if parsed.needs_kubeconfig()
-        && let Ok(context) = kubeconfig::context()
+        && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context()
     {
-        let namespace = parsed.namespace().unwrap_or(context.namespace);
-        return (format!("kubernetes://{namespace}?server={}{}", context.server, options('&')), context.name);
+        return (complete(namespace), Some(Cluster { context: name.unwrap_or_default(), server }));
     }
-    (format!("kubernetes://{}{}", parsed.namespace().unwrap_or_default(), options('?')), None)
+    (complete(String::new()), None)
 }
+
+/// Warns if [`VARIABLE`] overrules the kubeconfig. Only the script's author knows which of the two is meant.
+#[cfg(tenure_kubeconfig)]
+pub(crate) fn warn_if_overruled(url: &str, out: Output) {
+    let parsed = KubernetesUrl::parse(url).ok().filter(KubernetesUrl::needs_kubeconfig);
+    if let Some(message) = parsed.and_then(|parsed| kubeconfig::overruled(parsed.namespace().as_deref())) {
+        out.report(&serde_json::json!({ "event": "other-context", "message": message }), &message);
+    }
+}
+
+#[cfg(not(tenure_kubeconfig))]
+pub(crate) fn warn_if_overruled(_url: &str, _out: Output) {}
 
 /// The variable with which another `tenure` uses our cluster and namespace, in any folder, and also after
 /// `kubectl config use-context`. `None` unless a kubeconfig was read.
