@@ -176,6 +176,8 @@ fn a_nested_command_stays_in_the_namespace_and_says_so() {
     let inner = format!("'{}' run -n deploy -- true", env!("CARGO_BIN_EXE_tenure"));
     store.script("same", &inner);
     assert!(!ends_with(75, &mut tenure(&store, "run deploy -- ./same")).contains("TENURE_KUBE_CONTEXT"));
+    store.script("own", &format!("KUBECONFIG='{}' {inner}", SERVER.account("nested-own").kubeconfig));
+    ends_with(0, &mut tenure(&store, "run deploy -- ./own"));
     store.script("switch", &format!("sed -i 's/namespace: nested/namespace: other/' .kube/config; {inner}"));
     has(
         &ends_with(75, &mut tenure(&store, "run deploy -- ./switch")),
@@ -213,6 +215,8 @@ fn the_settings_mean_what_they_mean_to_kubectl() {
         failed.extend((!output.status.success()).then_some((number, output)));
     }
     assert!(failed.is_empty(), "{failed:#?}");
+    write(store.path(".kube/config"), plain.replace(&login, "as: other")).unwrap();
+    has(&ends_with(69, &mut tenure(&store, "ls")), &["cannot impersonate"]);
 }
 
 #[test]
@@ -250,4 +254,18 @@ fn requests_that_nobody_waits_for_are_closed() {
     let mut standby = Running::start(tenure(&store, "lead a -- true").env("KUBECONFIG", "config"));
     (0..3).for_each(|_| eventually("a request is closed", || closings.try_recv().is_ok()));
     assert!(standby.child().try_wait().unwrap().is_none());
+}
+
+#[test]
+#[ignore = "needs kube-apiserver"]
+fn a_token_file_is_read_again_although_its_old_token_is_valid() {
+    let (store, account) = home("reread");
+    let token = format!("token: '{}'", read_to_string(&account.token_file).unwrap());
+    edit(&store, &token, &format!("tokenFile: '{}'", account.token_file));
+    let _leader =
+        Running::start(tenure(&store, "lead --ttl 6s a -- sleep 600").stderr(File::create(store.path("log")).unwrap()));
+    eventually("it leads", || read(&store, "log").contains("leading"));
+    rename(SERVER.account("successor").token_file, &account.token_file).unwrap();
+    std::thread::sleep(std::time::Duration::from_secs(60));
+    eventually("it uses the new token", || read(&store, "log").contains("serviceaccount:successor:shop"));
 }

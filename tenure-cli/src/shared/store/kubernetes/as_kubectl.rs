@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::Config;
-use kube::config::{AuthInfo, Kubeconfig, KubeconfigError};
+use kube::config::{Kubeconfig, KubeconfigError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -62,9 +62,9 @@ fn proxy(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<Stri
 pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
     let login = &mut config.auth_info;
     if !has_tls(&config.cluster_url) {
-        *login = AuthInfo::default();
+        (login.token, login.token_file, login.username, login.exec, login.auth_provider) = Default::default();
     }
-    if let Some(path) = login.token_file.take() {
+    if let Some(path) = &login.token_file {
         match File::open(path).and_then(|file| read_to_string(file.take(MAX_TOKEN))) {
             Ok(token) if !token.trim().is_empty() => login.token = Some(token.trim().into()),
             _ if login.token.is_some() => {}

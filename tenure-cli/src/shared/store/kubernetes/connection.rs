@@ -10,7 +10,7 @@ use tenure::internals::KubernetesUrl;
 use tenure::store::{Kubernetes, Store};
 use tenure::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::kubeconfig;
@@ -23,6 +23,10 @@ const CONNECT: Duration = Duration::from_secs(5);
 const REQUEST: Duration = Duration::from_secs(60);
 /// The shortest time between two logins.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+/// How long a token is used before its file is read again, as in the library.
+const FRESH: Duration = Duration::from_secs(60);
+/// How much longer than an operation a credential plugin may take.
+const PLUGIN: Duration = Duration::from_secs(15);
 /// kube lacks some kinds of certificates and keys that kubectl has.
 const ADVICE: &str = "Check that `kubectl get leases` works. If it does, run `kubectl proxy`, and use \
                       kubernetes://NAMESPACE?server=http://127.0.0.1:8001";
@@ -32,6 +36,9 @@ struct Login {
     client: kube::Client,
     server: String,
     at: Instant,
+    has_token_file: bool,
+    /// Whether kube renews the credentials within a request.
+    has_plugin: bool,
 }
 
 pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
@@ -43,7 +50,7 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
         runtime.spawn(async move {
             tokio::select! {
                 response = sending => drop(reply.send(response)),
-                () = given_up(&mut reply) => {}
+                () = given_up(&mut reply, first.has_plugin) => {}
             }
         });
         async { replied.await.ok().flatten().unwrap_or_else(|| Err(unreachable("of the kubeconfig", "it is silent"))) }
@@ -52,33 +59,40 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
     Ok(store)
 }
 
-/// Ends when nobody waits for the reply. But one such request at a time goes on: a credential plugin may take longer than an
+/// Ends when nobody waits for the reply. But a few such requests go on for a while: a credential plugin may take longer than an
 /// operation waits, and has to finish for the next one.
-async fn given_up<T>(reply: &mut oneshot::Sender<T>) {
-    static GOES_ON: Mutex<()> = Mutex::const_new(());
+async fn given_up<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
+    static PLACES: Semaphore = Semaphore::const_new(8);
     reply.closed().await;
-    if let Ok(_place) = GOES_ON.try_lock() {
-        std::future::pending::<()>().await;
+    if has_plugin && let Ok(_place) = PLACES.try_acquire() {
+        clock::sleep(PLUGIN).await;
     }
 }
 
 /// kube renews tokens that have an expiry, but neither certificates nor a token that somebody has replaced in the kubeconfig.
 async fn send(shared: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Response<Body>> {
-    let login = shared.lock().await.clone();
+    let mut login = shared.lock().await.clone();
+    if login.has_token_file {
+        // While somebody replaces the files, the old token still works.
+        login = recent(&shared, FRESH).await.unwrap_or(login);
+    }
     if login.client.valid_until().is_none_or(|end| SystemTime::from(end) > clock::wall()) {
         let response = login.send(request.clone()).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
     }
+    recent(&shared, LOGIN_PAUSE).await?.send(request).await
+}
+
+/// Logs in again, unless that was tried within `max_age`.
+async fn recent(shared: &Mutex<Login>, max_age: Duration) -> Result<Login> {
     let mut latest = shared.lock().await;
-    if clock::now() > latest.at + LOGIN_PAUSE {
+    if clock::now() > latest.at + max_age {
         latest.at = clock::now();
         *latest = log_in().await?;
     }
-    let login = latest.clone();
-    drop(latest);
-    login.send(request).await
+    Ok(latest.clone())
 }
 
 impl Login {
@@ -92,9 +106,10 @@ async fn log_in() -> Result<Login> {
     let login = spawn_blocking(|| {
         let config = kubeconfig::read()?;
         let server = kubeconfig::server(&config) + if config.proxy_url.is_some() { " (behind a proxy)" } else { "" };
-        let plugin = config.auth_info.exec.clone();
+        let (plugin, has_token_file) = (config.auth_info.exec.clone(), config.auth_info.token_file.is_some());
+        let has_plugin = plugin.is_some() || config.auth_info.auth_provider.is_some();
         let client = kube::Client::try_from(config).map_err(|error| explain(&server, plugin.as_ref(), &error))?;
-        Ok(Login { client, server, at: clock::now() })
+        Ok(Login { client, server, at: clock::now(), has_token_file, has_plugin })
     });
     login.await.map_err(|error| unreachable("of the kubeconfig", &error.to_string()))?
 }

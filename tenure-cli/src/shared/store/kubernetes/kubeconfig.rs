@@ -16,18 +16,20 @@ use super::{CONTEXT, VARIABLE, as_kubectl};
 /// The choice of the first reading.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Context {
+    /// The value of KUBECONFIG.
+    list: String,
     files: Vec<PathBuf>,
     pub(super) name: Option<String>,
     pub(super) server: String,
     pub(super) namespace: String,
 }
 
-/// The first call makes the choice, unless the `tenure` that has started us has made it.
+/// The first call makes the choice, unless the `tenure` that has started us has made it with the same KUBECONFIG.
 pub(super) fn context() -> Result<Context> {
     let known = CONTEXT.get().cloned().or_else(|| env::var(VARIABLE).ok());
-    let context = match known.and_then(|text| serde_json::from_str(&text).ok()) {
-        Some(context) => context,
-        None => current_context()?,
+    let context = match known.and_then(|text| serde_json::from_str::<Context>(&text).ok()) {
+        Some(context) if context.list == list() => context,
+        _ => current_context()?,
     };
     let text = serde_json::to_string(&context).map_err(|error| unusable(&context.files, &error.to_string()))?;
     CONTEXT.get_or_init(|| text);
@@ -94,7 +96,7 @@ fn current_context() -> Result<Context> {
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     let (name, config) = load(&files, None)?;
-    Ok(Context { files, name, server: server(&config), namespace: config.default_namespace })
+    Ok(Context { list: list(), files, name, server: server(&config), namespace: config.default_namespace })
 }
 
 /// The name and the settings of a context, by default of the current one.
@@ -111,6 +113,10 @@ fn load(files: &[PathBuf], name: Option<String>) -> Result<(Option<String>, Conf
     let mut merged = found.try_fold(first, |merged, next| merged.merge(next?)).map_err(explain)?;
     merged.current_context = name.or(merged.current_context);
     Ok((merged.current_context.clone(), as_kubectl::config(merged).map_err(explain)?))
+}
+
+fn list() -> String {
+    env::var_os("KUBECONFIG").unwrap_or_default().to_string_lossy().into_owned()
 }
 
 fn may_exist(file: &Path) -> bool {
