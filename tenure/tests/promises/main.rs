@@ -89,12 +89,21 @@ fn main() -> ExitCode {
     // program, because each is a session of its own. Then tenure's thread renews too late, also for the checks of other stores.
     let is_costly = |trial: &Trial| trial.has_ignored_flag() && trial.name().contains(Kind::PostgresQuorum.name());
     let (costly, others) = others.into_iter().partition(is_costly);
+    // The same goes for one crowd on that store, so it runs beside no crowd of another store.
+    let (costly_crowds, crowds) =
+        crowds.into_iter().partition(|trial| trial.name().contains(Kind::PostgresQuorum.name()));
     let in_parallel = arguments.test_threads;
     // Ten of the long survivals, with their groups of etcd and Postgres, take all of two processors.
     let of_survivals = if arguments.ignored || arguments.include_ignored { Some(4) } else { in_parallel };
-    let ends =
-        [(others, in_parallel), (costly, Some(5)), (slots, Some(3)), (survivals, of_survivals), (crowds, Some(2))]
-            .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
+    let ends = [
+        (others, in_parallel),
+        (costly, Some(5)),
+        (slots, Some(3)),
+        (survivals, of_survivals),
+        (crowds, Some(2)),
+        (costly_crowds, Some(2)),
+    ]
+    .map(|(trials, test_threads)| libtest_mimic::run(&Arguments { test_threads, ..arguments.clone() }, trials));
     if ends.iter().any(Conclusion::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
