@@ -54,6 +54,7 @@ fn proxy(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<Stri
     // The matcher knows neither ports nor `*.`, and its `*` matches no IP address.
     let list = read("NO_PROXY").unwrap_or_default().replace("*.", ".");
     let hosts: Vec<&str> = list.split(',').map(|entry| entry.trim().trim_end_matches(&port)).collect();
+    // We only ask whether it would use a proxy, so any address will do.
     let is_listed = Matcher::builder().all("http://proxy").no(hosts.join(",")).build().intercept(server).is_none();
     (!is_local && !is_listed && !hosts.contains(&"*")).then_some(proxy)
 }
@@ -62,6 +63,7 @@ fn proxy(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<Stri
 pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
     let login = &mut config.auth_info;
     if !has_tls(&config.cluster_url) {
+        // kubectl sends no credentials without TLS, but it still impersonates.
         (login.token, login.token_file, login.username, login.exec, login.auth_provider) = Default::default();
     }
     if let Some(path) = &login.token_file {

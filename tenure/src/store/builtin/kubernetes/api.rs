@@ -25,7 +25,7 @@ const PAGE: usize = 200;
 const TURN: Duration = Duration::from_secs(1);
 /// The longest pause after a conflict.
 const PAUSE: Duration = Duration::from_millis(200);
-/// So many conflicts on one version of a Lease are no race. A quota's counter can cause a few.
+/// An operation fails after so many conflicts on a Lease that has not changed. A quota's counter can cause a few such conflicts.
 const FUTILE: u32 = 5;
 /// For how long a namespace counts as existing.
 const TRUST: Duration = Duration::from_secs(60);
@@ -197,6 +197,7 @@ impl Api {
     /// late write would bring back a deleted Lease. PUT also creates, because a Role with `resourceNames` allows no POST.
     async fn put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<bool> {
         let mut answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
+        // If another client has created the Lease since our read, the server reports that conflict as 422.
         let was_created = !lease.exists() && answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion";
         if answer.code == 422 && was_created {
             answer.code = 409;
