@@ -1,5 +1,6 @@
 //! Fences, renewals, releases and expiry.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::Subject;
@@ -114,7 +115,7 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
     assert_eq!(lock.renew(request.id, 0, LONG).await.outcome, not_held);
 
     let expires = mutex().ttl(SHORT);
-    let until = lock.must_get(&expires).await.until + 2 * lock.clock_error() + lock.expiry_delay();
+    let until = lock.must_get(&expires).await.until + 2 * lock.clock_error() + lock.expiry_delay() + lock.slowest();
     eventually("the hold expires", || async { (lock.read().await.now >= until).then_some(()) }).await;
     assert_eq!(lock.renew(expires.id, 0, LONG).await.outcome, not_held);
     assert_eq!(lock.requests().await, (vec![], vec![]));
@@ -182,23 +183,49 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
 
 /// Neither sooner nor later. The store tells a request that finds the lock busy to ask again by then.
 ///
-/// It fails if holds do not expire, if they expire a millisecond early, or if `next_expiry` is late.
+/// A server that is held up between two readings of its clock reports a time that is off by that pause. Such a round proves
+/// nothing, so it is repeated. One round must be on time.
+///
+/// It fails if holds do not expire, if they expire five milliseconds early or late, or if `next_expiry` is late.
 pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
-    let (here, there) = Lock::two_handles(&subject).await;
+    const ROUNDS: usize = 20;
+    let mut misses = Vec::new();
+    while let Some(miss) = await_an_expiry(&subject).await {
+        misses.push(miss);
+        assert!(misses.len() < ROUNDS, "none of {ROUNDS} holds expired on time: {misses:#?}");
+    }
+}
+
+/// Returns the first time that was off. It panics if the operations were too quick for a pause to explain that.
+async fn await_an_expiry(subject: &Subject) -> Option<String> {
+    let (here, there) = Lock::two_handles(subject).await;
     let (expires, next) = (mutex().ttl(SHORT * 2), mutex());
     let error = here.clock_error();
     let until = here.must_get(&expires).await.until + error;
+    let (grant_took, first_miss) = (here.slowest(), OnceLock::new());
+    let miss = |by: Micros, longest_pause: Micros, what: String| {
+        assert!(by <= longest_pause, "{what}");
+        _ = first_miss.set(what);
+    };
     let granted = eventually("the next request is granted", || async {
         let reply = there.acquire(&next).await;
         if let Outcome::Busy { retry_in, .. } = reply.outcome {
-            let latest = until + here.expiry_delay();
-            assert!(reply.now < latest, "busy after {latest}: {reply:?}");
-            let retry_at = reply.now + retry_in.as_micros() as Micros;
-            assert!(retry_at <= latest + 1_000, "told to ask again {} µs too late: {reply:?}", retry_at - latest);
+            let (latest, longest_pause) = (until + here.expiry_delay(), grant_took + there.slowest());
+            if reply.now >= latest {
+                miss(reply.now - latest, longest_pause, format!("busy after {latest}: {reply:?}"));
+            }
+            let late = (reply.now + retry_in.as_micros() as Micros).saturating_sub(latest + 1_000);
+            if late > 0 {
+                miss(late, longest_pause, format!("told to ask again {late} µs too late: {reply:?}"));
+            }
         }
         held(reply)
     });
-    let granted = granted.await;
-    assert!(granted.now + 2 * error >= until, "{} µs too soon", until - granted.now);
+    let early = until.saturating_sub(granted.await.now + 2 * error);
+    if early > 0 {
+        // A hold that ends sooner than this has not lasted for its ttl from when it was asked for. The client relies on that.
+        miss(early, grant_took, format!("{early} µs too soon"));
+    }
     assert_eq!(here.release(expires.id).await, Role::None);
+    first_miss.into_inner()
 }

@@ -23,7 +23,6 @@ pub(super) const SHORT: Duration = Duration::from_millis(50);
 pub(super) struct Lock {
     pub(super) store: Arc<dyn Store>,
     pub(super) key: Key,
-    /// How long its slowest operation took, in microseconds.
     slowest: Arc<AtomicU64>,
 }
 
@@ -74,10 +73,15 @@ impl Lock {
         self.store.capabilities().expiry_delay
     }
 
-    /// Whether two times that the store reports mean the same one. A store may read its clock at any time during an operation,
-    /// and more than once.
+    /// How long the slowest operation so far took, in microseconds. A store may read its clock at any time during an operation,
+    /// and more than once. So the time that it reports may be that far from the time that it went by.
+    pub(super) fn slowest(&self) -> Micros {
+        self.slowest.load(Relaxed)
+    }
+
+    /// Whether two times that the store reports mean the same one.
     pub(super) fn is_same_time(&self, one: Micros, other: Micros) -> bool {
-        one.abs_diff(other) <= self.clock_error().max(20_000) + self.slowest.load(Relaxed)
+        one.abs_diff(other) <= self.clock_error().max(20_000) + self.slowest()
     }
 
     pub(super) async fn apply(&self, op: Op) -> Reply {

@@ -6,6 +6,7 @@ mod acquiring;
 mod cancel;
 #[path = "../common/mod.rs"]
 mod common;
+mod conformance;
 mod holding;
 mod local_queue;
 mod many_names;
