@@ -120,14 +120,21 @@ fn when_renewals_fail_the_command_is_killed_before_the_hold_expires() {
 
 #[test]
 fn a_command_that_is_stopped_because_renewals_are_refused_says_why() {
-    let store = Store::redis();
-    let running =
-        Running::start(store.line("run --ttl 3s x -- sh -c").arg("touch ready; exec sleep 60").stderr(Stdio::piped()));
-    wait_for_file(&store.path("ready"));
-    store.redis.as_ref().unwrap().command(&["ACL", "SETUSER", "default", "resetkeys"]);
-    let output = running.output();
+    let stopped = |line: &str| {
+        let store = Store::redis();
+        let running = Running::start(store.line(line).arg("touch ready; exec sleep 60").stderr(Stdio::piped()));
+        wait_for_file(&store.path("ready"));
+        store.redis.as_ref().unwrap().command(&["ACL", "SETUSER", "default", "resetkeys"]);
+        let output = running.output();
+        assert_eq!(code(output.status), 76, "{output:?}");
+        output
+    };
+    let output = stopped("run --ttl 3s x -- sh -c");
     let has_cause = |line: &str| line.contains("cannot renew x") && line.contains("grant the key");
-    assert!(code(output.status) == 76 && text(&output.stderr).lines().any(has_cause), "{output:?}");
+    assert!(text(&output.stderr).lines().any(has_cause), "{output:?}");
+    let output = stopped("run --ttl 3s --json x -- sh -c");
+    let event = events(&output.stderr, "renewal-failing").next().unwrap();
+    assert!(event["error"].as_str().is_some_and(|error| error.contains("grant the key")), "{event}");
 }
 
 #[test]
