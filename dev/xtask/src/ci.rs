@@ -1,6 +1,7 @@
 //! `cargo xtask ci`: the checks that a change must pass, the fast ones first.
 
 use std::fs::File;
+use std::path::PathBuf;
 use std::process::Child;
 use std::time::Instant;
 
@@ -28,8 +29,8 @@ const STEPS: &[Step] = &[
 ];
 
 /// The tests mostly wait. So when all steps run, these steps use the idle processors during the tests.
-const BESIDE_TESTS: [&str; 5] = ["clippy", "extras", "features", "docs", "systems"];
-const BESIDE_LOG: &str = "beside-tests.log";
+/// Each group has a process of its own. Steps that share cargo's folder would only wait for each other, so they are one group.
+const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "extras", "features", "docs"], &["systems"]];
 
 /// The steps that only run if they are named: before a release, and after a change of what they check.
 const NAMED_STEPS: &[Step] = &[
@@ -55,14 +56,14 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
         return Err(format!("there is no step {other}; there are {}", steps.join(", ")));
     }
     servers::ensure_protoc()?;
-    let (mut summary, mut outcome, mut beside) = (String::new(), Ok(String::new()), None);
+    let (mut summary, mut outcome, mut beside) = (String::new(), Ok(String::new()), Vec::new());
     let steps: Vec<&Step> = match names {
-        [] => STEPS.iter().filter(|(name, _)| !BESIDE_TESTS.contains(name)).collect(),
+        [] => STEPS.iter().filter(|(name, _)| !BESIDE_TESTS.concat().contains(name)).collect(),
         names => all().filter(|(name, _)| names.contains(name)).collect(),
     };
     for (name, step) in steps {
         if names.is_empty() && *name == "test" {
-            beside = Some(start_beside_tests()?);
+            beside.extend(BESIDE_TESTS.map(|group| (group, start_beside_tests(group))));
         }
         println!("\n== {name}");
         let start = Instant::now();
@@ -75,32 +76,36 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
             break;
         }
     }
-    if let Some(child) = beside {
-        outcome = finish_beside_tests(child).and(outcome);
+    for (group, child) in beside {
+        outcome = child.and_then(|child| finish_beside_tests(group, child)).and(outcome);
     }
     println!("\n{summary}");
     outcome
 }
 
-/// Starts this program for [`BESIDE_TESTS`], with a priority that lets it use only idle processors. Its output goes to a file, so that
+/// Starts this program for a group of [`BESIDE_TESTS`], with a priority that lets it use only idle processors. Its output goes to a file, so that
 /// it does not mix with that of the tests.
-fn start_beside_tests() -> Result<Child, String> {
+fn start_beside_tests(group: &[&str]) -> Result<Child, String> {
     let start = || {
         let idle = ["chrt", "--idle", "0"];
         let prefix =
             if output(command(idle[0]).args(&idle[1..]).arg("true")).is_some() { idle } else { ["nice", "-n", "19"] };
-        let log = File::create(target_folder().join(BESIDE_LOG))?;
+        let log = File::create(log_of(group))?;
         let mut steps = command(prefix[0]);
-        steps.args(&prefix[1..]).arg(std::env::current_exe()?).arg("ci").args(BESIDE_TESTS);
+        steps.args(&prefix[1..]).arg(std::env::current_exe()?).arg("ci").args(group);
         steps.stdout(log.try_clone()?).stderr(log).spawn()
     };
-    start().map_err(|error| format!("{} did not start: {error}", BESIDE_TESTS.join(", ")))
+    start().map_err(|error| format!("{} did not start: {error}", group.join(", ")))
 }
 
-fn finish_beside_tests(mut child: Child) -> Result<(), String> {
+fn log_of(group: &[&str]) -> PathBuf {
+    target_folder().join(format!("beside-tests-{}.log", group[0]))
+}
+
+fn finish_beside_tests(group: &[&str], mut child: Child) -> Result<(), String> {
     let has_passed = child.wait().is_ok_and(|status| status.success());
-    println!("{}", read(&target_folder().join(BESIDE_LOG).to_string_lossy())?);
-    if has_passed { Ok(()) } else { Err(format!("one of {} failed: see above", BESIDE_TESTS.join(", "))) }
+    println!("{}", read(&log_of(group).to_string_lossy())?);
+    if has_passed { Ok(()) } else { Err(format!("one of {} failed: see above", group.join(", "))) }
 }
 
 fn fmt() -> Outcome {
