@@ -186,7 +186,8 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
 /// A server that is held up between two readings of its clock reports a time that is off by that pause. Such a round proves
 /// nothing, so it is repeated. One round must be on time.
 ///
-/// It fails if holds do not expire, if they expire five milliseconds early or late, or if `next_expiry` is late.
+/// It fails if holds do not expire, or if `next_expiry` is late. On the memory store, it fails if all holds expire five
+/// milliseconds early or late.
 pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
     const ROUNDS: usize = 20;
     let mut misses = Vec::new();
@@ -196,7 +197,8 @@ pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
     }
 }
 
-/// Returns the first time that was off. It panics if the operations were too quick for a pause to explain that.
+/// Lets one hold expire, and describes the first reply that was early or late. It panics if a reply is off by more than the
+/// operations took, because no pause of the server explains that.
 async fn await_an_expiry(subject: &Subject) -> Option<String> {
     let (here, there) = Lock::two_handles(subject).await;
     let (expires, next) = (mutex().ttl(SHORT * 2), mutex());
@@ -223,7 +225,7 @@ async fn await_an_expiry(subject: &Subject) -> Option<String> {
     });
     let early = until.saturating_sub(granted.await.now + 2 * error);
     if early > 0 {
-        // A hold that ends sooner than this has not lasted for its ttl from when it was asked for. The client relies on that.
+        // A client counts the ttl from when it sent its request. So a hold must never be early by more than the grant took.
         miss(early, grant_took, format!("{early} µs too soon"));
     }
     assert_eq!(here.release(expires.id).await, Role::None);

@@ -74,7 +74,7 @@ impl Lock {
     }
 
     /// How long the slowest operation so far took, in microseconds. A store may read its clock at any time during an operation,
-    /// and more than once. So the time that it reports may be that far from the time that it went by.
+    /// and more than once. So the time in a reply may differ by this much from the time of the store's decision.
     pub(super) fn slowest(&self) -> Micros {
         self.slowest.load(Relaxed)
     }
