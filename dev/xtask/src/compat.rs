@@ -9,8 +9,9 @@ use crate::simulate::copy_tree;
 use crate::{Outcome, servers};
 
 const THIRD: &str = "5b34e3f";
-const LATEST: &str = "982d7cc";
-const RELEASES: [&str; 4] = ["2261b23", "b513435", THIRD, LATEST];
+const FOURTH: &str = "982d7cc";
+const LATEST: &str = "a8ea089";
+const RELEASES: [&str; 5] = ["2261b23", "b513435", THIRD, FOURTH, LATEST];
 const FOLDER: &str = "target/compat";
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
@@ -93,15 +94,17 @@ fn api() -> Outcome {
         if let Some(gone) = features_in(&old).find(|old| features_in(&new).all(|new| new != *old)) {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
-        if has_semver_checks && release == LATEST {
+        if has_semver_checks && [FOURTH, LATEST].contains(&release) {
             let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);
             let mut check = cargo("semver-checks --release-type minor --only-explicit-features");
             run(check.args(["--package", library, "--baseline-rev", release]).args(public))?;
         }
     }
     let remark = if has_semver_checks { "agrees" } else { "is not installed" };
-    let count = old_programs(THIRD)? + old_programs(LATEST)?;
-    Ok(format!("{count} examples and test programs of {THIRD} and {LATEST} compile; cargo-semver-checks {remark}"))
+    let count = old_programs(THIRD)? + old_programs(FOURTH)? + old_programs(LATEST)?;
+    Ok(format!(
+        "{count} examples and test programs of {THIRD}, {FOURTH} and {LATEST} compile; cargo-semver-checks {remark}"
+    ))
 }
 
 /// Compiles the examples and tests of a release in a copy of this tree, and returns their number.
