@@ -1,5 +1,7 @@
 //! A Redis Cluster: three masters with a replica each, on free loopback ports.
 
+use crate::patience::{ONCE_BROKEN, Patience, WHILE_WHOLE};
+use crate::redis::roundtrip;
 use crate::tls::Certificates;
 use crate::{Redis, eventually, free_port};
 
@@ -18,25 +20,34 @@ const SHARES: [(u16, u16); 3] = [(0, 5_461), (5_461, 10_923), (10_923, 16_384)];
 impl Cluster {
     /// Starts the cluster, and waits until every node serves and every replica is in step.
     ///
-    /// A node that does not answer for a second is taken for dead by the others.
+    /// The nodes take each other for dead after ten seconds of silence. One second is enough once the test has paused or killed
+    /// a node.
     pub fn start() -> Self {
-        Self::start_with_timeout(1_000)
+        Self::start_as(None, None)
     }
 
-    /// The same with another `cluster-node-timeout` in milliseconds: a longer one for a machine that has much else to do.
+    /// The same with a fixed `cluster-node-timeout` in milliseconds.
     pub fn start_with_timeout(millis: u64) -> Self {
-        Self::start_as(millis, None)
+        Self::start_as(Some(&millis.to_string()), None)
     }
 
     /// The same as `start`, with nodes that speak TLS to each other, and to clients on a second port each.
     pub fn start_with_tls() -> Self {
         let ports = (0..6).map(|_| free_port()).collect();
-        Self::start_as(1_000, Some((Certificates::new(), ports)))
+        Self::start_as(None, Some((Certificates::new(), ports)))
     }
 
-    fn start_as(millis: u64, tls: Option<(Certificates, Vec<u16>)>) -> Self {
+    fn start_as(millis: Option<&str>, tls: Option<(Certificates, Vec<u16>)>) -> Self {
         let secure = |n: usize| tls.as_ref().map(|(tls, ports)| tls.options(ports[n])).unwrap_or_default();
-        let nodes: Vec<Redis> = (0..6).map(|n| node(millis, &secure(n))).collect();
+        // A node that is started again has the limit of its command line.
+        let mut nodes: Vec<Redis> = (0..6).map(|n| node(millis.unwrap_or(ONCE_BROKEN), &secure(n))).collect();
+        if millis.is_none() {
+            let patience = Patience::new(nodes.iter().map(Redis::port).collect(), shorten_limit);
+            for node in &mut nodes {
+                assert_eq!(node.command(&["CONFIG", "SET", "cluster-node-timeout", WHILE_WHOLE]), "");
+                node.patience = Some(patience.clone());
+            }
+        }
         let cluster = Self { nodes, tls };
         for (n, node) in cluster.nodes.iter().enumerate() {
             node.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(n + 1).to_string()]);
@@ -45,23 +56,32 @@ impl Cluster {
             let (first, last) = (first.to_string(), (end - 1).to_string());
             assert_eq!(node.command(&["CLUSTER", "ADDSLOTSRANGE", &first, &last]), "");
         }
-        for (node, port) in cluster.nodes.iter().zip(cluster.ports()).skip(1) {
-            let (port, bus) = (port.to_string(), bus_of(node));
-            cluster.ok(0, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
-        }
-        cluster.until("everyone knows everyone", |node| {
-            node.command(&["CLUSTER", "NODES"]).matches(" connected").count() == 6
-        });
+        cluster.meet();
         for n in 3..6 {
             let master = cluster.id(n - 3);
             eventually("the master is known", || {
                 cluster.nodes[n].command(&["CLUSTER", "REPLICATE", &master]).is_empty()
             });
         }
+        cluster.meet();
         cluster
             .until("the replicas are known", |node| node.command(&["CLUSTER", "NODES"]).matches("slave ").count() == 3);
         cluster.until_whole();
         cluster
+    }
+
+    /// Lets each node tell all others its role now. With a long timeout, gossip would take many seconds for that.
+    fn meet(&self) {
+        for (to, port) in self.ports().into_iter().enumerate() {
+            let (port, bus) = (port.to_string(), bus_of(&self.nodes[to]));
+            for from in (0..6).filter(|from| *from != to) {
+                self.ok(from, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+            }
+        }
+        self.until("everyone knows everyone", |node| {
+            let known = node.command(&["CLUSTER", "NODES"]);
+            known.matches(" connected").count() == 6 && !known.contains("handshake")
+        });
     }
 
     /// `redis-cluster://127.0.0.1:port,…`, with the masters that it began with; over TLS `rediss-cluster://`, with the
@@ -163,15 +183,22 @@ impl Cluster {
     }
 }
 
-fn node(millis: u64, tls: &[String]) -> Redis {
-    let (bus, millis) = (free_port().to_string(), millis.to_string());
-    let mut options = vec!["--cluster-enabled", "yes", "--cluster-node-timeout", &millis, "--cluster-port", &bus];
+fn node(millis: &str, tls: &[String]) -> Redis {
+    let bus = free_port().to_string();
+    let mut options = vec!["--cluster-enabled", "yes", "--cluster-node-timeout", millis, "--cluster-port", &bus];
     options.extend(["--repl-diskless-sync-delay", "0", "--cluster-allow-replica-migration", "no"]);
     if !tls.is_empty() {
         options.extend(["--tls-cluster", "yes", "--tls-replication", "yes"]);
     }
     options.extend(tls.iter().map(String::as_str));
-    Redis::start_with(&options)
+    Redis::start_member(&options)
+}
+
+fn shorten_limit(port: u16) {
+    let limit = roundtrip(port, &["CONFIG", "GET", "cluster-node-timeout"]).unwrap_or_default();
+    if limit.lines().last() == Some(WHILE_WHOLE) {
+        let _ = roundtrip(port, &["CONFIG", "SET", "cluster-node-timeout", ONCE_BROKEN]);
+    }
 }
 
 fn bus_of(node: &Redis) -> String {

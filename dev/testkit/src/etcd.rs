@@ -118,6 +118,8 @@ impl Etcd {
             ("listen-peer-urls", peer),
             ("initial-advertise-peer-urls", peer),
             ("initial-cluster", cluster),
+            // A follower that has stalled must not depose the leader. A longer election timeout would raise the shortest ttl.
+            ("pre-vote", "true"),
             ("log-level", "error"),
             ("bcrypt-cost", "4"),
         ];

@@ -2,7 +2,7 @@
 //! server.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
@@ -18,7 +18,7 @@ pub struct Fake {
 impl Fake {
     /// Starts a server with these answers.
     pub fn start(answer: impl Fn(&[String]) -> String + Send + Sync + 'static) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a loopback port can be bound");
+        let listener = crate::ports::listen();
         let port = listener.local_addr().expect("a bound socket has an address").port();
         let (answer, over) = (Arc::new(answer), Arc::new(AtomicBool::new(false)));
         let is_over = over.clone();

@@ -1,7 +1,7 @@
 //! Two gateways for API servers: a proxy for HTTP that a test controls, and a load balancer.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl Gateway {
     }
 
     fn start(serve: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port is free");
+        let listener = crate::ports::listen();
         let this = Self { port: listener.local_addr().expect("it is bound").port(), is_over: Arc::default() };
         let (serve, is_over) = (Arc::new(serve), this.is_over.clone());
         std::thread::spawn(move || {

@@ -10,7 +10,7 @@
 //! nothing of what it carries.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::spawn;
@@ -75,7 +75,7 @@ enum Way {
 impl Link {
     /// A network to the server on that loopback port.
     pub fn to(server: u16) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a loopback port can be bound");
+        let listener = crate::ports::listen();
         let port = listener.local_addr().expect("a bound socket has an address").port();
         let shared = Arc::new(Shared::default());
         let accepting = shared.clone();

@@ -257,11 +257,9 @@ fn log(dir: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{BufRead, BufReader};
-    use std::process::{Command, Stdio};
-
     use super::Postgres;
-    use crate::{TIMEOUT, eventually};
+    use crate::child::{self, Role};
+    use crate::eventually;
 
     #[test]
     fn what_was_acknowledged_outlives_a_kill() {
@@ -285,23 +283,22 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "child: another test starts it"]
+    fn a_child() {
+        let Some(_) = child::role() else { return };
+        let server = Postgres::start_fast();
+        println!("server {} {}", server.pid(), server.dir().display());
+        child::wait_for_parent();
+    }
+
+    #[test]
     fn a_server_ends_with_the_process_that_started_it() {
-        let name = "postgres::tests::a_server_ends_with_the_process_that_started_it";
-        if std::env::var_os("TESTKIT_STARTS").is_some() {
-            let server = Postgres::start_fast();
-            println!("\nserver {} {}", server.pid(), server.dir().display());
-            std::thread::sleep(TIMEOUT);
-        }
-        let mut other = Command::new(std::env::current_exe().expect("this program has a path"));
-        let other = other.args([name, "--exact", "--nocapture"]).env("TESTKIT_STARTS", "").stdout(Stdio::piped());
-        let mut other = other.spawn().expect("this program can be started");
-        let mut lines = BufReader::new(other.stdout.take().expect("it is piped")).lines().map_while(Result::ok);
-        let line = lines.find_map(|line| line.strip_prefix("server ").map(str::to_owned)).expect("it starts a server");
+        let mut other = Role::new("start").in_test("postgres::tests::a_child").start();
+        let line = other.hear("server ").expect("it starts a server");
         let (pid, dir) = line.split_once(' ').expect("both were printed");
         let (pid, dir) = (format!("/proc/{pid}"), dir.to_owned());
         assert!(std::path::Path::new(&pid).exists());
-        other.kill().expect("it can be killed");
-        other.wait().expect("it was a child");
+        drop(other);
         let exists = |path: &String| std::path::Path::new(path).exists();
         eventually("the server and its folder are gone", || !exists(&pid) && !exists(&dir));
     }

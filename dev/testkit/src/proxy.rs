@@ -6,7 +6,7 @@
 //! ```
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::spawn;
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Proxy {
     }
 
     fn start(server: u16, raw: bool) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a loopback port can be bound");
+        let listener = crate::ports::listen();
         let port = listener.local_addr().expect("a bound socket has an address").port();
         let shared = Arc::new(Shared { raw, ..Shared::default() });
         let state = shared.clone();
@@ -103,7 +103,7 @@ impl Proxy {
     /// Waits until the reply that was to be lost is lost.
     pub fn wait_for_loss(&self) {
         let waiting = |state: &mut State| state.cut_in.is_some();
-        let limit = Duration::from_secs(10);
+        let limit = crate::TIMEOUT;
         let (state, _) =
             self.shared.changed.wait_timeout_while(self.shared.state(), limit, waiting).expect("no poison");
         assert!(state.cut_in.is_none(), "no reply came within {limit:?}");

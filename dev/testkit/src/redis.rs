@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::patience::Patience;
 use crate::proxy::frame;
-use crate::{Clock, eventually, free_port};
+use crate::{Clock, TIMEOUT, eventually, free_port};
 
 /// Where `redis-server` is: `$REDIS_SERVER`, or as the shell would find it.
 pub fn redis_server() -> PathBuf {
@@ -26,6 +27,8 @@ pub struct Redis {
     options: Vec<String>,
     environment: Vec<(&'static str, PathBuf)>,
     child: Child,
+    /// The patience of its Sentinel group or cluster.
+    pub(crate) patience: Option<Patience>,
 }
 
 impl Redis {
@@ -50,6 +53,11 @@ impl Redis {
         Self::start_in(&in_memory(), &DURABLE, &clock.environment())
     }
 
+    /// Starts a member of a group. A member writes its state to a file, and would not answer while it waits for a busy disk.
+    pub(crate) fn start_member(options: &[&str]) -> Self {
+        Self::start_in(&in_memory(), options, &[])
+    }
+
     fn start_in(folder: &Path, options: &[&str], environment: &[(&'static str, PathBuf)]) -> Self {
         let dir = tempfile::Builder::new().prefix("tenure-redis-").tempdir_in(folder);
         let dir = dir.expect("a temporary folder can be made");
@@ -58,7 +66,7 @@ impl Redis {
         for _ in 0..5 {
             let port = free_port();
             if let Some(child) = launch(dir.path(), port, &options, environment) {
-                return Self { dir, port, options, environment: environment.to_vec(), child };
+                return Self { dir, port, options, environment: environment.to_vec(), child, patience: None };
             }
         }
         let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
@@ -92,6 +100,7 @@ impl Redis {
 
     /// Stops the process from running (SIGSTOP); it keeps its connections.
     pub fn pause(&self) {
+        self.patience.iter().for_each(Patience::end);
         self.signal(Signal::STOP);
     }
 
@@ -102,6 +111,7 @@ impl Redis {
 
     /// Kills it (SIGKILL), and waits until it is gone.
     pub fn kill(&mut self) {
+        self.patience.iter().for_each(Patience::end);
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -138,7 +148,8 @@ impl Redis {
 
     /// One command over a connection of its own; the reply as it came, in RESP2, and nothing for `OK`.
     pub fn command(&self, args: &[&str]) -> String {
-        roundtrip(self.port, args).unwrap_or_else(|error| panic!("{args:?} on port {}: {error}", self.port))
+        roundtrip_within(TIMEOUT, self.port, args)
+            .unwrap_or_else(|error| panic!("{args:?} on port {}: {error}", self.port))
     }
 
     /// The same, where the server may not be there.
@@ -154,7 +165,7 @@ impl Redis {
     ///
     /// # Panics
     ///
-    /// When they do not within 30 seconds.
+    /// When they do not within a minute.
     pub fn wait_for_replicas(&self, count: usize) {
         let follows = |line: &&str| line.contains("state=online") && !line.contains(",offset=0,");
         eventually(&format!("{count} replicas follow"), || {
@@ -187,6 +198,7 @@ impl Drop for Redis {
     ///
     /// If a lock on it never expires. This is not checked if the server was killed before, or refuses the connection.
     fn drop(&mut self) {
+        self.patience = None;
         let running = matches!(self.child.try_wait(), Ok(None));
         let eternal = if running { roundtrip(self.port, &["EVAL", ETERNAL, "0"]).ok() } else { None };
         self.kill();
@@ -259,7 +271,7 @@ fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static st
         .unwrap_or_else(|error| {
             panic!("{} cannot be started: {error}; `cargo xtask test` installs it", redis_server().display())
         });
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if child.try_wait().ok().flatten().is_some() {
             return None;
@@ -278,10 +290,15 @@ fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static st
     None
 }
 
-/// One command and its reply, as it came. It does not ask for the connection to be closed: a Sentinel knows no QUIT.
+/// One command to a server that may be paused, and its reply.
 pub(crate) fn roundtrip(port: u16, args: &[&str]) -> std::io::Result<String> {
+    roundtrip_within(Duration::from_secs(5), port, args)
+}
+
+/// One command and its reply, as it came. It does not ask for the connection to be closed: a Sentinel knows no QUIT.
+pub(crate) fn roundtrip_within(limit: Duration, port: u16, args: &[&str]) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.set_read_timeout(Some(limit))?;
     let mut request = format!("*{}\r\n", args.len());
     for arg in args {
         request += &format!("${}\r\n{arg}\r\n", arg.len());

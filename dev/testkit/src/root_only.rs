@@ -3,7 +3,7 @@
 //! A proxy turns these calls into one that every version keeps for root, so the refusal is that of a real server.
 
 use std::io::{Read, Result, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::thread::spawn;
 
 /// `/etcdserverpb.Maintenance/Alarm` and `/etcdserverpb.Cluster/MemberList` in HPACK: the length, and the Huffman code.
@@ -16,7 +16,7 @@ const INSTEAD: &[u8] = b"\x1e/etcdserverpb.Maintenance/Hash";
 
 /// Starts a proxy to that port, and returns its own.
 pub(crate) fn start(server: u16) -> u16 {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a loopback port can be bound");
+    let listener = crate::ports::listen();
     let port = listener.local_addr().expect("a bound socket has an address").port();
     spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {

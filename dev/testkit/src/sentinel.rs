@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Sentinel  Sentinel  Sentinel
-//!      └─────────┼─────────┘ watch, and agree on a failover after `DOWN_AFTER`
+//!      └─────────┼─────────┘ watch, and agree on a failover
 //!   node 0 ──▶ node 1, node 2       at first node 0 is the master
 //! ```
 
@@ -12,18 +12,16 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::redis::{redis_server, roundtrip};
+use crate::patience::{ONCE_BROKEN, Patience, WHILE_WHOLE};
+use crate::redis::{in_memory, redis_server, roundtrip, roundtrip_within};
 use crate::tls::Certificates;
-use crate::{Proxy, Redis, eventually, free_port};
+use crate::{Proxy, Redis, TIMEOUT, eventually, free_port};
 
 /// A replica gets the master's data at once, and not by way of the disk.
 const DISKLESS: [&str; 2] = ["--repl-diskless-sync-delay", "0"];
 
 /// The name of the master in the Sentinels.
 const MASTER: &str = "mymaster";
-
-/// After this time without an answer, in milliseconds, a Sentinel considers a server down.
-const DOWN_AFTER: u64 = 1_000;
 
 /// A deployment of one's own, on free loopback ports.
 #[derive(Debug)]
@@ -46,17 +44,21 @@ pub struct Sentinel {
     port: u16,
     tls_port: u16,
     child: Child,
+    patience: Option<Patience>,
 }
 
 impl SentinelGroup {
     /// Starts everything, and waits until each knows of all.
+    ///
+    /// The Sentinels take a server for dead after ten seconds of silence. One second is enough once the test has paused or killed
+    /// a member, or has called [`master_after`](Self::master_after).
     pub fn start() -> Self {
         Self::start_as(None, None)
     }
 
     /// The same, with a proxy before the first node: replicas and Sentinels know it by that alone.
     pub fn start_behind_proxy() -> Self {
-        let master = Redis::start_with(&DISKLESS);
+        let master = Redis::start_member(&DISKLESS);
         let proxy = Proxy::raw_to(master.port());
         Self::start_as(Some((master, proxy)), None)
     }
@@ -73,7 +75,7 @@ impl SentinelGroup {
             let mut options: Vec<&str> = DISKLESS.iter().chain(further).copied().collect();
             options.extend(secure.iter().map(String::as_str));
             options.extend(tls.iter().flat_map(|_| ["--tls-replication", "yes"]));
-            let node = Redis::start_with(&options);
+            let node = Redis::start_member(&options);
             let known_as = port.unwrap_or(node.port());
             (node, known_as)
         };
@@ -86,7 +88,10 @@ impl SentinelGroup {
         master.0.wait_for_replicas(2);
         let (nodes, known_as): (Vec<_>, Vec<_>) = [master].into_iter().chain(replicas).unzip();
         let sentinels = (0..3).map(|_| Sentinel::start(known_as[0], tls.as_ref())).collect();
-        let group = Self { nodes, sentinels, known_as, tls, proxy };
+        let mut group = Self { nodes, sentinels, known_as, tls, proxy };
+        let patience = Patience::new(group.sentinels.iter().map(Sentinel::port).collect(), shorten_limit);
+        group.nodes.iter_mut().for_each(|node| node.patience = Some(patience.clone()));
+        group.sentinels.iter_mut().for_each(|sentinel| sentinel.patience = Some(patience.clone()));
         for sentinel in &group.sentinels {
             eventually("the Sentinels know each other and the replicas", || {
                 let known = sentinel.command(&["SENTINEL", "MASTER", MASTER]);
@@ -115,7 +120,7 @@ impl SentinelGroup {
     ///
     /// # Panics
     ///
-    /// When there is none within 30 seconds.
+    /// When there is none within a minute.
     pub fn master(&self) -> usize {
         let mut found = None;
         eventually("a majority of the Sentinels agrees", || {
@@ -130,6 +135,7 @@ impl SentinelGroup {
 
     /// Waits until the Sentinels have another node than that as the master, and which it is.
     pub fn master_after(&self, old: usize) -> usize {
+        self.sentinels.iter().flat_map(|sentinel| &sentinel.patience).for_each(Patience::end);
         eventually("another node is the master", || self.master() != old);
         self.master()
     }
@@ -143,14 +149,14 @@ impl SentinelGroup {
 
 impl Sentinel {
     fn start(master: u16, tls: Option<&Certificates>) -> Self {
-        let dir =
-            tempfile::Builder::new().prefix("tenure-sentinel-").tempdir().expect("a temporary folder can be made");
+        let dir = tempfile::Builder::new().prefix("tenure-sentinel-").tempdir_in(in_memory());
+        let dir = dir.expect("a temporary folder can be made");
         for _ in 0..5 {
             let (port, tls_port) = (free_port(), free_port());
             let mut settings = tls.map(|tls| tls.settings(tls_port)).unwrap_or_default();
             settings.extend(tls.map(|_| ("tls-replication", "yes".to_owned())));
             if let Some(child) = launch(&dir, port, master, &settings) {
-                let sentinel = Self { _dir: dir, port, tls_port, child };
+                let sentinel = Self { _dir: dir, port, tls_port, child, patience: None };
                 // So that a test takes seconds, not minutes.
                 sentinel.command(&[
                     "SENTINEL",
@@ -162,6 +168,8 @@ impl Sentinel {
                     "ask-period",
                     "200",
                 ]);
+                // After a stall of two seconds, a Sentinel begins no failover for this time. The default is 30 seconds.
+                sentinel.command(&["SENTINEL", "DEBUG", "tilt-period", "1000"]);
                 return sentinel;
             }
         }
@@ -176,7 +184,8 @@ impl Sentinel {
 
     /// One command over a connection of its own; the reply as it came, in RESP2.
     pub fn command(&self, args: &[&str]) -> String {
-        roundtrip(self.port, args).unwrap_or_else(|error| panic!("{args:?} on port {}: {error}", self.port))
+        roundtrip_within(TIMEOUT, self.port, args)
+            .unwrap_or_else(|error| panic!("{args:?} on port {}: {error}", self.port))
     }
 
     /// The port of the master; `None` if this Sentinel does not answer.
@@ -187,6 +196,7 @@ impl Sentinel {
 
     /// Stops the process from running (SIGSTOP); it keeps its connections.
     pub fn pause(&self) {
+        self.patience.iter().for_each(Patience::end);
         self.signal(Signal::STOP);
     }
 
@@ -197,6 +207,7 @@ impl Sentinel {
 
     /// Kills it (SIGKILL), and waits until it is gone.
     pub fn kill(&mut self) {
+        self.patience.iter().for_each(Patience::end);
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -209,7 +220,15 @@ impl Sentinel {
 
 impl Drop for Sentinel {
     fn drop(&mut self) {
+        self.patience = None;
         self.kill();
+    }
+}
+
+fn shorten_limit(port: u16) {
+    let known = roundtrip(port, &["SENTINEL", "MASTER", MASTER]).unwrap_or_default();
+    if field(&known, "down-after-milliseconds") == Some(WHILE_WHOLE) {
+        let _ = roundtrip(port, &["SENTINEL", "SET", MASTER, "down-after-milliseconds", ONCE_BROKEN]);
     }
 }
 
@@ -218,7 +237,7 @@ fn launch(dir: &TempDir, port: u16, master: u16, settings: &[(&str, String)]) ->
     let settings: String = settings.iter().map(|(name, value)| format!("{name} {value}\n")).collect();
     let text = format!(
         "{settings}port {port}\nbind 127.0.0.1\ndir {}\nsentinel monitor {MASTER} 127.0.0.1 {master} 2\n\
-         sentinel down-after-milliseconds {MASTER} {DOWN_AFTER}\nsentinel failover-timeout {MASTER} 5000\n\
+         sentinel down-after-milliseconds {MASTER} {WHILE_WHOLE}\nsentinel failover-timeout {MASTER} 5000\n\
          sentinel parallel-syncs {MASTER} 2\n",
         dir.path().display()
     );
@@ -232,7 +251,7 @@ fn launch(dir: &TempDir, port: u16, master: u16, settings: &[(&str, String)]) ->
         .stderr(log)
         .spawn()
         .unwrap_or_else(|error| panic!("{} cannot be started: {error}", redis_server().display()));
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if child.try_wait().ok().flatten().is_some() {
             return None;

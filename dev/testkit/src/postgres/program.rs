@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
 use rustix::process::geteuid;
 
@@ -33,9 +32,6 @@ pub fn postgres_bin() -> PathBuf {
 
 /// A data folder that was just made, as it is copied for each server, with the password beside it.
 pub(super) fn template() -> PathBuf {
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _one = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-
     let version = Command::new(postgres_bin().join("postgres")).arg("--version").output();
     let version = version.expect("postgres can be started; `cargo xtask test` installs it").stdout;
     let version: String =
@@ -43,6 +39,12 @@ pub(super) fn template() -> PathBuf {
     let tests = std::env::current_exe().expect("this program has a path");
     let owner = account().map_or_else(|| geteuid().as_raw(), |(uid, _)| uid);
     let template = tests.with_file_name(format!("testkit-2-{}-{owner}", version.trim_matches('-')));
+    if template.is_dir() {
+        return template;
+    }
+    // One thread of one process makes the template, and all others wait for it.
+    let lock = std::fs::File::create(template.with_extension("lock")).expect("the target folder can be written");
+    lock.lock().expect("a file can be locked");
     if template.is_dir() {
         return template;
     }
@@ -63,13 +65,12 @@ pub(super) fn template() -> PathBuf {
             .args(["--auth-local=scram-sha-256", "--auth-host=password", "--pwfile=password", "--pgdata=data"]),
     );
     assert!(dir.path().join("data/PG_VERSION").exists(), "initdb failed: {initdb}");
-    // Other test programs may be at the same: the first one wins.
-    let copied = template.with_extension(std::process::id().to_string());
+    // A process that is killed here must not leave half a template.
+    let copied = template.with_extension("new");
+    let _ = std::fs::remove_dir_all(&copied);
     std::fs::create_dir(&copied).expect("the target folder can be written");
     copy(dir.path(), &copied);
-    if std::fs::rename(&copied, &template).is_err() {
-        let _ = std::fs::remove_dir_all(&copied);
-    }
+    std::fs::rename(&copied, &template).expect("the target folder can be written");
     template
 }
 
