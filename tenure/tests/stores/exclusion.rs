@@ -6,15 +6,14 @@
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
 use std::path::Path;
-use std::process::{Child, Command};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
-use rustix::process::{Pid, Signal, kill_process};
 use tenure::Client;
 use tenure::store::Store;
+use testkit::child::{Process, Signal};
 
 const ROUNDS: u32 = 10;
 const TTL: Duration = Duration::from_secs(1);
@@ -48,10 +47,11 @@ fn open(folder: &Path) -> Number {
 
 /// One of the processes.
 pub(crate) async fn work(store: Arc<dyn Store>, folder: &Path) {
-    let client = Client::builder(store).build().expect("the defaults are valid");
+    let client = Client::builder(store).op_timeout(crate::PATIENCE).build().expect("the options are valid");
     let (mut number, mut done) = (open(folder), 0);
     while done < ROUNDS {
         let guard = client.lock("number").ttl(TTL).await.expect("the store answers");
+        println!("holding");
         let fence = guard.fence().get();
         let mut add = || {
             let value = number.access(fence, None)?;
@@ -68,31 +68,28 @@ pub(crate) async fn work(store: Arc<dyn Store>, folder: &Path) {
 }
 
 /// Runs the processes. `start` starts one.
-pub(crate) fn contend(start: impl Fn() -> Command + Sync) {
-    let signal = |process: &Child, signal| {
-        let pid = Pid::from_raw(process.id() as i32).expect("a child has a pid");
-        let _ = kill_process(pid, signal);
-    };
+pub(crate) fn contend(start: impl Fn() -> Process + Sync) {
     std::thread::scope(|scope| {
         for n in 0..16 {
             let start = &start;
             scope.spawn(move || {
-                let mut process = start().spawn().expect("it starts");
-                sleep(Duration::from_millis(150 + 20 * n));
+                let mut process = start();
+                process.hear("holding").expect("each process gets the lock");
+                // The faults meet the processes at different points of their work.
+                sleep(Duration::from_millis(n));
                 match n % 4 {
                     0 => {
-                        signal(&process, Signal::KILL);
-                        process.wait().expect("it was a child");
-                        process = start().spawn().expect("it starts");
+                        drop(process);
+                        process = start();
                     }
                     2 => {
-                        signal(&process, Signal::STOP);
+                        process.signal(Signal::STOP);
                         sleep(TTL + TTL / 2);
-                        signal(&process, Signal::CONT);
+                        process.signal(Signal::CONT);
                     }
                     _ => {}
                 }
-                assert!(process.wait().expect("it was a child").success());
+                assert!(process.wait().success());
             });
         }
     });

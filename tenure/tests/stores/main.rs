@@ -30,6 +30,10 @@ mod redis_connections;
 #[cfg(all(feature = "redis", feature = "sqlx"))]
 mod exclusion;
 
+/// A time limit that only ends a test that hangs.
+#[cfg(feature = "redis")]
+const PATIENCE: Duration = Duration::from_secs(60);
+
 /// A way to get at a store: made once in a run, and asked for a subject for each trial.
 type Setting = Arc<dyn Fn() -> Subject + Send + Sync>;
 
@@ -70,7 +74,7 @@ fn stores() -> Vec<(&'static str, Setting)> {
         #[cfg(feature = "redis")]
         ("sentinel", sentinel("")),
         #[cfg(feature = "redis")]
-        ("sentinel_replicas", sentinel("?replicas=1")),
+        ("sentinel_replicas", sentinel("&replicas=1")),
         #[cfg(feature = "redis")]
         ("redlock", redlock()),
         #[cfg(feature = "redis")]
@@ -122,7 +126,8 @@ fn redlock() -> Setting {
         let (_servers, url): &(Vec<testkit::Redis>, String) = servers.get_or_init(|| {
             let servers: Vec<_> = (0..5).map(|_| testkit::Redis::start()).collect();
             let hosts: Vec<String> = servers.iter().map(|server| format!("127.0.0.1:{}", server.port())).collect();
-            let url = format!("redlock://{}?longest_ttl=60m&retention=1s&node_timeout=2s", hosts.join(","));
+            let url = format!("redlock://{}?longest_ttl=60m&retention=1s&node_timeout=60s", hosts.join(","));
+            let url = testkit::patient(&url);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("it can be built");
             let new = async { Quorum::connect(&url).await?.init().await };
             runtime.block_on(new).expect("the quorum is new");
@@ -146,8 +151,8 @@ fn one_file() -> Setting {
 fn sqlite() -> Setting {
     let folder = folder();
     Arc::new(move || {
-        let path = folder.path().join("locks.db");
-        subject(path, |path| async { tenure::store::Sqlite::open(path).expect("the file can be opened") })
+        let url = testkit::patient(&format!("sqlite:{}", folder.path().join("locks.db").display()));
+        subject(url, |url| async move { tenure::store::Sqlite::connect(&url).await.expect("the file can be opened") })
     })
 }
 
@@ -156,7 +161,7 @@ fn sqlite() -> Setting {
 fn redis() -> Setting {
     let server = std::sync::OnceLock::new();
     Arc::new(move || {
-        let url = server.get_or_init(testkit::Redis::start).url();
+        let url = testkit::patient(&server.get_or_init(testkit::Redis::start).url());
         subject(url, |url| async move { tenure::store::Redis::connect(&url).await.expect("the server answers") })
     })
 }
@@ -171,43 +176,83 @@ where
     let server = std::sync::OnceLock::new();
     Arc::new(move || {
         let url = server.get_or_init(testkit::Redis::start).url();
-        subject((url, connect, has_notifications), |(url, connect, has_notifications)| async move {
-            let store = tenure::store::Redis::over(connect(url.clone()).await);
-            let redis = redis::Client::open(url).expect("the URL is valid");
-            let store = if has_notifications { store.notifications(&redis) } else { store };
-            store.open().await.expect("the server answers")
+        subject((url, connect, has_notifications), |(url, connect, has_notifications)| {
+            open_redis_over(url, connect, has_notifications)
         })
     })
 }
 
-/// The connections that programs have.
+#[cfg(feature = "redis")]
+async fn open_redis_over<C, F>(url: String, connect: fn(String) -> F, has_notifications: bool) -> tenure::store::Redis
+where
+    C: tenure::store::RedisConnection,
+    F: Future<Output = C>,
+{
+    let (redis, start) = (redis::Client::open(&*url).expect("the URL is valid"), std::time::Instant::now());
+    loop {
+        let store = tenure::store::Redis::over(connect(url.clone()).await);
+        let store = if has_notifications { store.notifications(&redis) } else { store };
+        match store.open().await {
+            // The connection for notifications has fixed time limits, which may run out on a busy machine.
+            Err(error) if has_notifications && error.is_transient() && start.elapsed() < PATIENCE => {}
+            opened => return opened.expect("the server answers"),
+        }
+    }
+}
+
+/// The connections that programs have. By default, those of the `redis` crate wait only half a second for a reply.
 #[cfg(feature = "redis")]
 mod connections {
+    use bb8_redis::bb8::{CustomizeConnection, Pool};
     use fred::interfaces::ClientLike;
-    use redis::aio::{ConnectionManager, MultiplexedConnection};
+    use futures_util::future::BoxFuture;
+    use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
+    use redis::{AsyncConnectionConfig, RedisError, RedisResult};
 
+    use super::PATIENCE;
     use super::redis_connections::{Bb8, Deadpool, Fred};
 
+    fn patient() -> AsyncConnectionConfig {
+        AsyncConnectionConfig::new().set_connection_timeout(Some(PATIENCE)).set_response_timeout(Some(PATIENCE))
+    }
+
     pub(crate) async fn manager(url: String) -> ConnectionManager {
-        ConnectionManager::new(redis::Client::open(url).unwrap()).await.unwrap()
+        let config =
+            ConnectionManagerConfig::new().set_connection_timeout(Some(PATIENCE)).set_response_timeout(Some(PATIENCE));
+        ConnectionManager::new_with_config(redis::Client::open(url).unwrap(), config).await.unwrap()
     }
 
     pub(crate) async fn multiplexed(url: String) -> MultiplexedConnection {
-        redis::Client::open(url).unwrap().get_multiplexed_async_connection().await.unwrap()
+        redis::Client::open(url).unwrap().get_multiplexed_async_connection_with_config(&patient()).await.unwrap()
     }
 
     pub(crate) async fn deadpool(url: String) -> Deadpool {
-        let config = deadpool_redis::Config::from_url(url);
-        Deadpool(config.create_pool(Some(deadpool_redis::Runtime::Tokio1)).unwrap())
+        let manager = deadpool_redis::Manager::new_with_config(url, patient()).unwrap();
+        Deadpool(deadpool_redis::Pool::builder(manager).build().unwrap())
+    }
+
+    #[derive(Debug)]
+    struct Patient;
+
+    impl CustomizeConnection<MultiplexedConnection, RedisError> for Patient {
+        fn on_acquire<'a>(&'a self, connection: &'a mut MultiplexedConnection) -> BoxFuture<'a, RedisResult<()>> {
+            connection.set_response_timeout(PATIENCE);
+            Box::pin(async { Ok(()) })
+        }
     }
 
     pub(crate) async fn bb8(url: String) -> Bb8 {
         let manager = bb8_redis::RedisConnectionManager::new(url).unwrap();
-        Bb8(bb8_redis::bb8::Pool::builder().build(manager).await.unwrap())
+        Bb8(Pool::builder().connection_customizer(Box::new(Patient)).build(manager).await.unwrap())
     }
 
     pub(crate) async fn fred(url: String) -> Fred {
-        let options = fred::types::config::ConnectionConfig { max_command_attempts: 1, ..Default::default() };
+        let options = fred::types::config::ConnectionConfig {
+            max_command_attempts: 1,
+            connection_timeout: PATIENCE,
+            internal_command_timeout: PATIENCE,
+            ..Default::default()
+        };
         let config = fred::types::config::Config::from_url(&url).unwrap();
         let client = fred::clients::Client::new(config, None, Some(options), Some(Default::default()));
         client.init().await.unwrap();
@@ -229,7 +274,7 @@ where
             server.psql(tenure::store::Postgres::MIGRATION);
             server
         });
-        subject(server.url(), open)
+        subject(testkit::patient(&server.url()), open)
     })
 }
 
@@ -267,7 +312,7 @@ mod databases {
 fn etcd() -> Setting {
     let server = std::sync::OnceLock::new();
     Arc::new(move || {
-        let url = server.get_or_init(testkit::Etcd::start).url();
+        let url = testkit::patient(&server.get_or_init(testkit::Etcd::start).url());
         subject(url, |url| async move { tenure::store::Etcd::connect(&url).await.expect("the server answers") })
     })
 }
@@ -296,7 +341,7 @@ fn kubernetes() -> Setting {
 fn cluster() -> Setting {
     let cluster = std::sync::OnceLock::new();
     Arc::new(move || {
-        let url = cluster.get_or_init(|| testkit::Cluster::start_with_timeout(10_000)).url();
+        let url = testkit::patient(&cluster.get_or_init(|| testkit::Cluster::start_with_timeout(60_000)).url());
         let open = |url: String| async move { tenure::store::Redis::connect(&url).await.expect("it answers") };
         subject(url, open)
     })
@@ -307,7 +352,7 @@ fn cluster() -> Setting {
 fn sentinel(options: &'static str) -> Setting {
     let group = std::sync::OnceLock::new();
     Arc::new(move || {
-        let url = group.get_or_init(testkit::SentinelGroup::start).url() + options;
+        let url = testkit::patient(&group.get_or_init(testkit::SentinelGroup::start).url()) + options;
         subject(url, |url| async move { tenure::store::Redis::connect(&url).await.expect("the master answers") })
     })
 }
@@ -340,20 +385,9 @@ fn try_it(promise: Promise, store: &str, setting: &Setting) -> Completion {
 /// Opens a store over a connection of the program.
 #[cfg(all(feature = "redis", feature = "sqlx"))]
 async fn open_over(way: &str, url: String) -> Arc<dyn Store> {
-    use tenure::store::Redis;
     match way {
-        "redis_manager" | "redis_bb8" => loop {
-            let redis = redis::Client::open(url.clone()).unwrap();
-            let opened = match way {
-                "redis_bb8" => Redis::over(connections::bb8(url.clone()).await).open().await,
-                _ => Redis::over(connections::manager(url.clone()).await).notifications(&redis).open().await,
-            };
-            match opened {
-                // On a busy machine, the program's connection may run out of time.
-                Err(error) if error.is_transient() => {}
-                opened => break Arc::new(opened.unwrap()),
-            }
-        },
+        "redis_manager" => Arc::new(open_redis_over(url, connections::manager, true).await),
+        "redis_bb8" => Arc::new(open_redis_over(url, connections::bb8, false).await),
         "postgres_sqlx" => Arc::new(databases::sqlx(url).await),
         "postgres_client" => Arc::new(databases::client(url).await),
         #[cfg(feature = "etcd")]
@@ -371,18 +405,14 @@ fn exclusion_trial(way: &'static str) -> Trial {
             redis.url()
         } else if way == "etcd" {
             etcd = testkit::Etcd::start();
-            etcd.url()
+            testkit::patient(&etcd.url())
         } else {
             postgres = testkit::Postgres::start_fast();
             postgres.psql(tenure::store::Postgres::MIGRATION);
-            postgres.url()
+            testkit::patient(&postgres.url())
         };
         folder = self::folder();
-        exclusion::contend(|| {
-            let mut worker = std::process::Command::new(std::env::current_exe().expect("this program has a path"));
-            worker.env("WORKER", way).env("URL", &url).env("FOLDER", folder.path());
-            worker
-        });
+        exclusion::contend(|| testkit::child::Role::new(way).arg(&url).arg(folder.path().display()).start());
         exclusion::judge(folder.path());
         Ok(())
     })
@@ -392,11 +422,10 @@ fn main() -> ExitCode {
     let mut trials = Vec::new();
     #[cfg(all(feature = "redis", feature = "sqlx"))]
     {
-        if let Ok(way) = std::env::var("WORKER") {
-            let value = |name| std::env::var(name).expect("the test sets it");
+        if let Some((way, args)) = testkit::child::role() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async {
-                exclusion::work(open_over(&way, value("URL")).await, value("FOLDER").as_ref()).await;
+                exclusion::work(open_over(&way, args[0].clone()).await, args[1].as_ref()).await;
             });
             return ExitCode::SUCCESS;
         }
