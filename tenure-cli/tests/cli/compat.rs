@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Running, Store, code, eventually, text};
 
-const LATEST: &str = "982d7cc";
-const RELEASES: [&str; 4] = ["2261b23", "b513435", "5b34e3f", LATEST];
+const LATEST: &str = "a8ea089";
+const RELEASES: [&str; 5] = ["2261b23", "b513435", "5b34e3f", "982d7cc", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[
@@ -32,6 +32,7 @@ const CALLS: &[&str] = &[
     "run -v --every 366d yearly -- true",
     "run -v --every 366d yearly -- true",
     "jobs",
+    "jobs history yearly",
     "jobs forget yearly",
     "acquire --for 1m leased",
     "acquire -n --for 1m held",
@@ -113,7 +114,7 @@ fn behaviour(program: &Path) -> BTreeSet<String> {
         command
     };
     let stdout = |call: &str| text(&command(call).output().unwrap().stdout);
-    let holder = Running::start(&mut command("run --ttl 15s --purpose holding held -- sleep 600"));
+    let holder = Running::start(&mut command("run --ttl 1m --purpose holding held -- sleep 600"));
     eventually("it holds", || stdout("show held").contains("holding"));
     let mut waiter = Running::start(&mut command("run -v --purpose queueing held -- true"));
     let mut events = BufReader::new(waiter.child().stderr.take().unwrap()).lines().map(Result::unwrap);

@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{FIRST, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
+use crate::version::{FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -21,6 +21,8 @@ const CLUSTER: Start = |_, test| test(&testkit::Cluster::start_with_timeout(10_0
 const QUORUM: Start = |release, test| group("redlock", release, test);
 const RING: Start = |release, test| group("ring", release, test);
 const ETCD: Start = |_, test| test(&testkit::Etcd::start().url());
+const KUBERNETES: Start =
+    |release, test| test(&testkit::Kubernetes::shared().account(&format!("fleet-{release}")).url());
 const SQLITE: Start = |_, test| {
     let folder = tempfile::tempdir().unwrap();
     test(&format!("sqlite:{}/locks.db", folder.path().display()));
@@ -53,6 +55,9 @@ macro_rules! tests {
 }
 
 tests!(LATEST, shares_with_the_latest_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
+    api_server KUBERNETES);
+tests!(FOURTH, shares_with_the_fourth_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
 tests!(THIRD, shares_with_the_third_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
@@ -69,6 +74,10 @@ fn shares_with_the_latest_release(url: &str) {
     share(&mut fleet(LATEST, url));
 }
 
+fn shares_with_the_fourth_release(url: &str) {
+    share(&mut fleet(FOURTH, url));
+}
+
 fn shares_with_the_third_release(url: &str) {
     share(&mut fleet(THIRD, url));
 }
@@ -80,7 +89,7 @@ fn shares_with_the_second_release(url: &str) {
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
 fn postgres_is_shared_before_and_after_a_migration() {
-    [THIRD, LATEST].into_iter().for_each(share_through_migrations);
+    [THIRD, FOURTH, LATEST].into_iter().for_each(share_through_migrations);
 }
 
 fn share_through_migrations(release: &'static str) {

@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::Write;
-use std::process::Child;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -11,7 +10,7 @@ use tenure::block_on;
 use tenure::job::{Outcome, Skip};
 use testkit::eventually;
 
-use crate::version::{LATEST, THIRD, program, tenure};
+use crate::version::{Daemon, FOURTH, LATEST, THIRD, program, tenure};
 
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
@@ -45,21 +44,23 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
     assert_eq!(runs.iter().map(|run| run.cause()).collect::<Vec<_>>(), [None, Some("again"), None, Some("disk full")]);
 }
 
-struct Daemon(Child);
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
+#[test]
+#[ignore = "`cargo xtask compat` runs it"]
+fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
+    runs_beside_ours(LATEST);
 }
 
 #[test]
 #[ignore = "`cargo xtask compat` runs it"]
-fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
+fn a_scheduler_of_the_fourth_release_runs_beside_ours_and_no_slot_starts_twice() {
+    runs_beside_ours(FOURTH);
+}
+
+fn runs_beside_ours(release: &str) {
     let (server, folder) = (testkit::Redis::start(), tempfile::tempdir().unwrap());
     let (url, file) = (&server.url(), folder.path().join("runs"));
     fs::write(folder.path().join("tab"), "# tenure: x\n@every 1s echo $TENURE_SLOT old >> runs\n").unwrap();
-    let old = program(LATEST, "tenure").args(["--store", url, "cron", "--tz=UTC", "tab"]).current_dir(&folder).spawn();
+    let old = program(release, "tenure").args(["--store", url, "cron", "--tz=UTC", "tab"]).current_dir(&folder).spawn();
     let _old = Daemon(old.unwrap());
     let runs = || fs::read_to_string(&file).unwrap_or_default();
     let until_run_by = |machine: &str| {
@@ -76,7 +77,7 @@ fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice()
         until_run_by("new");
         block_on(job.pause("", None)).unwrap();
         std::thread::sleep(Duration::from_millis(2_500));
-        tenure(LATEST, url, &["jobs", "resume", "x"]);
+        tenure(release, url, &["jobs", "resume", "x"]);
         eventually("a trigger is taken", || block_on(job.trigger()).is_ok());
         block_on(ours.unwrap().stop()).unwrap();
     }
@@ -84,7 +85,7 @@ fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice()
     let runs = runs();
     let slots: HashSet<_> = runs.lines().map(|line| line.split(' ').next()).collect();
     assert_eq!(slots.len(), runs.lines().count(), "{runs}");
-    let jobs: Vec<Value> = serde_json::from_str(&tenure(LATEST, url, &["jobs", "--json"])).unwrap();
+    let jobs: Vec<Value> = serde_json::from_str(&tenure(release, url, &["jobs", "--json"])).unwrap();
     assert!(jobs.len() == 1 && jobs[0]["failed"] == false && jobs[0]["unreadable"].is_null(), "{jobs:?}");
     assert!(block_on(job.history()).unwrap().unwrap().runs.iter().any(|run| run.triggered));
 }

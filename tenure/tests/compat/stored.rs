@@ -1,5 +1,6 @@
 //! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From the third
 //! release on, the fixtures also have a crowd of readers and a job. From the fourth on, that job has a history and is paused.
+//! From the fifth on, they have the jobs of `stored_jobs.rs`, and there is one for Kubernetes.
 //!
 //! `cargo xtask compat --record` writes the fixtures of the latest release. The store's clock is a century ahead then, so that the
 //! locks do not expire.
@@ -8,12 +9,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tenure::block_on;
 use tenure::job::RunResult;
-use testkit::{Clock, Etcd, Postgres, Redis};
+use testkit::{Clock, Etcd, Gateway, Kubernetes, Postgres, Redis};
 
 use crate::fleet::resume;
-use crate::version::{FIRST, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
+use crate::stored_jobs;
+use crate::version::{FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
 
 /// In microseconds.
 const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
@@ -29,6 +32,8 @@ struct Fixture {
     has_crowd_and_job: bool,
     #[serde(default)]
     has_history_and_pause: bool,
+    #[serde(default)]
+    has_gap_alert_and_trigger: bool,
     ticket: String,
     fence: u64,
     /// Each store has a form of its own.
@@ -54,7 +59,14 @@ impl Fixture {
         let worker = Worker::start(release, url);
         let (fence, ticket) = (worker.take("try lease leased 86400"), worker.ask("ticket"));
         drop(worker);
-        let fixture = Self { has_crowd_and_job: true, has_history_and_pause: true, ticket, fence, rows: rows() };
+        let fixture = Self {
+            has_crowd_and_job: true,
+            has_history_and_pause: true,
+            has_gap_alert_and_trigger: true,
+            ticket,
+            fence,
+            rows: rows(),
+        };
         fs::write(path(release, store), serde_json::to_string_pretty(&fixture).unwrap() + "\n").unwrap();
     }
 
@@ -80,6 +92,9 @@ impl Fixture {
             let pause = block_on(job.info()).unwrap().unwrap().paused.expect("the job is paused");
             assert_eq!(pause.reason, "compat");
         }
+        if self.has_gap_alert_and_trigger {
+            stored_jobs::check(&client);
+        }
         assert_eq!(listed, stored);
         for holder in locks.iter().flat_map(|lock| &lock.holders) {
             assert_eq!((holder.host.as_deref(), holder.purpose.as_deref()), (Some("fleet"), Some("compat")));
@@ -100,9 +115,10 @@ impl Fixture {
 }
 
 /// Call it before the store's clock is set ahead: a job refuses a clock that differs from the machine's.
-fn record_job(release: &str, url: &str) {
+fn record_jobs(release: &'static str, url: &str) {
     tenure(release, url, &["run", "--every", "366d", "--tz", "UTC", "yearly", "--", "true"]);
     tenure(release, url, &["jobs", "pause", "yearly", "--reason", "compat"]);
+    stored_jobs::record(release, url);
 }
 
 #[test]
@@ -110,7 +126,7 @@ fn the_redis_keys_of_each_release_open() {
     let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
                    (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
     let mut clock = Clock::new();
-    for release in [FIRST, SECOND, THIRD, LATEST] {
+    for release in [FIRST, SECOND, THIRD, FOURTH, LATEST] {
         let fixture = Fixture::read(release, "redis");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
         // A fence is the time of its grant.
@@ -131,7 +147,7 @@ fn record_redis(release: &'static str) {
                 end return rows";
     let mut clock = Clock::new();
     let server = Redis::start_by_clock(&clock);
-    record_job(release, &server.url());
+    record_jobs(release, &server.url());
     clock.set(CENTURY, 1.0);
     let rows = || server.command(&["EVAL", dump, "0"]).lines().skip(2).step_by(2).map(str::to_owned).collect();
     Fixture::record(release, "redis", &server.url(), rows);
@@ -139,7 +155,7 @@ fn record_redis(release: &'static str) {
 
 #[test]
 fn the_sqlite_file_of_each_release_opens() {
-    for release in [FIRST, SECOND, THIRD, LATEST] {
+    for release in [FIRST, SECOND, THIRD, FOURTH, LATEST] {
         let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
         for (offset, row) in fixture.pairs() {
             bytes.resize(offset.parse().unwrap(), 0);
@@ -155,7 +171,7 @@ fn record_sqlite(release: &'static str) {
     let folder = tempfile::tempdir().unwrap();
     let (file, url) = sqlite(folder.path());
     let execute = |sql: &str| rusqlite::Connection::open(&file).unwrap().execute_batch(sql).unwrap();
-    record_job(release, &url);
+    record_jobs(release, &url);
     execute(&format!("UPDATE clock SET zero = zero + {CENTURY}, seen = seen + {CENTURY}"));
     Fixture::record(release, "sqlite", &url, || {
         execute("UPDATE clock SET name = 'an earlier boot', seen = seen + 60000000; VACUUM");
@@ -173,7 +189,7 @@ fn sqlite(folder: &Path) -> (PathBuf, String) {
 #[test]
 fn the_postgres_tables_of_each_release_open_with_and_without_a_migration() {
     let server = Postgres::start_fast();
-    for (release, migrates) in [SECOND, THIRD, LATEST].into_iter().flat_map(|one| [(one, false), (one, true)]) {
+    for (release, migrates) in [SECOND, THIRD, FOURTH, LATEST].into_iter().flat_map(|one| [(one, false), (one, true)]) {
         let fixture = Fixture::read(release, "postgres");
         server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
         server.psql(&fixture.rows.join("\n"));
@@ -188,7 +204,7 @@ fn record_postgres(release: &'static str) {
     let server = Postgres::start_fast();
     let schema = tenure(release, &server.url(), &["migrate", "--print"]);
     server.psql(&schema);
-    record_job(release, &server.url());
+    record_jobs(release, &server.url());
     server.psql(&schema.replace("clock_timestamp()", "clock_timestamp() + interval '100 years'"));
     Fixture::record(release, "postgres", &server.url(), || {
         let dump = |table: &str| {
@@ -203,7 +219,7 @@ fn record_postgres(release: &'static str) {
 
 #[test]
 fn the_etcd_keys_of_each_release_open() {
-    for release in [SECOND, THIRD, LATEST] {
+    for release in [SECOND, THIRD, FOURTH, LATEST] {
         let (fixture, server) = (Fixture::read(release, "etcd"), Etcd::start());
         let mut client = etcd(&server);
         for (key, value) in fixture.pairs() {
@@ -218,7 +234,7 @@ fn the_etcd_keys_of_each_release_open() {
 
 fn record_etcd(release: &'static str) {
     let server = Etcd::start();
-    record_job(release, &server.url());
+    record_jobs(release, &server.url());
     Fixture::record(release, "etcd", &server.url(), || {
         let found = block_on(etcd(&server).get("tenure/", Some(etcd_client::GetOptions::new().with_prefix()))).unwrap();
         found.kvs().iter().map(|one| format!("{} {}", one.key_str().unwrap(), to_hex(one.value()))).collect()
@@ -230,6 +246,37 @@ fn etcd(server: &Etcd) -> etcd_client::Client {
 }
 
 #[test]
+#[cfg(feature = "kubernetes")]
+#[ignore = "needs kube-apiserver"]
+fn the_kubernetes_leases_of_each_release_open() {
+    let (fixture, server) = (Fixture::read(LATEST, "kubernetes"), Kubernetes::shared());
+    let account = server.account("restored");
+    server.apply(&account.namespace, &fixture.rows.join("\n"));
+    fixture.check(&account.url());
+}
+
+fn record_kubernetes(release: &'static str) {
+    let server = Kubernetes::shared();
+    let account = server.account("recorded");
+    record_jobs(release, &account.url());
+    // The store's clock is the header `Date` of the replies.
+    let proxy = server.proxy(&account);
+    let ahead = Gateway::http(move |request| Gateway::shift_date(&proxy.send(request), CENTURY / 1_000_000));
+    let url = format!("kubernetes://recorded?server=http://127.0.0.1:{}", ahead.port());
+    Fixture::record(release, "kubernetes", &url, || {
+        let list: Value =
+            serde_json::from_str(&server.kubectl(&["-n", "recorded", "get", "leases", "-o=json"])).unwrap();
+        let row = |mut lease: Value| {
+            // The server sets the other fields when the Lease is restored.
+            let metadata = lease["metadata"].as_object_mut().unwrap();
+            metadata.retain(|field, _| ["name", "labels", "annotations"].contains(&&**field));
+            lease.to_string()
+        };
+        list["items"].as_array().unwrap().iter().cloned().map(row).collect()
+    });
+}
+
+#[test]
 #[ignore = "`cargo xtask compat --record` runs it"]
 fn record_fixtures() {
     fs::create_dir_all(path(LATEST, "redis").parent().unwrap()).unwrap();
@@ -237,6 +284,7 @@ fn record_fixtures() {
     record_sqlite(LATEST);
     record_postgres(LATEST);
     record_etcd(LATEST);
+    record_kubernetes(LATEST);
 }
 
 fn to_hex(bytes: &[u8]) -> String {

@@ -14,7 +14,8 @@ mod worker;
 pub(crate) const FIRST: &str = "2261b23";
 pub(crate) const SECOND: &str = "b513435";
 pub(crate) const THIRD: &str = "5b34e3f";
-pub(crate) const LATEST: &str = "982d7cc";
+pub(crate) const FOURTH: &str = "982d7cc";
+pub(crate) const LATEST: &str = "a8ea089";
 pub(crate) const TODAY: &str = "today";
 
 pub(crate) fn program(release: &str, name: &str) -> Command {
@@ -27,6 +28,15 @@ pub(crate) fn tenure(release: &str, url: &str, args: &[&str]) -> String {
     let output = program(release, "tenure").args(["--store", url]).args(args).output().unwrap();
     assert!(output.status.success(), "{release} {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// A process that is killed when this value is dropped.
+pub(crate) struct Daemon(pub(crate) Child);
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
 }
 
 /// A running `dev/compat/worker.rs`: a process of a release, or a thread with today's library.

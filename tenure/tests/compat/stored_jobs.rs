@@ -1,0 +1,96 @@
+//! The jobs that the fixtures have from the fifth release on.
+//!
+//! * `missed` has a gap between two runs. It is overdue again, and a machine has claimed that alert.
+//! * `triggered` is a line of a crontab. It has one triggered run, and the mark of a trigger that no machine has taken.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::Value;
+use tenure::job::internals::{Plan, Schedule, Slot};
+use tenure::job::{GapReason, RunResult};
+use tenure::{Client, Key, block_on};
+use testkit::eventually;
+
+use crate::version::{Daemon, Worker, program, tenure};
+
+/// The period of `missed`.
+const PERIOD: Duration = Duration::from_secs(1);
+
+pub(crate) fn record(release: &'static str, url: &str) {
+    let call = |line: &str| tenure(release, url, &line.split(' ').collect::<Vec<_>>());
+    call("run --every=1s --wait=1m missed -- true");
+    sleep(4 * PERIOD);
+    call("run --every=1s --wait=1m missed -- true");
+
+    let folder = tempfile::tempdir().unwrap();
+    let start = |line: &str| {
+        let mut command = program(release, "tenure");
+        Daemon(command.args(["--store", url]).args(line.split(' ')).current_dir(&folder).spawn().unwrap())
+    };
+    fs::write(folder.path().join("shop"), "# tenure: triggered\n@every 366d true\n").unwrap();
+    let (cron, worker) = (start("cron -q --tz=UTC shop"), Worker::start(release, url));
+    eventually("the source is stored", || call("jobs").contains("shop:2"));
+    call("jobs trigger triggered");
+    eventually("the run has ended", || worker.ask("count triggered") == "0 0");
+    drop(cron);
+
+    // A slot raises its alert after five seconds, and a caller withdraws its trigger after ten.
+    let caller = start("jobs trigger triggered");
+    sleep(8 * PERIOD);
+    drop(caller);
+
+    // The lock is busy, so no run follows the alert.
+    worker.take("try write missed 60");
+    let hook = call("run --every=1s --wait=3s -q -E 0 --on-failure=env missed -- true");
+    assert!(hook.contains("TENURE_CAUSE=overdue"), "the release has raised no alert");
+    worker.expect("release", "ok");
+}
+
+pub(crate) fn check(client: &Client) {
+    let jobs = block_on(client.jobs()).unwrap();
+    let listed: Vec<_> = jobs.iter().map(|job| (&*job.name, job.unreadable.as_deref())).collect();
+    assert_eq!(listed, [("missed", None), ("triggered", None), ("yearly", None)]);
+    check_gap(client);
+    check_alert(client);
+    check_triggers(client);
+}
+
+fn check_gap(client: &Client) {
+    let history = block_on(client.job("missed").history()).unwrap().expect("the history is stored");
+    let ([second, first], [.., gap]) = (&history.runs[..], &history.gaps[..]) else { panic!("{history:?}") };
+    let slots = second.slot.duration_since(first.slot).unwrap().as_secs() - 1;
+    assert_eq!((gap.first, gap.last), (first.slot + PERIOD, second.slot - PERIOD));
+    assert_eq!((gap.slots, gap.reason), (Some(slots), GapReason::NotStarted));
+}
+
+fn check_alert(client: &Client) {
+    let plan = Plan::new(client, "missed", Schedule::every(PERIOD, None).unwrap(), 1, None).unwrap();
+    let now = block_on(client.job("missed").info()).unwrap().unwrap().read_at;
+    let time = UNIX_EPOCH + Duration::from_secs(now.duration_since(UNIX_EPOCH).unwrap().as_secs());
+    let slot = block_on(Slot::exact(&plan, time, Duration::from_secs(60))).unwrap();
+    assert!(block_on(slot.missed()).is_none(), "the release has reported this alert already");
+
+    let notes = client.store().note_store().unwrap();
+    let is_claim = |key: &Key| key.as_str().starts_with("tenure-job:missed:") && key.as_str().ends_with(":alerts");
+    let claim = block_on(notes.list()).unwrap().into_iter().find(is_claim).expect("the claim is stored");
+    block_on(notes.remove(&claim)).unwrap();
+    assert!(block_on(slot.missed()).is_some(), "only the claim has kept the alert back");
+}
+
+fn check_triggers(client: &Client) {
+    let job = client.job("triggered");
+    let runs = block_on(job.history()).unwrap().expect("the history is stored").runs;
+    assert_eq!(runs.iter().map(|run| (run.triggered, run.result)).collect::<Vec<_>>(), [(true, RunResult::Succeeded)]);
+    let source = block_on(job.info()).unwrap().unwrap().source.expect("the source is stored");
+    assert!(source.file.ends_with("shop") && source.line == 2 && source.command == "true", "{source:?}");
+
+    // No call shows the mark. But a pause writes the job's note again, and would drop a field that it does not know.
+    let (notes, key) = (client.store().note_store().unwrap(), Key::new("triggered").unwrap());
+    let state = || serde_json::from_slice::<Value>(&block_on(notes.get(&key)).unwrap().unwrap().value).unwrap();
+    let old = state();
+    block_on(job.pause("compat", None)).unwrap();
+    let new = state();
+    assert!(old["trigger"].is_u64() && new["trigger"] == old["trigger"] && new != old, "{old} {new}");
+}
