@@ -141,7 +141,7 @@ fn break_ends_a_hold_and_the_next_waiter_gets_the_lock() {
 #[test]
 fn a_lock_of_another_library_is_shown_and_not_broken() {
     let store = Store::redis();
-    store.redis.as_ref().unwrap().command(&["SET", "tenure:{x}", "5f1c", "NX", "PX", "60000"]);
+    store.redis.as_ref().unwrap().command(&["SET", "tenure:{x}", "5f1c", "NX", "PX", "3600000"]);
     assert!(text(&store.output(&["ls"]).stdout).contains("5f1c"));
     let output = store.output(&["break", "--yes", "x"]);
     assert!(code(output.status) == 69 && text(&output.stderr).contains("another library"), "{output:?}");

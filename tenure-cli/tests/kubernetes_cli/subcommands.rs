@@ -56,10 +56,13 @@ fn on_kubernetes_a_waiter_has_the_queue_ttl_of_the_store() {
     let _holder = store.hold(&["deploy"]);
     let _waiters = ["run", "lead"].map(|subcommand| store.start(&[subcommand, "deploy", "--", "true"]));
     let (client, key) = (tenure::block_on(tenure::open(&store.url)).unwrap(), tenure::Key::new("deploy").unwrap());
-    eventually("both are queued for longer than on other stores", || {
-        let seen = tenure::block_on(client.store().read(&key)).unwrap();
-        seen.record.queue.iter().filter(|waiter| waiter.until > seen.now + 10_000_000).count() == 2
+    let mut queue = Vec::new();
+    eventually("both are queued", || {
+        queue = tenure::block_on(client.store().read(&key)).unwrap().record.queue;
+        queue.len() == 2
     });
+    let is_long = queue.iter().all(|waiter| waiter.until > waiter.since + 10_000_000);
+    assert!(is_long, "both are queued for longer than on other stores: {queue:?}");
 }
 
 #[test]

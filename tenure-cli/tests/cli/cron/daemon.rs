@@ -11,7 +11,7 @@ use testkit::{Proxy, eventually};
 
 use super::{Daemon, read, wait_for_lines, write};
 use crate::support::pty::Pty;
-use crate::support::{Running, Store, is_alive, number_in, text, wait_for_file};
+use crate::support::{Running, Store, UNTIL_SUPERVISED, is_alive, number_in, text, wait_for_file};
 
 /// Waits for the file `end`, or until the test's folder is gone.
 const WAIT: &str = "until test -e end || ! test -e shop; do sleep 0.05; done";
@@ -213,8 +213,9 @@ fn the_prompt_of_a_job_or_its_hook_fails_although_the_daemon_has_a_terminal() {
 #[test]
 fn the_hook_runs_for_a_job_that_kills_its_run_in_each_attempt() {
     let store = Store::sqlite();
-    let comment = "# tenure: x --ttl 4s --on-failure 'echo alert: $TENURE_CAUSE'";
-    let daemon = Daemon::start(&store, &format!("{comment}\n@every 1s sleep 0.1; kill -9 ${{TENURE_OWNER##*:}}"));
+    let comment = "# tenure: x --on-failure 'echo alert: $TENURE_CAUSE'";
+    let daemon =
+        Daemon::start(&store, &format!("{comment}\n@every 1s {UNTIL_SUPERVISED}; kill -9 ${{TENURE_OWNER##*:}}"));
     daemon.wait_for("x: alert: its process died");
     daemon.wait_for("Z x failed after ");
 }

@@ -9,7 +9,10 @@ mod keys;
 mod servers;
 mod writes;
 
-use crate::support::{code, tenure, text};
+use std::process::Command;
+
+use crate::support::{code, text};
+use jiff::SignedDuration;
 use serde_json::Value;
 
 /// The output of `tenure doctor`.
@@ -17,6 +20,25 @@ use serde_json::Value;
 struct Said {
     code: i32,
     findings: Vec<Value>,
+}
+
+/// The command. On a busy machine, a healthy node of a quorum or a ring can be slower than the default `node_timeout`.
+fn tenure(url: &str, args: &[&str]) -> Command {
+    let mut url = url.to_owned();
+    if (url.starts_with("redlock:") || url.starts_with("ring:")) && !url.contains("node_timeout") {
+        url += if url.contains('?') { "&node_timeout=5s" } else { "?node_timeout=5s" };
+    }
+    crate::support::tenure(&url, args)
+}
+
+/// Whether a healthy server can cause this finding. The level of its round trips must fit the time that was measured.
+fn is_healthy(finding: &Value) -> bool {
+    if finding["check"] == "round-trip" && finding["level"] == "warning" {
+        let (_, rest) = finding["found"].as_str().unwrap().split_once("at worst ").unwrap();
+        let worst: SignedDuration = rest.split_once(" of ").unwrap().0.parse().unwrap();
+        return worst >= SignedDuration::from_millis(250);
+    }
+    finding["level"] == "ok"
 }
 
 fn doctor(url: &str) -> Said {
@@ -44,15 +66,16 @@ impl Said {
     fn is_fine(&self, check: &str) {
         let mut made = self.findings.iter().filter(|one| one["check"] == check).peekable();
         assert!(made.peek().is_some(), "{check} was not made: {self:#?}");
-        assert!(made.all(|one| one["level"] == "ok"), "{check} is not ok: {self:#?}");
+        assert!(made.all(is_healthy), "{check} is not ok: {self:#?}");
     }
 
     /// All checks are ok, except that the named ones may be notes.
     fn is_good_but_for(&self, checks: &[&str]) {
-        let bad = self.findings.iter().filter(|one| one["level"] != "ok");
+        let bad = self.findings.iter().filter(|one| !is_healthy(one));
         let bad: Vec<&Value> =
             bad.filter(|one| one["level"] != "note" || !checks.contains(&one["check"].as_str().unwrap())).collect();
         assert!(bad.is_empty(), "{bad:#?}");
-        assert_eq!(self.code, 0);
+        let was_slow = self.findings.iter().any(|one| one["level"] == "warning");
+        assert_eq!(self.code, if was_slow { 78 } else { 0 });
     }
 }

@@ -201,7 +201,8 @@ fn silence_and_slowness() {
     let server = good();
     let proxy = Proxy::to(server.port());
     proxy.delay(Duration::from_millis(300));
-    doctor(&proxy.url()).has("warning", "round-trip", "at worst");
+    let said = doctor(&format!("{}?connect_timeout=1h&response_timeout=1h", proxy.url()));
+    assert!(super::is_healthy(said.has("warning", "round-trip", "at worst")), "it names the slow round trip: {said:?}");
     server.pause();
     let said = doctor(&format!("{}?connect_timeout=300ms", server.url()));
     said.has("error", "connection", "300ms");

@@ -8,14 +8,14 @@ use jiff::Timestamp;
 use testkit::Clock;
 
 use super::Machine;
-use crate::support::{Running, Store};
+use crate::support::{Running, Store, UNTIL_SUPERVISED};
 
 const STORES: [fn() -> Store; 3] = [Store::durable_redis, Store::postgres, Store::quorum];
 
 /// Starts a run that logs its begin and its end. `between` runs in between.
 fn start(machine: &Machine, store: &Store, options: &str, between: &str) -> Running {
     let log = |what| format!("echo {what} $TENURE_SLOT $TENURE_ATTEMPT >> log");
-    let script = format!("{}; sleep 0.05; {between}; {}", log("began"), log("ended"));
+    let script = format!("{}; {UNTIL_SUPERVISED}; sleep 0.05; {between}; {}", log("began"), log("ended"));
     Running::start(&mut machine.command(store, &format!("-q {options}"), &script))
 }
 
@@ -48,7 +48,7 @@ fn each_slot_runs_once_and_no_crash_or_outage_causes_more_starts_than_attempts()
             if has_outage {
                 store.kill();
             }
-            let options = "--every 40s --attempts 2 --ttl 10s";
+            let options = "--every 40s --attempts 2";
             let runs: Vec<Running> = machines.iter().map(|machine| start(machine, &store, options, between)).collect();
             if has_outage {
                 store.restart();

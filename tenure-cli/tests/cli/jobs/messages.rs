@@ -85,9 +85,11 @@ fn a_machine_without_proc_says_so_and_leaves_the_slot_to_others() {
 #[test]
 fn a_given_slot_is_run_despite_a_wrong_clock_and_does_not_wait_for_the_lock() {
     let (store, machine) = (Store::redis(), Machine::at("2025-06-01T12:20:00Z"));
-    let slot = Timestamp::now().as_second() / 3_600 * 3_600;
-    let run = |second| machine.run(&store, &format!("--every 1h --exact-slot {second}000000"), ECHO);
-    assert_eq!((run(slot + 1).0, run(slot + 7_200).0), (64, 64));
+    // The slot must not end during the test.
+    let period = 8_783 * 3_600;
+    let slot = Timestamp::now().as_second() / period * period;
+    let run = |second| machine.run(&store, &format!("--every 8783h --exact-slot {second}000000"), ECHO);
+    assert_eq!((run(slot + 1).0, run(slot + 2 * period).0), (64, 64));
     let holder = store.hold(&["x"]);
     assert_eq!(run(slot), (0, String::new()));
     holder.signal(rustix::process::Signal::TERM);

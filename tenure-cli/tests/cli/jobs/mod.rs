@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use testkit::Clock;
 
-use crate::support::{Running, Store, code, eventually, text, wait_for_file};
+use crate::support::{Running, Store, UNTIL_SUPERVISED, code, eventually, text, wait_for_file};
 
 /// A machine whose clock stands still, so that no slot ends during a test.
 struct Machine(Clock);
@@ -67,7 +67,8 @@ fn a_machine_that_finds_its_slot_done_exits_with_0_and_prints_nothing() {
 fn another_machine_takes_over_after_a_crash_or_a_failure_and_jobs_shows_each_result() {
     let (store, machine) = (Store::sqlite(), Machine::at("2025-06-01T12:20:00Z"));
     let options = "--every 1h --attempts 3";
-    let first = Running::start(&mut machine.command(&store, options, "touch began; exec sleep 60"));
+    let script = format!("{UNTIL_SUPERVISED}; touch began; exec sleep 3600");
+    let first = Running::start(&mut machine.command(&store, options, &script));
     wait_for_file(&store.path("began"));
     assert_eq!(job(&store)["last_run"]["result"], "running");
     assert_eq!(machine.run(&store, "--every 1h", ECHO), (0, String::new()), "the default is at most once");
@@ -114,7 +115,7 @@ fn a_bad_or_different_schedule_is_named_and_loses_no_state() {
 fn a_machine_that_is_ahead_waits_for_the_stores_clock_or_is_refused() {
     let (store, mut machine) = (Store::redis(), Machine(Clock::new()));
     machine.set(Timestamp::now().as_second() + 600);
-    let (code, said) = machine.run(&store, "--every 1s", ECHO);
+    let (code, said) = machine.run(&store, "--every 1s -w 1m", ECHO);
     assert!(code == 64 && said.contains("ahead of the store's"), "{said}");
     let slot = Timestamp::now().as_second() + 2;
     machine.set(slot);

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{job, said};
-use crate::support::{Running, Store, code, eventually, text, wait_for_file};
+use crate::support::{Running, Store, UNTIL_SUPERVISED, code, eventually, text, wait_for_file};
 
 /// Runs a job whose slot does not change during a test.
 fn run(store: &Store, options: &[&str], script: &str) -> (i32, String) {
@@ -186,7 +186,8 @@ fn on_failure_gets_the_cause_after_the_release_and_changes_no_exit_code() {
 #[test]
 fn the_attempt_after_a_crash_reports_it_once_and_runs_on_failure_for_it() {
     let store = Store::sqlite();
-    let crashed = Running::start(store.line("run x --every 8783h --attempts 3 -c").arg("touch began; exec sleep 60"));
+    let script = format!("{UNTIL_SUPERVISED}; touch began; exec sleep 3600");
+    let crashed = Running::start(store.line("run x --every 8783h --attempts 3 -c").arg(script));
     wait_for_file(&store.path("began"));
     drop(crashed);
     eventually("the run is interrupted", || job(&store)["last_run"]["result"] == "interrupted");

@@ -4,13 +4,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{PROGRAM, candidate, event, lines, pair, term};
 use crate::support::pty::Pty;
-use crate::support::{Store, eventually, is_alive, number_in, through};
+use crate::support::{Store, UNTIL_SUPERVISED, eventually, is_alive, number_in, through};
 
-const SHORT: [&str; 1] = ["--ttl=4s"];
+/// With this grace, KILL comes 200 ms before the hold expires, which is the earliest that it can.
+const SHORT: [&str; 2] = ["--ttl=6s", "--grace=2s"];
 
 /// The program ignores TERM, so only KILL can end it in time.
 fn stubborn() -> String {
-    format!("trap '' TERM; {PROGRAM}")
+    format!("trap '' TERM; {UNTIL_SUPERVISED}; {PROGRAM}")
 }
 
 #[test]
@@ -18,7 +19,7 @@ fn a_leader_that_is_cut_off_stops_its_program_first_and_campaigns_again() {
     let store = Store::redis();
     let link = testkit::Link::to(store.redis.as_ref().unwrap().port());
     let through_link = format!("--store=redis://127.0.0.1:{}", link.port());
-    let _a = candidate(&store, "a", &[SHORT[0], &through_link], &stubborn());
+    let _a = candidate(&store, "a", &[SHORT[0], SHORT[1], &through_link], &stubborn());
     let first = term(&store, 1);
     let b = candidate(&store, "b", &[], PROGRAM);
     link.cut(true, true);
@@ -32,7 +33,8 @@ fn a_leader_that_is_cut_off_stops_its_program_first_and_campaigns_again() {
 
 #[test]
 fn the_program_of_a_suspended_or_killed_leader_ends_before_the_next_one_starts() {
-    let store = Store::sqlite();
+    // A process that is stopped in a transaction would keep a SQLite file locked.
+    let store = Store::redis();
     let (a, b, _) = pair(&store, &SHORT, &stubborn());
     a.signal(Signal::STOP);
     assert_eq!(term(&store, 2).who, "b");
@@ -46,9 +48,12 @@ fn the_program_of_a_suspended_or_killed_leader_ends_before_the_next_one_starts()
 fn a_worker_without_its_environment_does_not_outlive_the_lock_of_a_holder_that_is_killed_on_a_terminal() {
     let check = |subcommand, wrapper| {
         let store = Store::sqlite();
-        store.script("worker", "sleep 0.2; echo $$ > pid; while [ -e pid ]; do sleep 0.1; done");
-        let script = format!("cd '{}'; echo $PPID > holder; {wrapper} ./worker & wait", store.dir.path().display());
-        let holder = store.tenure(&[subcommand, "x", SHORT[0], "--grace=2s", "--", "sh", "-c", &script]);
+        store.script("worker", "echo $$ > pid; while [ -e pid ]; do sleep 0.1; done");
+        let script = format!(
+            "cd '{}'; echo $PPID > holder; {UNTIL_SUPERVISED}; {wrapper} ./worker & wait",
+            store.dir.path().display()
+        );
+        let holder = store.tenure(&[subcommand, "x", SHORT[0], SHORT[1], "--", "sh", "-c", &script]);
         // The terminal stays open, so the worker gets no HUP.
         let _pty = Pty::start(&through(&["sh", "-c", "\"$@\"; read line", "sh"], &holder));
         let [worker, holder] = ["pid", "holder"].map(|file| number_in(&store.path(file)));
@@ -66,7 +71,7 @@ fn a_worker_without_its_environment_does_not_outlive_the_lock_of_a_holder_that_i
 #[test]
 fn a_leader_whose_lock_was_broken_stops_its_program_and_campaigns_again() {
     let store = Store::sqlite();
-    let _a = candidate(&store, "a", &SHORT, PROGRAM);
+    let _a = candidate(&store, "a", &[], PROGRAM);
     let first = term(&store, 1);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     assert!(term(&store, 2).fence > first.fence);

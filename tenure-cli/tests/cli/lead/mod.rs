@@ -72,9 +72,10 @@ fn pair(store: &Store, options: &[&str], script: &str) -> (Running, Running, Ter
 #[test]
 fn term_stops_the_program_and_hands_over_without_waiting_for_the_ttl() {
     // The second program only ends by KILL.
-    for (script, expected) in [(PROGRAM.to_owned(), 143), (format!("trap '' TERM; {PROGRAM}"), 137)] {
+    let stubborn = format!("trap '' TERM; {PROGRAM}");
+    for (script, grace, expected) in [(PROGRAM, "--grace=30m", 143), (&stubborn, "--grace=500ms", 137)] {
         let store = Store::sqlite();
-        let (leader, _standby, first) = pair(&store, &["--ttl=1h", "--grace=500ms"], &script);
+        let (leader, _standby, first) = pair(&store, &["--ttl=1h", grace], script);
         leader.signal(Signal::TERM);
         let second = term(&store, 2);
         assert!(second.who == "b" && second.fence > first.fence, "{first:?} {second:?}");

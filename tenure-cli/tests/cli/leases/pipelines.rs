@@ -115,7 +115,7 @@ fn the_last_step_of_a_pipeline_that_gave_up_does_not_free_the_lock_of_another() 
         let done = (0, String::new());
         assert_ne!(step("", &first).0, 0, "all runs without an id would share a file");
         assert_eq!(step("1", &first), done);
-        assert_eq!(step("2", &first.replace("-w 10m", "-w 10ms")).0, 75);
+        assert_eq!(step("2", &first.replace("-w 10m", "-w 0")).0, 75);
         assert_eq!(step("2", &last), done);
         assert_eq!(step("1", &middle), (0, "75\n".to_owned()), "{name}");
         assert_eq!((step("1", &last), store.counts("deploy")), (done, (0, 0)), "{name}");

@@ -72,6 +72,7 @@ fn the_exporter_counts_holders_and_waiters() {
         assert_eq!(store.code(&["run", "alpha", "--", "true"]), 0);
         let exporter = Exporter::start(&store, &["--max-locks", "2"]);
         assert_eq!(exporter.scrape()["tenure_store_locks"], 0.0);
+        let start = std::time::Instant::now();
         let _holders = [store.hold(&["alpha"]), store.hold(&["be\"ta\\"]), store.hold(&["gamma", "-s"])];
         let _waiter = store.start(&["run", "gamma", "--", "true"]);
         eventually("it waits", || store.counts("gamma") == (1, 1));
@@ -80,8 +81,10 @@ fn the_exporter_counts_holders_and_waiters() {
         let figure = |name: &str| figures.get(name).copied();
         assert_eq!([figure("tenure_store_up"), figure("tenure_store_locks")], [Some(1.0), Some(3.0)]);
         assert_eq!([figure("tenure_store_holders"), figure("tenure_store_waiters")], [Some(3.0), Some(1.0)]);
-        assert!((0.0..20.0).contains(&figures["tenure_store_oldest_hold_seconds"]), "{figures:?}");
-        assert!((10.0..=30.0).contains(&figures["tenure_store_next_expiry_seconds"]), "{figures:?}");
+        // No hold is older than this, even if its times are rounded.
+        let age = start.elapsed().as_secs_f64() + 1.0;
+        assert!((0.0..age).contains(&figures["tenure_store_oldest_hold_seconds"]), "{figures:?}");
+        assert!((30.0 - age..=30.0).contains(&figures["tenure_store_next_expiry_seconds"]), "{figures:?}");
         // The lock with a waiter, and the one that is held longest.
         assert_eq!([figure("tenure_lock_waiters gamma"), figure("tenure_lock_waiters alpha")], [Some(1.0), Some(0.0)]);
         assert_eq!(figures.keys().filter(|name| name.starts_with("tenure_lock_holders")).count(), 2);
@@ -127,7 +130,7 @@ fn a_store_that_is_down_has_no_old_figures() {
     let store = Store::redis();
     let exporter = Exporter::start(&store, &["--timeout", "2s"]);
     let _holder = store.hold(&["x"]);
-    eventually("it is seen", || exporter.scrape()["tenure_store_holders"] == 1.0);
+    eventually("it is seen", || exporter.scrape().get("tenure_store_holders") == Some(&1.0));
     let redis = store.redis.as_ref().expect("it is one");
     redis.pause();
     // After the pause between two reads.
@@ -259,8 +262,8 @@ fn a_slow_store_is_up_and_its_read_outlasts_the_scrape() {
 #[test]
 fn the_exporter_shows_failed_and_overdue_jobs_first() {
     let store = Store::redis();
-    for (name, period, program) in [("late", "1s", "true"), ("fine", "12h", "true"), ("wrong", "12h", "false")] {
-        store.output(&["run", "--every", period, name, "--", program]);
+    for (name, period, program) in [("late", "1s", "true"), ("fine", "8783h", "true"), ("wrong", "8783h", "false")] {
+        store.output(&["run", "--wait=1m", "--every", period, name, "--", program]);
     }
     let exporter = Exporter::start(&store, &["--max-jobs", "2", "--disable", "locks"]);
     eventually("it is overdue", || exporter.scrape().get("tenure_job_overdue late") == Some(&1.0));

@@ -89,20 +89,20 @@ fn a_password_from_the_command_line_stays_out_of_the_environment() {
 #[test]
 fn a_nested_run_of_the_same_lock_warns_that_it_waits_for_itself() {
     let store = Store::sqlite();
-    let inner = ["--", TENURE, "run", "-w", "1500ms", "x", "--", "true"];
-    let nested: [&[&str]; 2] = [&["run", "x"], &["run", "x", "--", TENURE, "run", "y"]];
-    for outer in nested {
-        let output = store.output(&[outer, &inner].concat());
-        assert_eq!(code(output.status), 75, "{output:?}");
-        assert_eq!(text(&output.stderr).matches("waits for itself").count(), 1, "{outer:?}: {output:?}");
-    }
+    let warnings = |outer: &[&str]| {
+        let mut running = store.start(&[outer, &["--", TENURE, "run", "-v", "x", "--", "true"]].concat());
+        // The warning comes before this message.
+        running.wait_for_message("waiting for x");
+        running.signal(rustix::process::Signal::TERM);
+        text(&running.output().stderr).matches("waits for itself").count()
+    };
+    assert_eq!(warnings(&["run", "x"]), 1);
+    assert_eq!(warnings(&["run", "x", "--", TENURE, "run", "y"]), 1);
     let output = store.output(&["run", "-s", "x", "--", TENURE, "run", "-s", "x", "--", "true"]);
     assert_eq!((code(output.status), text(&output.stderr).as_str()), (0, ""), "readers share");
 
     let _holder = store.hold(&["x"]);
-    let output = store.output(&["run", "y", inner[0], TENURE, "run", "-w", "1500ms", "x", "--", "true"]);
-    assert_eq!(code(output.status), 75, "{output:?}");
-    assert!(!text(&output.stderr).contains("waits for itself"), "it waits for somebody else: {output:?}");
+    assert_eq!(warnings(&["run", "y"]), 0, "it waits for somebody else");
 }
 
 #[test]

@@ -4,7 +4,9 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Running, Store, code, eventually, is_alive, number_in, text, through, wait_for_file};
+use crate::support::{
+    Running, Store, UNTIL_SUPERVISED, code, eventually, is_alive, number_in, text, through, wait_for_file,
+};
 use rustix::io::ioctl_fionbio;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -13,7 +15,7 @@ use serde_json::Value;
 fn stubborn(store: &Store) -> String {
     let (pid, ticks) = (store.path("grandchild"), store.path("ticks"));
     format!(
-        "trap '' TERM; sh -c 'echo $$ > {}; while :; do date +%s%N >> {}; sleep 0.01; done' > /dev/null 2>&1 & wait; sleep 60",
+        "trap '' TERM; sh -c 'echo $$ > {}; while :; do date +%s%N >> {}; sleep 0.01; done' > /dev/null 2>&1 & wait; sleep 3600",
         pid.display(),
         ticks.display()
     )
@@ -30,14 +32,13 @@ fn last_tick(store: &Store) -> Duration {
 #[test]
 fn when_the_lock_is_lost_the_process_group_gets_term_and_then_kill() {
     let store = Store::sqlite();
-    let running = store.start(&["run", "--ttl", "3s", "--json", "x", "--", "sh", "-c", &stubborn(&store)]);
+    let running = store.start(&["run", "--ttl", "1m", "--json", "x", "--", "sh", "-c", &stubborn(&store)]);
     let grandchild = number_in(&store.path("grandchild"));
-    assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     let start = Instant::now();
+    assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     let output = running.output();
     assert_eq!(code(output.status), 76, "{output:?}");
-    // A third of the ttl until the next renewal, and a fifth until KILL.
-    assert!((500..2_200).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+    assert!(start.elapsed() >= Duration::from_secs(1), "KILL comes a second after TERM: {:?}", start.elapsed());
     let told: Vec<String> = events(&output.stderr, "signal-sent").map(|event| event["signal"].to_string()).collect();
     assert_eq!(told, [r#""SIGTERM""#, r#""SIGKILL""#]);
     eventually("the grandchild is gone", || !is_alive(grandchild));
@@ -48,7 +49,7 @@ fn when_the_lock_is_lost_processes_in_other_groups_are_stopped_too() {
     let store = Store::sqlite();
     let file = store.path("sleeping");
     let script = format!("timeout 60 sh -c 'echo $$ > {}; sleep 60; true' > /dev/null 2>&1 & wait", file.display());
-    let running = store.start(&["run", "--ttl", "3s", "x", "--", "sh", "-c", &script]);
+    let running = store.start(&["run", "--ttl", "1m", "x", "--", "sh", "-c", &script]);
     let sleeping = number_in(&file);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     assert_eq!(running.code(), 76);
@@ -58,11 +59,11 @@ fn when_the_lock_is_lost_processes_in_other_groups_are_stopped_too() {
 #[test]
 fn a_command_that_ends_on_term_is_not_killed() {
     let store = Store::sqlite();
-    let file = store.path("cleanup");
-    let script = format!("trap 'echo bye > {}; exit 0' TERM; echo ready; sleep 60 & wait", file.display());
-    let running = store.start(&["run", "--ttl", "3s", "--grace", "1s", "x", "--", "sh", "-c", &script]);
-    eventually("it holds", || store.counts("x").0 == 1);
-    std::thread::sleep(Duration::from_millis(100));
+    let [ready, file] = ["ready", "cleanup"].map(|name| store.path(name));
+    let script =
+        format!("trap 'echo bye > {}; exit 0' TERM; (: > {}; exec sleep 60) & wait", file.display(), ready.display());
+    let running = store.start(&["run", "--ttl", "1m", "--grace", "1s", "x", "--", "sh", "-c", &script]);
+    wait_for_file(&ready);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     let output = running.output();
     assert_eq!(code(output.status), 76, "whatever the command says: its hold was lost; {output:?}");
@@ -81,7 +82,7 @@ fn when_the_lock_is_lost_a_process_may_clean_up_though_its_shell_has_ended() {
         clean.display(),
         ready.display()
     );
-    let running = store.start(&["run", "--ttl", "3s", "--grace", "1500ms", "x", "--", "sh", "-c", &script]);
+    let running = store.start(&["run", "--ttl", "1m", "--grace", "1500ms", "x", "--", "sh", "-c", &script]);
     wait_for_file(&ready);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     assert_eq!(running.code(), 76);
@@ -92,30 +93,27 @@ fn when_the_lock_is_lost_a_process_may_clean_up_though_its_shell_has_ended() {
 fn when_renewals_fail_the_command_is_killed_before_the_hold_expires() {
     let store = Store::redis();
     let script = stubborn(&store);
-    let args = ["run", "--ttl", "2s", "--grace", "600ms", "--json", "x", "--", "sh", "-c", &script];
+    let args = ["run", "--ttl", "6s", "--grace", "2s", "--json", "x", "--", "sh", "-c", &script];
     let running = store.start(&args);
     let grandchild = number_in(&store.path("grandchild"));
-    // Let it be renewed a few times.
-    std::thread::sleep(Duration::from_millis(1_500));
+    store.wait_for_renewal("x");
     assert!(is_alive(grandchild));
     let redis = store.redis.as_ref().unwrap();
     redis.pause();
     let paused = unix_now();
     let output = running.output();
-    let ended = unix_now();
     redis.resume();
     assert_eq!(code(output.status), 76, "{output:?}");
     eventually("the grandchild is gone", || !is_alive(grandchild));
 
     let in_doubt = events(&output.stderr, "renewal-failing").next().expect("it was in doubt first");
     let left = Duration::from_millis(in_doubt["remaining_ms"].as_u64().unwrap());
-    assert!((400..=600).contains(&left.as_millis()), "TERM when the grace is left: {left:?}");
+    assert!(left <= Duration::from_secs(2), "no TERM before the grace begins: {left:?}");
     assert_eq!(events(&output.stderr, "lost").count(), 0, "KILL before the end, not at it: {output:?}");
     // The last renewal was sent before the pause, so the hold ended at most a ttl later.
     let last = last_tick(&store);
-    assert!(last < paused + Duration::from_secs(2), "it went on for {:?} of 2 s", last - paused);
-    assert!(last > paused + Duration::from_millis(600), "and was left alone while the hold was certain");
-    assert!(ended < paused + Duration::from_millis(2_500), "and so are we: {:?}", ended - paused);
+    assert!(last < paused + Duration::from_secs(6), "it went on for {:?} of 6 s", last - paused);
+    assert!(last > paused + Duration::from_secs(2), "and was left alone while the hold was certain");
 }
 
 #[test]
@@ -129,10 +127,10 @@ fn a_command_that_is_stopped_because_renewals_are_refused_says_why() {
         assert_eq!(code(output.status), 76, "{output:?}");
         output
     };
-    let output = stopped("run --ttl 3s x -- sh -c");
+    let output = stopped("run --ttl 6s x -- sh -c");
     let has_cause = |line: &str| line.contains("cannot renew x") && line.contains("grant the key");
     assert!(text(&output.stderr).lines().any(has_cause), "{output:?}");
-    let output = stopped("run --ttl 3s --json x -- sh -c");
+    let output = stopped("run --ttl 6s --json x -- sh -c");
     let event = events(&output.stderr, "renewal-failing").next().unwrap();
     assert!(event["error"].as_str().is_some_and(|error| error.contains("grant the key")), "{event}");
 }
@@ -140,9 +138,11 @@ fn a_command_that_is_stopped_because_renewals_are_refused_says_why() {
 #[test]
 fn a_command_never_runs_during_the_next_hold() {
     for signal in [Signal::STOP, Signal::KILL] {
-        let store = Store::sqlite();
+        // A process that is stopped in a transaction would keep a SQLite file locked.
+        let store = if signal == Signal::STOP { Store::redis() } else { Store::sqlite() };
+        let script = format!("{UNTIL_SUPERVISED}; {}", stubborn(&store));
         // KILL comes earlier with a longer grace, so a busy machine has time for it.
-        let args = ["run", "--ttl", "3s", "--grace", "1500ms", "x", "--", "sh", "-c", &stubborn(&store)];
+        let args = ["run", "--ttl", "6s", "--grace", "2s", "x", "--", "sh", "-c", &script];
         let running = store.start(&args);
         let grandchild = number_in(&store.path("grandchild"));
         running.signal(signal);
@@ -156,13 +156,12 @@ fn a_command_never_runs_during_the_next_hold() {
 #[test]
 fn on_lost_can_send_another_signal() {
     let store = Store::sqlite();
-    let script = "trap 'echo told; exit 5' USR1; echo ready; while :; do sleep 0.02; done";
-    let running = store.start(&["run", "--ttl", "1s", "--on-lost", "signal:USR1", "x", "--", "sh", "-c", script]);
-    eventually("it holds", || store.counts("x").0 == 1);
-    std::thread::sleep(Duration::from_millis(100));
+    let script = "trap 'echo told; exit 5' USR1; echo ready >&2; while :; do sleep 0.02; done";
+    let mut running = store.start(&["run", "--ttl", "1m", "--on-lost", "signal:USR1", "x", "--", "sh", "-c", script]);
+    running.wait_for_message("ready");
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     let output = running.output();
-    assert_eq!((code(output.status), text(&output.stdout)), (5, "ready\ntold\n".to_owned()));
+    assert_eq!((code(output.status), text(&output.stdout)), (5, "told\n".to_owned()));
     assert!(text(&output.stderr).contains("lost the lock \"x\""), "{output:?}");
 }
 
@@ -175,7 +174,7 @@ fn a_command_is_stopped_in_time_though_nobody_reads_our_messages() {
     while writer.write(&[b'x'; 4096]).is_ok() {}
     ioctl_fionbio(&writer, false).unwrap();
     let script = format!("echo $$ > '{}'; exec sleep 60", file.display());
-    let args = ["run", "--ttl", "3s", "--on-lost", "signal:TERM", "x", "--", "sh", "-c", &script];
+    let args = ["run", "--ttl", "1m", "--on-lost", "signal:TERM", "x", "--", "sh", "-c", &script];
     let running = Running::start(store.tenure(&args).stderr(writer));
     let command = number_in(&file);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
@@ -188,17 +187,17 @@ fn a_command_is_stopped_in_time_though_nobody_reads_our_messages() {
 fn on_lost_sends_its_signal_again_if_the_lock_was_renewed_in_between() {
     let store = Store::redis();
     let told = store.path("told");
-    let script = format!("trap 'echo told >> {}' USR1; while :; do sleep 0.02; done", told.display());
-    let args = ["run", "--ttl", "5s", "--grace", "2s", "--on-lost", "signal:USR1", "x", "--", "sh", "-c", &script];
-    let _running = store.start(&args);
+    let script = format!("trap 'echo told >> {}' USR1; echo ready >&2; while :; do sleep 0.02; done", told.display());
+    let args = ["run", "--ttl", "10s", "--grace", "5s", "--on-lost", "signal:USR1", "x", "--", "sh", "-c", &script];
+    let mut running = store.start(&args);
     let times = || std::fs::read_to_string(&told).unwrap_or_default().lines().count();
-    eventually("it holds", || store.counts("x").0 == 1);
-    std::thread::sleep(Duration::from_millis(100));
+    running.wait_for_message("ready");
     let redis = store.redis.as_ref().unwrap();
     redis.pause();
     eventually("renewals fail", || times() == 1);
     redis.resume();
-    std::thread::sleep(Duration::from_secs(3));
+    // The supervisor looks at the hold again when the grace is over, and these renewals take longer than that.
+    (0..3).for_each(|_| store.wait_for_renewal("x"));
     assert_eq!((store.counts("x").0, times()), (1, 1), "it was renewed after all");
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     eventually("the command gets the signal for the broken lock", || times() == 2);
@@ -207,13 +206,14 @@ fn on_lost_sends_its_signal_again_if_the_lock_was_renewed_in_between() {
 #[test]
 fn on_lost_can_be_a_warning() {
     let store = Store::sqlite();
-    let script = "sleep 1.2; exit 4";
-    let running = store.start(&["run", "--ttl", "900ms", "--on-lost", "warn", "x", "--", "sh", "-c", script]);
-    eventually("it holds", || store.counts("x").0 == 1);
+    let mut command = store.line("run --on-lost warn x -- sh -c");
+    command.arg("echo ready >&2; read line; exit 4").stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut running = Running::start(&mut command);
+    running.wait_for_message("ready");
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
-    let output = running.output();
-    assert_eq!(code(output.status), 4);
-    assert!(text(&output.stderr).contains("lost the lock \"x\""), "{output:?}");
+    running.wait_for_message("lost the lock \"x\"");
+    running.feed(b"\n");
+    assert_eq!(running.code(), 4);
 }
 
 #[test]
@@ -229,12 +229,12 @@ fn a_loss_is_reported_though_we_may_not_stop_the_command() {
     // Without this capability, root may not signal the processes of others.
     let mut command = through(
         &["setpriv", "--bounding-set=-kill"],
-        &store.tenure(&["run", "--ttl", "3s", "x", "--", "setpriv", "--reuid=65534", "--clear-groups", "cat"]),
+        &store.tenure(&["run", "--ttl", "1m", "x", "--", "setpriv", "--reuid=65534", "--clear-groups"]),
     );
+    command.args(["sh", "-c", "echo ready >&2; exec cat"]);
     let stderr = std::fs::File::create(&messages).unwrap();
     let mut running = Running::start(command.stdin(Stdio::piped()).stderr(stderr));
-    eventually("it holds", || store.counts("x").0 == 1);
-    std::thread::sleep(Duration::from_millis(100));
+    eventually("the command runs as the other user", || said().contains("ready"));
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     eventually("the loss is reported", || said().contains("lost the lock \"x\""));
     running.feed(b"");

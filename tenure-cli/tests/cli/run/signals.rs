@@ -2,12 +2,14 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{
-    Running, Store, code, eventually, is_alive, number_in, text, through, wait_for_file, with_mounts,
+    Running, Store, arrange, code, eventually, is_alive, number_in, text, through, wait_for_file, with_mounts,
 };
 use rustix::process::{Pid, Signal, kill_process};
+
+const PROCESSES_LEFT: &str = "sh has ended, but processes that it started have not";
 
 #[test]
 fn signals_are_passed_on_to_the_command() {
@@ -96,34 +98,47 @@ fn an_interrupted_wait_leaves_nothing_behind() {
 #[test]
 fn after_term_or_hup_the_lock_is_held_until_all_processes_have_ended() {
     for signal in [Signal::TERM, Signal::HUP] {
-        let store = Store::sqlite();
-        let [worker, may_end] = ["worker", "may end"].map(|name| store.path(name));
-        // The shell dies of the signal at once, and its child needs longer.
-        let script = format!(
-            "(trap '' TERM HUP; touch '{}'; while [ ! -e '{}' ]; do sleep 0.02; done) > /dev/null 2>&1 & wait",
-            worker.display(),
-            may_end.display()
-        );
-        let running = store.start(&["run", "--ttl", "2s", "x", "--", "sh", "-c", &script]);
-        wait_for_file(&worker);
-        running.signal(signal);
-        std::thread::sleep(Duration::from_millis(2_500));
-        assert_eq!(store.counts("x").0, 1, "the child goes on, longer than the ttl");
-        std::fs::write(&may_end, "").unwrap();
-        assert_eq!(running.code(), 128 + signal.as_raw());
-        assert_eq!(store.counts("x").0, 0);
+        is_held_for_a_child_after(signal, "1h", |_| ());
     }
 }
 
 #[test]
-fn after_term_the_lock_is_not_held_longer_than_max_hold() {
+fn after_term_the_lock_is_renewed_for_a_child_that_outlasts_the_ttl() {
+    is_held_for_a_child_after(Signal::TERM, "9s", |store| (0..4).for_each(|_| store.wait_for_renewal("x")));
+}
+
+fn is_held_for_a_child_after(signal: Signal, ttl: &str, wait: impl FnOnce(&Store)) {
     let store = Store::sqlite();
     let worker = store.path("worker");
-    let script = format!("(trap '' TERM; touch '{}'; exec sleep 60) > /dev/null 2>&1 & wait", worker.display());
-    let running = store.start(&["run", "--max-hold", "2s", "--grace", "100ms", "x", "--", "sh", "-c", &script]);
+    // The shell dies of the signal at once, and its child needs longer.
+    let script = format!(
+        "(trap '' TERM HUP; touch '{0}'; while [ -e '{0}' ]; do sleep 0.02; done) > /dev/null 2>&1 & wait",
+        worker.display()
+    );
+    let mut running = store.start(&["run", "--ttl", ttl, "x", "--", "sh", "-c", &script]);
     wait_for_file(&worker);
-    running.signal(Signal::TERM);
-    eventually("the lock is released", || store.counts("x").0 == 0);
+    running.signal(signal);
+    running.wait_for_message(PROCESSES_LEFT);
+    wait(&store);
+    assert_eq!(store.counts("x").0, 1, "the child goes on");
+    std::fs::remove_file(&worker).unwrap();
+    assert_eq!(running.code(), 128 + signal.as_raw());
+    assert_eq!(store.counts("x").0, 0);
+}
+
+#[test]
+fn after_term_the_lock_is_not_held_longer_than_max_hold() {
+    let (store, code) = arrange("TERM comes before --max-hold ends the command", |seconds| {
+        let (store, limit) = (Store::sqlite(), format!("--max-hold={seconds}s"));
+        let worker = store.path("worker");
+        let script = format!("(trap '' TERM; touch '{}'; exec sleep 3600) > /dev/null 2>&1 & wait", worker.display());
+        let mut running = store.start(&["run", &limit, "--grace=100ms", "x", "--", "sh", "-c", &script]);
+        running.runs_until("the child has begun", || worker.exists())?;
+        running.signal(Signal::TERM);
+        let code = running.code();
+        (code != 124).then_some((store, code))
+    });
+    assert_eq!((code, store.counts("x").0), (143, 0));
 }
 
 #[test]
@@ -147,42 +162,45 @@ fn term_also_reaches_processes_that_left_the_group() {
 
 #[test]
 fn a_command_in_two_runs_gets_term_once() {
-    let store = Store::sqlite();
-    let told = store.path("told");
-    let script = format!(
-        "trap 'echo told >> {told}' TERM; touch {told}; while [ ! -s {told} ]; do sleep 0.02; done; sleep 0.5",
-        told = told.display()
-    );
-    let inner = [env!("CARGO_BIN_EXE_tenure"), "run", "inner", "--", "sh", "-c", &script];
-    assert_eq!(store.code(&[&["run", "--max-hold", "1s", "outer", "--"], &inner[..]].concat()), 124);
-    assert_eq!(std::fs::read_to_string(&told).unwrap(), "told\n");
+    let script = "trap 'echo told >> told' TERM; : >> told; while [ ! -s told ]; do sleep 0.02; done; sleep 0.5";
+    let inner = [env!("CARGO_BIN_EXE_tenure"), "run", "inner", "--", "sh", "-c", script];
+    let (code, told) = arrange("the command sets its trap before --max-hold ends it", |seconds| {
+        let store = Store::sqlite();
+        let mut outer = store.line(&format!("run --max-hold {seconds}s --ttl 2h --grace 1h outer --"));
+        let code = Running::start(outer.args(inner).stderr(Stdio::piped())).code();
+        Some((code, std::fs::read_to_string(store.path("told")).ok()?))
+    });
+    assert_eq!((code, &*told), (124, "told\n"));
 }
 
 #[test]
 fn after_term_the_lock_is_released_though_a_container_leaves_zombies() {
     // `cat` is process 1 there, gets orphans as its children, and does not wait for them.
-    let script = r#"mkfifo code; timeout -s KILL 20 unshare --pid --mount-proc --kill-child sh -c '
-        { $TENURE run x -- sh -c "sleep 60 & kill -TERM \$PPID; wait"; echo $? > code; } & exec cat code'"#;
+    let script = r#"mkfifo code; timeout -s KILL 120 unshare --pid --mount-proc --kill-child sh -c '
+        { $TENURE run x -- sh -c "sleep 3600 & kill -TERM \$PPID; wait"; echo $? > code; } & exec cat code'"#;
     with_mounts(script, |output| assert_eq!(text(&output.stdout), "143\n", "{output:?}"));
 }
 
 #[test]
 fn a_stranger_with_the_id_of_the_ended_group_gets_no_signal() {
     let script = r#"
-        $TENURE run x -- sh -c 'setsid -f sh -c "trap : TERM; while :; do sleep 1; done"; echo $$ > group; exec sleep 60' &
+        $TENURE run x -- sh -c 'setsid -f sh -c "trap \"\" TERM; echo $$ > group; exec sleep 3600"; exec sleep 3600' 2> said &
         tenure=$!
         until [ -s group ]; do sleep 0.02; done
         group=$(cat group)
         kill -TERM $tenure
-        while [ -e /proc/$group ]; do sleep 0.02; done
-        sleep 1
+        until grep -q "sh has ended" said; do sleep 0.02; done
         echo $((group - 1)) > /proc/sys/kernel/ns_last_pid
-        setsid sleep 60 &
+        setsid sleep 3600 &
         [ $! = $group ] || echo "it is $! and not $group"
+        until grep -q "(sleep) S" /proc/$!/stat; do sleep 0.02; done
         kill -TERM $tenure
         sleep 0.5
         grep -o ') S' /proc/$group/stat"#;
-    let command = format!("unshare --pid --mount-proc --kill-child sh -c '{}'", script.replace('\'', r"'\''"));
+    let command = format!(
+        "timeout -s KILL 120 unshare --pid --mount-proc --kill-child sh -c '{}'",
+        script.replace('\'', r"'\''")
+    );
     with_mounts(&command, |output| assert_eq!(text(&output.stdout), ") S\n", "{output:?}"));
 }
 
@@ -196,10 +214,10 @@ fn with_a_warning_only_a_loss_after_term_kills_nobody() {
         may_end.display(),
         done.display()
     );
-    let running = store.start(&["run", "--on-lost", "warn", "x", "--", "sh", "-c", &script]);
+    let mut running = store.start(&["run", "--on-lost", "warn", "x", "--", "sh", "-c", &script]);
     wait_for_file(&worker);
     running.signal(Signal::TERM);
-    std::thread::sleep(Duration::from_millis(300));
+    running.wait_for_message(PROCESSES_LEFT);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     assert_eq!(running.code(), 143);
     std::fs::write(&may_end, "").unwrap();
@@ -243,37 +261,41 @@ fn a_killed_run_keeps_its_lock_for_as_long_as_one_process_of_its_command_lives()
 
 #[test]
 fn a_process_that_was_stopped_past_its_ttl_ends_its_command_at_once() {
-    let store = Store::sqlite();
-    let file = store.path("grandchild");
-    // The shell ignores TERM, and so does its child.
-    let script = format!("trap '' TERM; sleep 60 > /dev/null 2>&1 & echo $! > '{}'; wait; sleep 60", file.display());
-    let running = store.start(&["run", "--ttl", "500ms", "--json", "x", "--", "sh", "-c", &script]);
-    let grandchild = number_in(&file);
-    running.signal(Signal::STOP);
+    let (store, running, grandchild) = arrange("tenure is stopped while its command runs", |seconds| {
+        // A process that is stopped in a transaction would keep a SQLite file locked.
+        let (store, ttl) = (Store::redis(), format!("--ttl={seconds}s"));
+        let file = store.path("grandchild");
+        // The shell ignores TERM, and so does its child.
+        let script =
+            format!("trap '' TERM; sleep 3600 > /dev/null 2>&1 & echo $! > '{}'; wait; sleep 3600", file.display());
+        let mut running = store.start(&["run", &ttl, "--json", "x", "--", "sh", "-c", &script]);
+        running.runs_until("the command has begun", || file.metadata().is_ok_and(|file| file.len() > 0))?;
+        running.signal(Signal::STOP);
+        let grandchild = number_in(&file);
+        is_alive(grandchild).then_some((store, running, grandchild))
+    });
     eventually("the hold has ended", || store.counts("x").0 == 0);
     running.signal(Signal::CONT);
-    let start = Instant::now();
     let output = running.output();
     assert_eq!(code(output.status), 76, "{output:?}");
-    assert!(start.elapsed() < Duration::from_millis(800), "{:?}", start.elapsed());
     assert!(text(&output.stderr).contains(r#""event":"lost""#), "{output:?}");
     eventually("the grandchild is gone", || !is_alive(grandchild));
 }
 
 #[test]
 fn a_short_stop_is_no_loss() {
-    let store = Store::sqlite();
+    let store = Store::redis();
     let (begun, done) = (store.path("begun"), store.path("done"));
     let script = format!("touch '{}'; while [ ! -e '{}' ]; do sleep 0.02; done", begun.display(), done.display());
-    let args = ["run", "--ttl", "3s", "--grace", "1400ms", "-v", "x", "--", "sh", "-c", &script];
+    let args = ["run", "--ttl", "12s", "--grace", "6s", "-v", "x", "--", "sh", "-c", &script];
     let running = Running::start(store.tenure(&args).stderr(Stdio::piped()));
     wait_for_file(&begun);
-    // When it continues, about one second of the ttl is left, which is less than the grace.
-    std::thread::sleep(Duration::from_millis(1_800));
     running.signal(Signal::STOP);
-    std::thread::sleep(Duration::from_millis(1_200));
+    // When it continues, less than the grace is left. It has until half of the grace to renew the hold.
+    let (expiry, grace) = (store.expiry("x"), Duration::from_secs(6));
+    eventually("the grace has begun", || jiff::Timestamp::now() > expiry - grace);
     running.signal(Signal::CONT);
-    std::thread::sleep(Duration::from_millis(300));
+    eventually("the hold is renewed", || store.expiry("x") > expiry + grace / 2);
     std::fs::write(&done, "").unwrap();
     let output = running.output();
     assert_eq!(code(output.status), 0, "{output:?}");

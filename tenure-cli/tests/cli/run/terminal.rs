@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::pty::Pty;
-use crate::support::{Store, code, eventually, is_alive, number_in, wait_for_file};
+use crate::support::{Store, arrange, code, eventually, is_alive, number_in, wait_for_file};
 use rustix::process::Signal;
 
 /// `tenure` on a terminal.
@@ -247,10 +247,10 @@ fn ctrl_z_works_though_nobody_reads_our_messages() {
     let store = Store::sqlite();
     let mut pty = shell(&store, &["-i"]);
     pty.expect("$ ");
-    pty.type_in("tenure run x -- yes 2>&1 | sleep 60\n");
-    eventually("it holds", || store.counts("x").0 == 1);
-    // The pipe is soon full.
-    std::thread::sleep(Duration::from_millis(300));
+    let file = store.path("command");
+    pty.type_in(&format!("tenure run x -- sh -c 'echo $$ > {}; exec yes' 2>&1 | sleep 60\n", file.display()));
+    let stat = format!("/proc/{}/stat", number_in(&file));
+    eventually("the pipe is full", || std::fs::read_to_string(&stat).unwrap().contains("(yes) S"));
     pty.type_in("\x1a");
     pty.expect("Stopped");
 }
@@ -285,8 +285,10 @@ fn a_loss_is_reported_on_a_terminal_that_suspends_background_output() {
     let store = Store::sqlite();
     let mut pty = shell(&store, &["-i"]);
     pty.expect("$ ");
-    pty.type_in("stty tostop; tenure run --ttl 3s --on-lost signal:TERM x -- sleep 60; echo code $?; exit\n");
-    eventually("it holds", || store.counts("x").0 == 1);
+    let begun = store.path("begun");
+    let command = format!("sh -c ': > {}; exec sleep 60'", begun.display());
+    pty.type_in(&format!("stty tostop; tenure run --on-lost signal:TERM x -- {command}; echo code $?; exit\n"));
+    wait_for_file(&begun);
     assert_eq!(store.code(&["break", "--yes", "x"]), 0);
     let (_, seen) = pty.wait();
     assert!(seen.contains("lost the lock \"x\"") && seen.contains("code 143"), "{seen:?}");
@@ -294,11 +296,15 @@ fn a_loss_is_reported_on_a_terminal_that_suspends_background_output() {
 
 #[test]
 fn a_paused_terminal_does_not_delay_the_release() {
-    let store = Store::sqlite();
-    let args = ["run", "--ttl", "10m", "--max-hold", "1s", "x", "--", "sh", "-c", "echo ready; exec sleep 60"];
-    let mut pty = on_terminal(&store, &args);
-    pty.expect("ready");
-    pty.type_in("\x13");
+    let (store, mut pty) = arrange("the terminal is paused before --max-hold ends the command", |seconds| {
+        let (store, limit) = (Store::sqlite(), format!("--max-hold={seconds}s"));
+        let mut pty =
+            on_terminal(&store, &["run", "--ttl=1h", &limit, "x", "--", "sh", "-c", "echo ready; exec sleep 3600"]);
+        let is_too_late = |pty: &Pty| pty.seen().contains("ending the command");
+        eventually("the command has begun", || pty.seen().contains("ready") || is_too_late(&pty));
+        pty.type_in("\x13");
+        (!is_too_late(&pty)).then_some((store, pty))
+    });
     eventually("the lock is released", || store.counts("x").0 == 0);
     pty.type_in("\x11");
     let (status, seen) = pty.wait();
@@ -314,7 +320,7 @@ fn a_command_that_can_never_get_the_terminal_is_ended() {
     let inner = number_in(&inner);
     // It reads from the terminal when no shell is left that could continue it. HUP is ignored.
     let script = format!("while [ ! -e {} ]; do sleep 0.02; done; read line < /dev/tty", go.display());
-    pty.type_in(&format!("nohup tenure run --ttl 5s x -- sh -c '{script}' > /dev/null 2>&1 &\n"));
+    pty.type_in(&format!("nohup tenure run --ttl 1h x -- sh -c '{script}' > /dev/null 2>&1 &\n"));
     eventually("it holds", || store.counts("x").0 == 1);
     pty.type_in("exit\n");
     eventually("the inner shell has ended", || !is_alive(inner));
@@ -335,7 +341,8 @@ fn ctrl_z_is_ignored_without_a_shell() {
     let store = Store::sqlite();
     // The leader of a session: no shell is above it.
     let mut pty = on_terminal(&store, &["run", "x", "--", "cat"]);
-    eventually("it holds", || store.counts("x").0 == 1);
+    pty.type_in("ready\n");
+    pty.expect("ready\r\nready");
     pty.type_in("\x1a");
     pty.type_in("still here\n");
     pty.expect("still here\r\nstill here");

@@ -4,64 +4,65 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::support::{Running, Store, code, eventually, text, with_mounts};
+use crate::support::{Running, Store, arrange, code, eventually, text, wait_for_file, with_mounts};
 use rustix::process::Signal;
 use serde_json::Value;
 
 const LAPSES: &str = "our queue entry for x expires within 3s";
 
+/// A Redis for whose connections and replies the command waits an hour.
+fn patient_redis() -> Store {
+    let mut store = Store::redis();
+    store.url += "?connect_timeout=1h&response_timeout=1h";
+    store
+}
+
 #[test]
 fn a_wait_ends_in_time_when_the_store_does_not_answer() {
-    let store = Store::redis();
-    let _holder = store.hold(&["x"]);
-    let redis = store.redis.as_ref().unwrap();
-    let start = Instant::now();
-    let waiter = store.start(&["run", "-E", "0", "-w", "900ms", "x", "--", "true"]);
-    eventually("it waits", || store.counts("x") == (1, 1));
-    redis.pause();
-    let output = waiter.output();
-    let took = start.elapsed();
-    redis.resume();
+    let output = arrange("the store falls silent during the wait", |seconds| {
+        let store = patient_redis();
+        let _holder = store.hold(&["x"]);
+        let (redis, start) = (store.redis.as_ref().unwrap(), Instant::now());
+        let mut waiter = store.start(&["run", "-E", "0", "-w", &format!("{seconds}s"), "x", "--", "true"]);
+        waiter.runs_until("it waits", || store.counts("x") == (1, 1))?;
+        redis.pause();
+        let output = (start.elapsed().as_secs() < seconds).then(|| waiter.output());
+        redis.resume();
+        output
+    });
     assert_eq!(code(output.status), 69, "{output:?}");
-    assert!(took < Duration::from_millis(2_000), "{took:?}");
     assert_eq!(text(&output.stderr).matches(LAPSES).count(), 1, "{output:?}");
 }
 
 #[test]
 fn ctrl_c_ends_a_wait_at_once_though_the_store_is_silent() {
-    let store = Store::redis();
+    let store = patient_redis();
     let _holder = store.hold(&["x"]);
     let redis = store.redis.as_ref().unwrap();
     let waiter = store.start(&["run", "x", "--", "true"]);
     eventually("it waits", || store.counts("x") == (1, 1));
     redis.pause();
-    let start = Instant::now();
     waiter.signal(Signal::INT);
     let output = waiter.output();
-    let took = start.elapsed();
     redis.resume();
     assert_eq!(code(output.status), 130, "{output:?}");
-    assert!(took < Duration::from_millis(1_200), "{took:?}");
     assert_eq!(text(&output.stderr).matches(LAPSES).count(), 1, "{output:?}");
 }
 
 #[test]
 fn a_store_that_never_answers_does_not_outlast_the_wait() {
-    let store = Store::redis();
+    let store = patient_redis();
     store.redis.as_ref().unwrap().pause();
-    let start = Instant::now();
     let output = store.output(&["run", "-w", "300ms", "x", "--", "true"]);
-    let took = start.elapsed();
     store.redis.as_ref().unwrap().resume();
     assert_eq!(code(output.status), 69, "{output:?}");
-    assert!(took < Duration::from_millis(1_600), "{took:?}");
     assert!(text(&output.stderr).contains("did not accept a connection within 1"), "{output:?}");
 }
 
 #[test]
 fn a_waiter_reports_an_outage_and_its_end_once() {
     let store = Store::redis();
-    let holder = store.hold(&["x"]);
+    let holder = store.hold(&["x", "--ttl", "1h"]);
     let mut waiter = store.start(&["run", "--json", "x", "--", "true"]);
     let lines = BufReader::new(waiter.child().stderr.take().unwrap()).lines();
     let mut events = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap()["event"].clone());
@@ -194,10 +195,10 @@ fn the_lock_is_released_after_a_short_outage_at_the_end() {
     let server = testkit::Redis::start();
     let proxy = testkit::Proxy::to(server.port());
     let (store, direct) = (Store::at(proxy.url()), Store::at(server.url()));
-    let ended = store.path("ended");
-    let script = format!("while [ ! -e '{}' ]; do sleep 0.02; done", ended.display());
+    let [begun, ended] = ["begun", "ended"].map(|name| store.path(name));
+    let script = format!("touch '{}'; while [ ! -e '{}' ]; do sleep 0.02; done", begun.display(), ended.display());
     let running = store.start(&["run", "--ttl", "10m", "x", "--", "sh", "-c", &script]);
-    eventually("it holds", || direct.counts("x").0 == 1);
+    wait_for_file(&begun);
     proxy.refuse(true);
     proxy.cut();
     std::fs::write(&ended, "").unwrap();

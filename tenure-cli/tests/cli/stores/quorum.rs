@@ -4,7 +4,7 @@ use crate::support::{Store, code, eventually, text};
 use serde_json::Value;
 use testkit::Redis;
 
-const SHORT: &str = "longest_ttl=3s&members_ttl=300ms&retention=300ms";
+const SHORT: &str = "longest_ttl=3s&members_ttl=300ms&retention=300ms&node_timeout=2s";
 
 fn servers(n: usize) -> Vec<Redis> {
     (0..n).map(|_| Redis::start_durable()).collect()

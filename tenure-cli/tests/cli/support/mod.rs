@@ -1,18 +1,37 @@
 //! Helpers: a store, the command on it, and processes that end with their test.
+//!
+//! A test checks order and causes, and not how soon something happens. It sets the wait that must not happen to an hour.
 
 #![allow(dead_code, reason = "each test file uses its part of it")]
 
 pub(crate) mod pty;
 
-use std::io::{Write, stderr};
+use std::io::{Read, Write, stderr};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc::channel;
+use std::time::Duration;
 
+use jiff::Timestamp;
+use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 pub(crate) use testkit::eventually;
+
+/// A process that has not ended after this time hangs.
+const HANGS_AFTER: Duration = Duration::from_secs(300);
+
+/// A part of a script that waits until `tenure` supervises it. Only then does the watchdog know the command.
+pub(crate) const UNTIL_SUPERVISED: &str =
+    r#"trap 'supervised=1' WINCH; kill -WINCH $PPID; until [ "$supervised" ]; do sleep 0.01; done"#;
+
+/// Sets up a situation that must arise within a time limit, such as a ttl. `set_up` gets that limit in seconds. If it sees that the
+/// machine was too slow, it returns `None` and gets a longer limit. The test's assertions come after this call, and are made once.
+pub(crate) fn arrange<T>(situation: &str, set_up: impl FnMut(u64) -> Option<T>) -> T {
+    [1, 4, 16].into_iter().find_map(set_up).unwrap_or_else(|| panic!("this situation did not arise: {situation}"))
+}
 
 /// A store for one test.
 pub(crate) struct Store {
@@ -130,7 +149,7 @@ impl Store {
 
     /// The output and the exit code.
     pub(crate) fn output(&self, args: &[&str]) -> Output {
-        self.tenure(args).output().expect("tenure starts")
+        Running::start(self.tenure(args).stdout(Stdio::piped()).stderr(Stdio::piped())).output()
     }
 
     /// The exit code it ends with.
@@ -148,7 +167,7 @@ impl Store {
     /// Starts a command that holds a lock, and waits until it does.
     pub(crate) fn hold(&self, args: &[&str]) -> Running {
         let marker = self.path(&format!("holding-{}", args.join("-").replace('/', "_")));
-        let script = format!("touch '{}'; exec sleep 60", marker.display());
+        let script = format!("touch '{}'; exec sleep 3600", marker.display());
         let running = self.start(&[&["run"], args, &["--", "sh", "-c", &script]].concat());
         wait_for_file(&marker);
         running
@@ -158,6 +177,20 @@ impl Store {
     pub(crate) fn show(&self, name: &str) -> Value {
         let output = self.output(&["show", name, "--json"]);
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
+    }
+
+    /// When the first hold of that lock expires.
+    pub(crate) fn expiry(&self, name: &str) -> Timestamp {
+        self.show(name)["holders"][0]["until"].as_str().expect("the lock is held").parse().expect("it is a time")
+    }
+
+    pub(crate) fn wait_for_renewal(&self, name: &str) {
+        // A renewal moves the expiry by far more than any rounding does.
+        let before = self.expiry(name) + Duration::from_millis(100);
+        eventually("the hold is renewed", || {
+            std::thread::sleep(Duration::from_millis(100));
+            self.expiry(name) > before
+        });
     }
 
     /// How many hold that lock, and how many wait for it.
@@ -202,19 +235,24 @@ pub(crate) fn code(status: ExitStatus) -> i32 {
 }
 
 /// A process that is killed when this value is dropped.
-pub(crate) struct Running(Option<Child>);
+pub(crate) struct Running {
+    child: Option<Child>,
+    /// The part of its stderr that was read already.
+    said: Vec<u8>,
+}
 
 impl Running {
     pub(crate) fn start(command: &mut Command) -> Self {
-        Self(Some(command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"))))
+        let child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+        Self { child: Some(child), said: Vec::new() }
     }
 
     pub(crate) fn child(&mut self) -> &mut Child {
-        self.0.as_mut().expect("it runs")
+        self.child.as_mut().expect("it runs")
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid::from_child(self.0.as_ref().expect("it runs"))
+        Pid::from_child(self.child.as_ref().expect("it runs"))
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -226,10 +264,41 @@ impl Running {
         self.child().stdin.take().expect("its stdin is piped").write_all(input).expect("it reads");
     }
 
+    pub(crate) fn has_ended(&mut self) -> bool {
+        self.child().try_wait().expect("it can be waited for").is_some()
+    }
+
+    /// Waits until `condition` is true; `None` if the process has ended by then.
+    pub(crate) fn runs_until(&mut self, what: &str, mut condition: impl FnMut() -> bool) -> Option<()> {
+        eventually(what, || condition() || self.has_ended());
+        (!self.has_ended()).then_some(())
+    }
+
+    /// Waits until its stderr has that text. The text stays a part of its [`output`](Self::output).
+    pub(crate) fn wait_for_message(&mut self, message: &str) {
+        let pipe = self.child.as_mut().and_then(|child| child.stderr.as_mut()).expect("its stderr is piped");
+        ioctl_fionbio(&*pipe, true).expect("it is a pipe");
+        eventually(message, || {
+            let is_open = pipe.read_to_end(&mut self.said).is_err();
+            let said = text(&self.said);
+            assert!(is_open || said.contains(message), "it has ended without {message:?}: {said}");
+            said.contains(message)
+        });
+        ioctl_fionbio(&*pipe, false).expect("it is a pipe");
+    }
+
     /// Waits until it ends.
     pub(crate) fn output(mut self) -> Output {
-        let child = self.0.take().expect("it runs");
-        child.wait_with_output().expect("it can be waited for")
+        // The id of a process that has ended may belong to another one.
+        let pid = (!self.has_ended()).then(|| self.pid());
+        let (child, (sender, ended)) = (self.child.take().expect("it runs"), channel());
+        std::thread::spawn(move || sender.send(child.wait_with_output()));
+        let Ok(output) = ended.recv_timeout(HANGS_AFTER) else {
+            let _ = pid.map(|pid| kill_process(pid, Signal::KILL));
+            panic!("the process or one of its children has not ended within {HANGS_AFTER:?}");
+        };
+        let output = output.expect("it can be waited for");
+        Output { stderr: [&self.said[..], &output.stderr].concat(), ..output }
     }
 
     /// Waits until it ends, with a code.
@@ -240,7 +309,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.0 {
+        if let Some(child) = &mut self.child {
             let _ = child.kill();
             let _ = child.wait();
         }
