@@ -21,15 +21,23 @@ const endChildren = () => children.forEach((child) => child.kill());
 process.on("exit", endChildren);
 
 /**
- * Starts tenure, and waits for its first event.
+ * Starts tenure, and waits for its first event. A run names its store before it asks for the lock, so that event does not count.
  * @param {string[]} args
  */
 async function start(...args) {
   const child = spawn(TENURE, ["--json", ...args]);
   children.push(child);
   const exit = once(child, "exit").then(([code]) => code);
-  const [line] = await once(createInterface(child.stderr), "line");
-  return { child, exit, event: JSON.parse(line) };
+  const lines = createInterface(child.stderr);
+  const event = await new Promise((resolve) => {
+    lines.on("line", function look(line) {
+      const event = JSON.parse(line);
+      if (event.event === "store") return;
+      lines.off("line", look);
+      resolve(event);
+    });
+  });
+  return { child, exit, event };
 }
 
 /**
@@ -37,7 +45,7 @@ async function start(...args) {
  * @param {string} name
  * @param {string} purpose
  */
-const run = (name, purpose) => start("run", "-v", "--purpose", purpose, name, "--", "cat");
+const run = (name, purpose) => start("run", "-v", "--ttl=1m", "--purpose", purpose, name, "--", "cat");
 
 /**
  * Runs a job once, in a slot that no test outlasts.
@@ -46,7 +54,7 @@ const run = (name, purpose) => start("run", "-v", "--purpose", purpose, name, "-
  */
 const runJob = async (name, script) => (await start("run", "-v", "--every=365d", "--tz=UTC", "--keep-output", name, "--", "sh", "-c", script)).exit;
 
-const server = await start("ui", "--listen", "127.0.0.1:0", "--allow-break", "--allow-job-changes", "--timeout", "3s");
+const server = await start("ui", "--listen", "127.0.0.1:0", "--allow-break", "--allow-job-changes");
 const address = server.event.url.split("#")[0];
 const browser = await chromium.launch({
   executablePath: CHROMIUM ?? execFileSync("which", ["chromium"], { encoding: "utf8" }).trim(),
