@@ -1,11 +1,11 @@
 //! Fences, renewals, releases and expiry.
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::Subject;
 use super::lock::{LONG, Lock, SHORT, With, eventually, held, mutex, new_id, reader};
-use crate::record::{Acquire, Micros, Op, Outcome, Refusal, Release, Renew, Role};
+use crate::record::{Acquire, Micros, Op, Outcome, Refusal, Release, Renew, Role, micros};
+use crate::store::Snapshot;
 
 /// It fails if a grant has the last fence again.
 pub(super) async fn fences_rise(subject: Subject) {
@@ -78,7 +78,10 @@ pub(super) async fn acquiring_twice_is_one_hold(subject: Subject) {
     let is_right = if here.has_queue() { first.fence == second.fence } else { first.fence <= second.fence };
     assert!(is_right && first.until <= second.until, "{first:?} {second:?}");
     let holders = &here.read().await.record.holders;
-    assert!(holders.len() == 1 && here.is_same_time(holders[0].until, second.until), "{holders:?}");
+    assert_eq!(holders.len(), 1, "{holders:?}");
+    // A slow node of a quorum may only know the first request.
+    let until = if here.has_queue() { second.until } else { holders[0].until.clamp(first.until, second.until) };
+    assert!(here.is_same_time(holders[0].until, until), "{holders:?}");
     assert_eq!(here.release(request.id).await, Role::Holder);
     here.must_get(&mutex()).await;
 }
@@ -91,8 +94,14 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
     let longer = held(lock.renew(request.id, before.fence, LONG * 2).await).expect("it is held");
     assert_eq!(longer.until, longer.now + (LONG * 2).as_micros() as Micros);
     assert!(longer.fence == before.fence, "{longer:?} {before:?}");
+    let rounding = lock.store.capabilities().expiry_delay.min(1_000_000);
     // A quorum does not wait long for a slow node, and then answers with what the others hold for certain.
-    let as_long = |until: Micros| lock.is_same_time(until, longer.until).then_some(());
+    let as_long = |until: Micros| {
+        // A store whose holds expire with a delay may round down the time that is left. etcd counts in whole seconds.
+        let is_same = lock.is_same_time(until, until.clamp(longer.until - rounding, longer.until));
+        assert!(is_same || !lock.has_queue(), "it ends at {until} after {longer:?}");
+        is_same.then_some(())
+    };
     eventually("a shorter renewal keeps the end", async || {
         as_long(held(lock.renew(request.id, before.fence, SHORT).await).expect("it is held").until)
     })
@@ -115,8 +124,10 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
     assert_eq!(lock.renew(request.id, 0, LONG).await.outcome, not_held);
 
     let expires = mutex().ttl(SHORT);
-    let until = lock.must_get(&expires).await.until + 2 * lock.clock_error() + lock.expiry_delay() + lock.slowest();
-    eventually("the hold expires", || async { (lock.read().await.now >= until).then_some(()) }).await;
+    let (_, expiry) = lock.expiring(SHORT, lock.must_get(&expires)).await;
+    let is_over =
+        |snapshot: Snapshot| snapshot.now >= expiry.latest + expiry.delay && snapshot.record.holders.is_empty();
+    eventually("the hold expires", || async { is_over(lock.read().await).then_some(()) }).await;
     assert_eq!(lock.renew(expires.id, 0, LONG).await.outcome, not_held);
     assert_eq!(lock.requests().await, (vec![], vec![]));
 
@@ -167,15 +178,8 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
     let (late, soon) = (mutex(), mutex());
     assert_eq!(here.release_with_tombstone(late.id, LONG).await.0, Role::None);
     assert_eq!(there.acquire(&late).await.outcome, refused);
-    let (_, released_at) = here.release_with_tombstone(soon.id, SHORT).await;
-    let until = released_at + SHORT.as_micros() as Micros;
-    let granted = eventually("the tombstone expires", || async {
-        let reply = there.acquire(&soon).await;
-        let is_late = reply.now >= until + here.expiry_delay();
-        assert!(reply.outcome != refused || !is_late, "still refused after {until}: {reply:?}");
-        held(reply)
-    });
-    assert!(granted.await.now + here.clock_error() >= until);
+    let (_, expiry) = here.expiring(SHORT, here.release_with_tombstone(soon.id, SHORT)).await;
+    there.until_expired(expiry, |_| async { held(there.acquire(&soon).await).is_some() }).await;
     assert_eq!(here.release_with_tombstone(soon.id, LONG).await.0, Role::Holder);
     assert_eq!(there.acquire(&soon).await.outcome, refused);
     there.must_get(&mutex()).await;
@@ -183,51 +187,22 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
 
 /// Neither sooner nor later. The store tells a request that finds the lock busy to ask again by then.
 ///
-/// A server that is held up between two readings of its clock reports a time that is off by that pause. Such a round proves
-/// nothing, so it is repeated. One round must be on time.
-///
-/// It fails if holds do not expire, or if `next_expiry` is late. On the memory store, it fails if all holds expire five
+/// It fails if holds do not expire, or if `next_expiry` is late. On a simulated clock, it fails if a hold expires five
 /// milliseconds early or late.
 pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
-    const ROUNDS: usize = 20;
-    let mut misses = Vec::new();
-    while let Some(miss) = await_an_expiry(&subject).await {
-        misses.push(miss);
-        assert!(misses.len() < ROUNDS, "none of {ROUNDS} holds expired on time: {misses:#?}");
-    }
-}
-
-/// Lets one hold expire, and describes the first reply that was early or late. It panics if a reply is off by more than the
-/// operations took, because no pause of the server explains that.
-async fn await_an_expiry(subject: &Subject) -> Option<String> {
-    let (here, there) = Lock::two_handles(subject).await;
-    let (expires, next) = (mutex().ttl(SHORT * 2), mutex());
-    let error = here.clock_error();
-    let until = here.must_get(&expires).await.until + error;
-    let (grant_took, first_miss) = (here.slowest(), OnceLock::new());
-    let miss = |by: Micros, longest_pause: Micros, what: String| {
-        assert!(by <= longest_pause, "{what}");
-        _ = first_miss.set(what);
-    };
-    let granted = eventually("the next request is granted", || async {
-        let reply = there.acquire(&next).await;
+    let (here, there) = &Lock::two_handles(&subject).await;
+    let (expires, next) = &(mutex().ttl(SHORT * 2), mutex());
+    let (grant, expiry) = here.expiring(expires.ttl, here.must_get(expires)).await;
+    assert!(grant.until <= expiry.latest + expiry.delay, "the ttl ends too soon for {grant:?}: {expiry:?}");
+    assert!(grant.until >= expiry.earliest, "the ttl ends too late for {grant:?}: {expiry:?}");
+    let is_granted = |asked: Micros| async move {
+        let reply = there.acquire(next).await;
         if let Outcome::Busy { retry_in, .. } = reply.outcome {
-            let (latest, longest_pause) = (until + here.expiry_delay(), grant_took + there.slowest());
-            if reply.now >= latest {
-                miss(reply.now - latest, longest_pause, format!("busy after {latest}: {reply:?}"));
-            }
-            let late = (reply.now + retry_in.as_micros() as Micros).saturating_sub(latest + 1_000);
-            if late > 0 {
-                miss(late, longest_pause, format!("told to ask again {late} µs too late: {reply:?}"));
-            }
+            let left = expiry.latest.saturating_sub(asked) + expiry.delay;
+            assert!(micros(retry_in) <= left + 1_000, "told to ask again too late: {reply:?}, {expiry:?}");
         }
-        held(reply)
-    });
-    let early = until.saturating_sub(granted.await.now + 2 * error);
-    if early > 0 {
-        // A client counts the ttl from when it sent its request. So a hold must never be early by more than the grant took.
-        miss(early, grant_took, format!("{early} µs too soon"));
-    }
+        held(reply).is_some()
+    };
+    there.until_expired(expiry, is_granted).await;
     assert_eq!(here.release(expires.id).await, Role::None);
-    first_miss.into_inner()
 }

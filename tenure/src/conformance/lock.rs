@@ -10,11 +10,13 @@ use bytes::Bytes;
 use super::Subject;
 use crate::base::env::Env;
 use crate::base::key::Key;
-use crate::record::{Acquire, Micros, Op, Outcome, Owner, Permits, Release, Renew, Reply, RequestId, Role};
+use crate::record::{Acquire, Micros, Op, Outcome, Owner, Permits, Release, Renew, Reply, RequestId, Role, micros};
 use crate::store::{Snapshot, Store};
 
 /// Longer than any check takes.
 pub(super) const LONG: Duration = Duration::from_secs(30);
+/// The limit against hanging. It is shorter than [`LONG`], so that no wait ends only because a request has expired.
+pub(super) const PATIENCE: Duration = Duration::from_secs(25);
 /// Long enough to be seen, and soon over.
 pub(super) const SHORT: Duration = Duration::from_millis(50);
 
@@ -33,6 +35,15 @@ pub(super) struct Held {
     pub(super) until: Micros,
     pub(super) waiting: u32,
     pub(super) now: Micros,
+}
+
+/// The bounds of an expiry, by the store's clock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Expiry {
+    pub(super) earliest: Micros,
+    pub(super) latest: Micros,
+    /// How long the store may run after `latest` until it notices the expiry.
+    pub(super) delay: Micros,
 }
 
 impl Lock {
@@ -68,25 +79,50 @@ impl Lock {
         if self.has_queue() { 2_000 } else { SHORT.as_micros() as Micros }
     }
 
-    /// How much later than asked for something may expire, in microseconds.
-    pub(super) fn expiry_delay(&self) -> Micros {
-        self.store.capabilities().expiry_delay
-    }
-
-    /// How long the slowest operation so far took, in microseconds. A store may read its clock at any time during an operation,
-    /// and more than once. So the time in a reply may differ by this much from the time of the store's decision.
-    pub(super) fn slowest(&self) -> Micros {
-        self.slowest.load(Relaxed)
-    }
-
-    /// Whether two times that the store reports mean the same one.
+    /// Whether two times that the store reports mean the same one. A store may read its clock at any time during a call, and
+    /// more than once. So each of them may be off by as much as the slowest call took.
     pub(super) fn is_same_time(&self, one: Micros, other: Micros) -> bool {
-        one.abs_diff(other) <= self.clock_error().max(20_000) + self.slowest()
+        one.abs_diff(other) <= self.clock_error().max(20_000) + 2 * self.slowest.load(Relaxed)
+    }
+
+    /// Runs an operation whose effect lasts for `ttl`, between two readings of the store's clock. A pause of the server or the
+    /// client moves the readings apart, so the bounds stay true.
+    pub(super) async fn expiring<T>(&self, ttl: Duration, operation: impl Future<Output = T>) -> (T, Expiry) {
+        let earliest = self.read().await.now + micros(ttl) - self.clock_error();
+        let output = operation.await;
+        let latest = self.read().await.now + micros(ttl) + self.clock_error();
+        // A slow node of a quorum may only begin to count the ttl after the reply.
+        let delay = self.store.capabilities().expiry_delay + if self.has_queue() { 0 } else { 2 * micros(ttl) };
+        (output, Expiry { earliest, latest, delay })
+    }
+
+    /// Asks until something has expired, and checks the bounds. `is_over` gets the store's time from before the question.
+    pub(super) async fn until_expired<F: Future<Output = bool>>(&self, expiry: Expiry, is_over: impl Fn(Micros) -> F) {
+        let (last, overdue) = (AtomicU64::new(expiry.latest), AtomicU64::new(0));
+        eventually("it expires", || async {
+            let asked = self.read().await.now;
+            if is_over(asked).await {
+                return Some(());
+            }
+            // A server that is held up cannot remove anything, so a long gap between two questions counts as a short one.
+            overdue.fetch_add(asked.saturating_sub(last.fetch_max(asked, Relaxed)).min(20_000), Relaxed);
+            assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked}, {expiry:?}");
+            None
+        })
+        .await;
+        let now = self.read().await.now;
+        assert!(now >= expiry.earliest, "it expired too soon: by {now}, {expiry:?}");
     }
 
     pub(super) async fn apply(&self, op: Op) -> Reply {
         let (env, sent) = (Env::system(), Env::system().now());
-        let reply = self.store.apply(&self.key, &op).await;
+        let mut reply = self.store.apply(&self.key, &op).await;
+        // A store that was held up may give no answer: etcd's lease has expired, or Redis has stopped waiting for replicas.
+        let was_held_up = |took: Duration| (10 * SHORT..PATIENCE).contains(&took);
+        while reply.as_ref().is_err_and(|error| error.is_transient() && was_held_up(env.now() - sent)) {
+            env.sleep(SHORT).await;
+            reply = self.store.apply(&self.key, &op).await;
+        }
         let mut reply = reply.unwrap_or_else(|error| panic!("{op:?} on {:?}: {error}", self.key));
         if reply.now == 0 {
             // The store did not tell its clock, and `until` counts from the reply.
@@ -95,7 +131,7 @@ impl Lock {
                 *until += reply.now;
             }
         }
-        self.slowest.fetch_max((env.now() - sent).as_micros() as Micros, Relaxed);
+        self.slowest.fetch_max(micros(env.now() - sent), Relaxed);
         reply
     }
 
@@ -135,7 +171,10 @@ impl Lock {
     }
 
     pub(super) async fn read(&self) -> Snapshot {
-        self.store.read(&self.key).await.unwrap_or_else(|error| panic!("reading {:?}: {error}", self.key))
+        let sent = Env::system().now();
+        let snapshot = self.store.read(&self.key).await;
+        self.slowest.fetch_max(micros(Env::system().now() - sent), Relaxed);
+        snapshot.unwrap_or_else(|error| panic!("reading {:?}: {error}", self.key))
     }
 
     /// The holders and the waiters.
@@ -210,15 +249,16 @@ impl With for Acquire {
     }
 }
 
-/// Asks every other millisecond until there is an answer, for ten seconds.
+/// Asks every other millisecond until there is an answer, for at most [`PATIENCE`].
 pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
     let env = Env::system();
-    let deadline = env.now() + Duration::from_secs(10);
+    let deadline = env.now() + PATIENCE;
     loop {
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(env.now() < deadline, "not within ten seconds: {what}");
-        env.sleep(Duration::from_millis(2)).await;
+        assert!(env.now() < deadline, "not within {PATIENCE:?}: {what}");
+        // This sleep follows the clock of the runtime, so its steps are exact if that is paused.
+        Env::steady().sleep(Duration::from_millis(2)).await;
     }
 }

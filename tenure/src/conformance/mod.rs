@@ -21,7 +21,8 @@
 //! ```
 //!
 //! Each check uses new names, so they can run at the same time and more than once in one store. They compare times of the
-//! store's own clock, so a slow machine makes them slower, and does not make them fail. They need a tokio runtime with a timer.
+//! store's own clock, so a pause of a few seconds does not make them fail, if the store's own time limits are longer.
+//! They need a tokio runtime with a timer.
 //!
 //! A test that cannot fail tests nothing. So the comment of each check says with which bugs it was seen to fail.
 

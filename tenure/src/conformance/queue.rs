@@ -3,9 +3,12 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
 use super::Subject;
-use super::lock::{LONG, Lock, SHORT, With, eventually, held, mutex, reader};
+use super::lock::{LONG, Lock, PATIENCE, SHORT, With, held, mutex, new_key, reader};
 use crate::base::env::Env;
+use crate::base::error::Result;
 use crate::base::loss::Loss;
 use crate::client::client::Client;
 use crate::record::{Micros, RequestId, Role};
@@ -76,19 +79,12 @@ pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
     let holder = mutex();
     lock.must_get(&holder).await;
     let waiters = [SHORT, LONG, SHORT, LONG, SHORT].map(|queue_ttl| mutex().waiting(queue_ttl));
-    let mut asked_at = 0;
-    for waiter in &waiters {
-        asked_at = lock.acquire(waiter).await.now;
+    for waiter in &waiters[..4] {
+        lock.acquire(waiter).await;
     }
-    let last_until = asked_at + SHORT.as_micros() as Micros;
+    let (_, expiry) = lock.expiring(SHORT, lock.acquire(&waiters[4])).await;
     let left = [waiters[1].id, waiters[3].id];
-    let now = eventually("three waiters expire", || async {
-        let snapshot = lock.read().await;
-        let queue = snapshot.record.queue.iter().map(|entry| entry.id);
-        queue.eq(left).then_some(snapshot.now)
-    });
-    let now = now.await;
-    assert!(now >= last_until, "the last of them expired {} µs too soon", last_until - now);
+    lock.until_expired(expiry, |_| async { lock.requests().await.1 == left }).await;
     // Reading hides what has expired. An operation has to remove it.
     lock.release(holder.id).await;
     assert_eq!(lock.requests().await, (vec![left[0]], vec![left[1]]));
@@ -129,7 +125,7 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
         waiter.must_not_get(&next).await;
         waiter.must_not_get(&last).await;
         here.release(holder.id).await;
-        let notified = env.timeout(Duration::from_secs(1), async {
+        let notified = env.timeout(PATIENCE / 2, async {
             loop {
                 let notification = watch.next().await;
                 let holders = waiter.read().await.record.holders;
@@ -152,48 +148,48 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
     assert!(lost <= 1, "{lost} of 10 notifications did not arrive");
 }
 
-/// Nine of ten notifications may be lost.
-///
 /// It fails if nobody is notified, or if a notification does not make the client ask the store.
 pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subject) {
-    let (env, name) = (Env::system(), Lock::new(&subject).await.key);
-    let client = async || Client::builder(subject.open().await).build().expect("the defaults are valid");
-    let (ours, theirs) = (client().await, client().await);
-    if !ours.store().listen(Weak::<Nobody>::new()) {
-        return;
-    }
-    let lock = ours.lock(name.as_str()).ttl(2 * LONG).watchdog(false).build().expect("the options are valid");
-    for _ in 0..10 {
-        let guard = lock.lock().await.unwrap_or_else(|error| panic!("{error}"));
-        theirs.break_lock(name.as_str()).await.unwrap_or_else(|error| panic!("{error}"));
-        if let Some(loss) = env.timeout(Duration::from_secs(1), guard.lost()).await {
-            let process = format!(":{}", std::process::id());
-            assert!(loss == Loss::Gone && guard.broken_by().is_none_or(|by| by.ends_with(&process)), "{guard:?}");
-            return;
-        }
-    }
-    panic!("none of ten notifications arrived");
+    until_a_holder_is_notified(subject, |ours, theirs, name| async move {
+        let guard = ours.lock(&*name).watchdog(false).await?;
+        theirs.break_lock(&*name).await?;
+        let (loss, process) = (guard.lost().await, format!(":{}", std::process::id()));
+        assert!(loss == Loss::Gone && guard.broken_by().is_none_or(|by| by.ends_with(&process)), "{guard:?}");
+        Ok(())
+    })
+    .await;
 }
 
-/// Nine of ten notifications may be lost.
-///
 /// It fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
-    let (env, name) = (Env::system(), Lock::new(&subject).await.key);
-    let client = async || Client::builder(subject.open().await).build().expect("the defaults are valid");
-    let (ours, theirs) = (client().await, client().await);
+    until_a_holder_is_notified(subject, |ours, theirs, name| async move {
+        // An earlier renewal would also show the holder that somebody waits.
+        let lock = |client: &Client| client.lock(&*name).keep_for(LONG).watchdog_interval(LONG);
+        drop(lock(&ours).await?);
+        lock(&theirs).await.map(drop)
+    })
+    .await;
+}
+
+/// Runs a story of two clients and a lock, which only a notification can end. A store loses notifications until it has
+/// subscribed, and does not say when that is. So the story begins on further locks, while the earlier ones go on waiting.
+async fn until_a_holder_is_notified<F>(subject: Subject, story: fn(Client, Client, String) -> F)
+where
+    F: Future<Output = Result<()>>,
+{
+    let client = |store| Client::builder(store).ttl(2 * LONG).op_timeout(LONG).build().expect("the options are valid");
+    let (ours, theirs) = (client(subject.open().await), client(subject.open().await));
     if !ours.store().listen(Weak::<Nobody>::new()) {
         return;
     }
-    let lock = |client: &Client| client.lock(name.as_str()).keep_for(LONG).build().expect("the options are valid");
-    let (ours, theirs) = (lock(&ours), lock(&theirs));
-    for _ in 0..10 {
-        drop(ours.lock().await.unwrap_or_else(|error| panic!("{error}")));
-        if env.timeout(Duration::from_secs(1), theirs.lock().into_future()).await.is_some_and(|guard| guard.is_ok()) {
-            return;
+    let mut stories = FuturesUnordered::new();
+    for _ in 0..PATIENCE.as_secs() {
+        stories.push(story(ours.clone(), theirs.clone(), new_key("lock-").as_str().to_owned()));
+        if let Some(Some(result)) = Env::system().timeout(Duration::from_secs(1), stories.next()).await {
+            return result.unwrap_or_else(|error| panic!("{error}"));
         }
     }
-    panic!("none of ten notifications arrived");
+    panic!("no notification arrived within {PATIENCE:?}");
 }
 
 struct Nobody;
@@ -228,16 +224,9 @@ pub(super) async fn an_unconfirmed_grant_expires(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let (first, dead, alive) = (mutex(), mutex().waiting(SHORT * 4), mutex().waiting(LONG));
     here.must_get(&first).await;
-    let until = here.acquire(&dead).await.now + (SHORT * 4).as_micros() as Micros;
+    let (_, expiry) = here.expiring(dead.queue_ttl, here.acquire(&dead)).await;
     there.must_not_get(&alive).await;
     here.release(first.id).await;
-    let next = eventually("the next waiter gets the lock", || async {
-        let reply = there.acquire(&alive).await;
-        let is_late = reply.now >= until + here.expiry_delay();
-        assert!(held(reply).is_some() || !is_late, "still busy after {until}: {reply:?}");
-        held(reply)
-    });
-    let next = next.await;
-    assert!(next.now >= until, "{} µs too soon", until - next.now);
+    there.until_expired(expiry, |_| async { held(there.acquire(&alive).await).is_some() }).await;
     assert_eq!(here.requests().await, (vec![alive.id], vec![]));
 }

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, future::select, stream::FuturesUnordered};
 
 use super::Subject;
 use super::grants::odd_names;
-use super::lock::{LONG, Lock, SHORT, With, eventually, mutex, new_id, new_key, permits};
+use super::lock::{Expiry, LONG, Lock, SHORT, With, eventually, mutex, new_id, new_key, permits};
 use crate::base::env::{Env, spawn};
 use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Owner, Refusal, Release, Reply, Role};
@@ -131,23 +131,18 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     for is_released in [true, false] {
         let ttl = if is_released { LONG } else { SHORT };
         let request = Acquire { retention, ..mutex().ttl(ttl) };
-        let held = here.must_get(&request).await;
-        let free_at = match is_released {
-            true => here.release_with_tombstone(request.id, Duration::ZERO).await.1,
-            false => held.until,
+        let (held, mut expiry) = here.expiring(ttl + retention, here.must_get(&request)).await;
+        if is_released {
+            (_, expiry) = here.expiring(retention, here.release(request.id)).await;
+        }
+        let is_forgotten = |_| async {
+            let (record, names) = (there.read().await.record, there.store.scan().await.expect("it can be scanned"));
+            // Only a node of a quorum has to remember the fence.
+            let may_forget = is_no_node || there.read().await.now >= expiry.earliest;
+            assert!(record.fence == held.fence || may_forget, "before {expiry:?}: {record:?}");
+            !names.contains(&there.key) && record.fence == 0 && record.is_empty()
         };
-        let until = free_at + retention.as_micros() as Micros;
-        let forgotten_at = eventually("the lock is forgotten", || async {
-            let (snapshot, names) = (there.read().await, there.store.scan().await.expect("the store can be scanned"));
-            let is_remembered = snapshot.record.fence == held.fence;
-            // Only a node of a quorum has to remember it.
-            let is_due = snapshot.now + here.clock_error() >= until || is_no_node;
-            assert!(is_remembered || is_due, "before {until}: {snapshot:?}");
-            let is_forgotten = !names.contains(&there.key) && snapshot.record.fence == 0 && snapshot.record.is_empty();
-            is_forgotten.then_some(snapshot.now)
-        });
-        let late = forgotten_at.await.saturating_sub(until);
-        assert!(late < 2_000_000 + here.expiry_delay(), "forgotten {late} µs late");
+        there.until_expired(Expiry { earliest: 0, delay: expiry.delay + 2_000_000, ..expiry }, is_forgotten).await;
     }
 }
 

@@ -10,52 +10,69 @@ use tenure::internals::Env;
 use tenure::record::{Op, Outcome, Reply, RequestId};
 use tenure::store::{Capabilities, Memory, Snapshot, Store, Watch};
 use tenure::{Key, Result};
-use tokio::time::Instant;
 
 use crate::common::ms;
 
 const EXPIRY: &str = "an_expired_hold_frees_the_lock";
-const STALL: Duration = Duration::from_millis(20);
+const STALL: Duration = Duration::from_secs(5);
 const STALL_MICROS: u64 = STALL.as_micros() as u64;
 
-/// Gets the number of a call, and changes its reply.
-type Change = fn(u64, &mut Reply);
-
-/// A store that is held up for [`STALL`] in each call whose reply is changed.
-#[derive(Debug)]
-struct Stalling {
-    memory: Memory,
-    env: Env,
-    begun: Instant,
-    calls: AtomicU64,
-    change: Change,
+/// How a store differs from an exact one.
+#[derive(Clone, Copy, Debug)]
+struct Flaws {
+    /// The point at which it is held up for [`STALL`]. Each call has two points: before and after it is carried out.
+    stall: Option<u64>,
+    /// Changes the reply of the operation that was held up, or else of all operations.
+    reply: fn(&mut Reply),
+    /// How many milliseconds a hold lasts longer than its grant says.
+    longer: i64,
 }
 
-impl Stalling {
-    /// Returns the number of this call. The store's clock moves 5 ms with each, so the machine's speed changes no result.
-    fn tick(&self) -> u64 {
-        let call = self.calls.fetch_add(1, Relaxed);
-        self.env.shift(5_000 * call as i64 - self.begun.elapsed().as_micros() as i64);
-        call
+const EXACT: Flaws = Flaws { stall: None, reply: |_| (), longer: 0 };
+
+/// Points in the check of expiry, which reads the clock twice around the grant, and once more before its next request.
+const BEFORE_GRANT: Option<u64> = Some(2);
+const AFTER_GRANT: Option<u64> = Some(3);
+const AFTER_BUSY: Option<u64> = Some(9);
+
+#[derive(Debug)]
+struct Flawed {
+    memory: Memory,
+    points: AtomicU64,
+    flaws: Flaws,
+}
+
+impl Flawed {
+    /// Passes a point, and returns whether the store was held up there.
+    async fn point(&self) -> bool {
+        let stalls = self.flaws.stall == Some(self.points.fetch_add(1, Relaxed));
+        if stalls {
+            tokio::time::sleep(STALL).await;
+        }
+        stalls
     }
 }
 
 #[async_trait]
-impl Store for Stalling {
+impl Store for Flawed {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        let call = self.tick();
-        let exact = self.memory.apply(key, op).await?;
-        let mut reply = exact;
-        (self.change)(call, &mut reply);
-        if reply != exact {
-            std::thread::sleep(STALL);
+        let (was_held_up, mut op) = (self.point().await, op.clone());
+        if let Op::Acquire(request) = &mut op {
+            request.ttl = ms((request.ttl.as_millis() as u64).saturating_add_signed(self.flaws.longer));
+        }
+        let mut reply = self.memory.apply(key, &op).await?;
+        move_end(&mut reply, |end| end.saturating_add_signed(-1_000 * self.flaws.longer));
+        if self.point().await || was_held_up || self.flaws.stall.is_none() {
+            (self.flaws.reply)(&mut reply);
         }
         Ok(reply)
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        self.tick();
-        self.memory.read(key).await
+        self.point().await;
+        let snapshot = self.memory.read(key).await;
+        self.point().await;
+        snapshot
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
@@ -71,12 +88,19 @@ impl Store for Stalling {
     }
 }
 
-async fn check(name: &str, change: Change) {
-    let env = Env::simulated(1);
-    let memory = Memory::with_env(env.clone());
-    let store: Arc<dyn Store> = Arc::new(Stalling { memory, env, begun: Instant::now(), calls: 0.into(), change });
+/// Checks a promise on a simulated clock, and returns how many points the store has passed.
+async fn check(name: &str, flaws: Flaws) -> u64 {
+    let store = Arc::new(Flawed { memory: Memory::with_env(Env::simulated(1)), points: 0.into(), flaws });
+    let handle: Arc<dyn Store> = store.clone();
     let promise = PROMISES.iter().find(|promise| promise.name() == name).unwrap();
-    assert!(promise.check(Subject::new(move || std::future::ready(store.clone()))).await);
+    assert!(promise.check(Subject::new(move || std::future::ready(handle.clone()))).await);
+    store.points.load(Relaxed)
+}
+
+fn set_retry(reply: &mut Reply, to: Duration) {
+    if let Outcome::Busy { retry_in, .. } = &mut reply.outcome {
+        *retry_in = to;
+    }
 }
 
 /// Moves the end that a grant names, while the hold keeps its end.
@@ -87,46 +111,61 @@ fn move_end(reply: &mut Reply, to: impl Fn(u64) -> u64) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_store_may_be_held_up_in_any_check_of_locks() {
+    for name in PROMISES.iter().map(|promise| promise.name()).filter(|name| !name.contains("note")) {
+        let points = check(name, EXACT).await;
+        // The middle of a long check only repeats its calls.
+        for point in (0..points).filter(|point| *point < 30 || point + 10 >= points) {
+            println!("{name}, held up at point {point}");
+            check(name, Flaws { stall: Some(point), ..EXACT }).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_store_may_be_held_up_before_it_reads_its_clock_for_a_grant() {
-    check(EXPIRY, |call, reply| move_end(reply, |end| if call == 0 { end + STALL_MICROS } else { end })).await;
+    check(EXPIRY, Flaws { stall: AFTER_GRANT, reply: |reply| move_end(reply, |end| end + STALL_MICROS), ..EXACT })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_store_may_be_held_up_after_it_reads_its_clock_for_a_grant() {
-    check("a_renewal_never_brings_back_a_hold", |_, reply| move_end(reply, |end| end - STALL_MICROS)).await;
-    check(EXPIRY, |call, reply| move_end(reply, |end| if call == 0 { end - STALL_MICROS } else { end })).await;
+    let flaws = Flaws { reply: |reply| move_end(reply, |end| end - STALL_MICROS), ..EXACT };
+    check("a_renewal_never_brings_back_a_hold", flaws).await;
+    check(EXPIRY, Flaws { stall: BEFORE_GRANT, ..flaws }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_store_may_be_held_up_after_it_finds_a_lock_busy() {
-    check(EXPIRY, |call, reply| reply.now += if call == 1 { STALL_MICROS } else { 0 }).await;
+    check(EXPIRY, Flaws { stall: AFTER_BUSY, reply: |reply| reply.now += STALL_MICROS, ..EXACT }).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic = "too soon"]
+#[should_panic = "expired too soon"]
 async fn the_holds_of_a_slow_store_may_not_end_early() {
-    check(EXPIRY, |_, reply| move_end(reply, |end| end + 5_000)).await;
+    check(EXPIRY, Flaws { stall: Some(0), longer: -5, ..EXACT }).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic = "too late"]
 async fn the_holds_of_a_slow_store_may_not_end_late() {
-    check(EXPIRY, |_, reply| move_end(reply, |end| end - 5_000)).await;
+    check(EXPIRY, Flaws { stall: Some(0), longer: 5, ..EXACT }).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic = "expires too late"]
+async fn a_hold_may_not_end_late_although_the_store_says_to_ask_again_at_once() {
+    check(EXPIRY, Flaws { longer: 5, reply: |reply| set_retry(reply, ms(0)), ..EXACT }).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[should_panic = "too soon"]
 async fn one_early_end_fails_if_no_stall_explains_it() {
-    check(EXPIRY, |call, reply| move_end(reply, |end| if call == 0 { end + 60_000_000 } else { end })).await;
+    check(EXPIRY, Flaws { reply: |reply| move_end(reply, |end| end + 5_000), ..EXACT }).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic = "too late"]
+#[should_panic = "ask again too late"]
 async fn one_late_time_to_ask_again_fails_if_no_stall_explains_it() {
-    check(EXPIRY, |call, reply| {
-        if let (1, Outcome::Busy { retry_in, .. }) = (call, &mut reply.outcome) {
-            *retry_in += ms(60_000);
-        }
-    })
-    .await;
+    check(EXPIRY, Flaws { stall: AFTER_BUSY, reply: |reply| set_retry(reply, ms(105)), ..EXACT }).await;
 }
