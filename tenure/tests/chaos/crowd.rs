@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use testkit::child::{Process, Role};
 
 use crate::history::Who;
 use crate::topology::Deployment;
@@ -13,7 +12,7 @@ use crate::worker::Order;
 
 #[derive(Debug)]
 pub(crate) struct Crowd {
-    pub(crate) processes: Vec<Child>,
+    pub(crate) processes: Vec<Process>,
 }
 
 /// How many processes there are, how many tasks each has, and for how many locks.
@@ -31,9 +30,7 @@ impl Crowd {
             let candidates = CANDIDATES[process as usize];
             let order = Order { url, folder, resource, process, tasks: TASKS, candidates, names: NAMES, seed };
             let order = serde_json::to_string(&order).expect("it can be written");
-            let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
-            command.args(["worker", &order]).stdin(Stdio::piped()).stdout(Stdio::null());
-            command.spawn().expect("this program starts again")
+            Role::new("worker").arg(order).start()
         };
         Self { processes: (0..PROCESSES).map(start).collect() }
     }
@@ -44,39 +41,21 @@ impl Crowd {
             .collect()
     }
 
-    pub(crate) fn signal(&self, process: usize, signal: Signal) {
-        let pid = Pid::from_raw(self.processes[process].id() as i32).expect("a child has a pid");
-        // One that has just died is noticed at the end.
-        let _ = kill_process(pid, signal);
-    }
-
     /// Ends all of them, and tells what is wrong with those that did not end well.
     pub(crate) fn end(mut self, within: Duration) -> Vec<String> {
-        self.processes.iter_mut().for_each(|process| drop(process.stdin.take()));
+        self.processes.iter_mut().for_each(Process::close_input);
         let deadline = Instant::now() + within;
         let mut wrong = Vec::new();
         for (n, process) in self.processes.iter_mut().enumerate() {
-            let status = loop {
-                match process.try_wait() {
-                    Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
-                    status => break status,
-                }
-            };
-            match status {
-                Ok(Some(status)) if status.success() => {}
-                Ok(Some(status)) => wrong.push(format!("process {n} of clients ended with {status}")),
-                _ => wrong.push(format!("process {n} of clients did not end within {within:?}")),
+            while process.is_running() && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            match (!process.is_running()).then(|| process.wait()) {
+                Some(status) if status.success() => {}
+                Some(status) => wrong.push(format!("process {n} of clients ended with {status}")),
+                None => wrong.push(format!("process {n} of clients did not end within {within:?}")),
             }
         }
         wrong
-    }
-}
-
-impl Drop for Crowd {
-    fn drop(&mut self) {
-        for process in &mut self.processes {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
     }
 }

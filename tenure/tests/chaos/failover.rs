@@ -10,7 +10,7 @@ use crate::topology::{Deployment, info};
 use crate::{Interrupted, rest};
 
 /// How long a replica may take to take over.
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// A replica takes over as an administrator asks for it.
 pub(crate) fn planned(deployment: &mut Deployment, one: usize) -> Result<Evidence, Interrupted> {

@@ -82,22 +82,19 @@ impl Field {
         let all = self.deployment.servers();
         let servers = || which.iter().map(|n| all[*n]);
         servers().for_each(|server| server.pause());
-        rest(Duration::from_millis(20))?;
-        let states: String = servers().map(|server| state(server.pid())).collect();
+        testkit::eventually("the nodes stop", || servers().all(|server| state(server.pid()) == 'T'));
         rest(length)?;
         servers().for_each(|server| server.resume());
-        let evidence = format!("nodes {which:?} in state {states} for {length:?}");
-        Ok(if states.chars().all(|state| state == 'T') { Ok(evidence) } else { Err(evidence) })
+        Ok(Ok(format!("nodes {which:?} were stopped for {length:?}")))
     }
 
     fn stop_client(&mut self, least: u64, most: u64) -> Result<Evidence, Interrupted> {
         let length = self.chance.millis(least, most);
         let which = self.chance.below(self.crowd.processes.len() as u64) as usize;
-        self.crowd.signal(which, Signal::STOP);
-        rest(Duration::from_millis(20))?;
+        self.crowd.processes[which].signal(Signal::STOP);
         let state = state(self.crowd.processes[which].id());
         let ended = rest(length);
-        self.crowd.signal(which, Signal::CONT);
+        self.crowd.processes[which].signal(Signal::CONT);
         ended?;
         let evidence = format!("process {which} in state {state} for {length:?}");
         Ok(if state == 'T' { Ok(evidence) } else { Err(evidence) })

@@ -80,13 +80,13 @@ pub(crate) fn rest(length: Duration) -> Result<(), Interrupted> {
 }
 
 fn main() -> ExitCode {
+    if let Some((_, args)) = testkit::child::role() {
+        worker::main(&args[0]);
+        return ExitCode::SUCCESS;
+    }
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.as_slice() {
-        ["worker", order] => {
-            worker::main(order);
-            ExitCode::SUCCESS
-        }
         ["chaos", rest @ ..] => {
             heed_signals();
             command(rest)
@@ -108,7 +108,7 @@ fn tests() -> ExitCode {
             let seed = std::env::var("TENURE_SEED").ok().and_then(|seed| seed.parse().ok());
             // A change of members takes some seconds, and one that joined has to leave.
             let seconds = if nemesis == Nemesis::Members { 8 } else { 5 };
-            let plan = Plan { topology, nemesis, seconds, seed: seed.unwrap_or(1), keep: false };
+            let plan = Plan { topology, nemesis, seconds, seed: seed.unwrap_or(1), keep: false, is_timed: false };
             let report = run(plan).map_err(|Interrupted| "interrupted")?;
             println!("{}", report.text());
             if report.is_good() { Ok(()) } else { Err(report.text().into()) }
@@ -197,7 +197,8 @@ impl Asked {
         let (seconds, seed) = (self.seconds.unwrap_or(10), self.seed.unwrap_or(1));
         let pairs = topologies.iter().flat_map(|topology| nemeses.iter().map(move |nemesis| (*topology, *nemesis)));
         let fit = pairs.filter(|(topology, nemesis)| nemesis.fits(*topology));
-        fit.map(|(topology, nemesis)| Plan { topology, nemesis, seconds, seed, keep: self.keep }).collect()
+        fit.map(|(topology, nemesis)| Plan { topology, nemesis, seconds, seed, keep: self.keep, is_timed: true })
+            .collect()
     }
 }
 

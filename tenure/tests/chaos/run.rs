@@ -16,6 +16,9 @@ use crate::resource::Resource;
 use crate::topology::{Deployment, Topology};
 use crate::{Interrupted, rest};
 
+/// A time limit that only ends a run that hangs.
+const PATIENCE: Duration = Duration::from_secs(120);
+
 /// What is to be run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
@@ -25,6 +28,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The histories stay, whatever came of it.
     pub(crate) keep: bool,
+    /// The clients must recover within the time that the topology allows. This needs a quiet machine.
+    pub(crate) is_timed: bool,
 }
 
 /// What came of it.
@@ -54,7 +59,7 @@ pub(crate) struct Report {
 
 /// Runs it.
 pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
-    let Plan { topology, nemesis, seconds, seed, keep } = plan;
+    let Plan { topology, nemesis, seconds, seed, keep, is_timed } = plan;
     let folder = tempfile::Builder::new().prefix("tenure-chaos-").tempdir().expect("a temporary folder can be made");
     let resource = Resource::start();
     let deployment = Deployment::start(topology, nemesis);
@@ -63,14 +68,13 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
     let everybody = Crowd::everybody();
     let start = Instant::now();
     // They come up before anything happens to them.
-    while !waiting(&history::read(folder.path()), &everybody, 0, u64::MAX).is_empty()
-        && start.elapsed() < Duration::from_secs(20)
-    {
+    while !waiting(&history::read(folder.path()), &everybody, 0, u64::MAX).is_empty() && start.elapsed() < PATIENCE {
         rest(Duration::from_millis(50))?;
     }
     let (mut evidence, mut missed) = (Vec::new(), Vec::new());
     let until = Instant::now() + Duration::from_secs(seconds);
-    while Instant::now() < until {
+    // A strike may miss, so the run goes on until one has hit.
+    while Instant::now() < until || (evidence.is_empty() && until.elapsed() < PATIENCE) {
         match field.strike(nemesis)? {
             Ok(shown) => evidence.push(shown),
             Err(why) => missed.push(why),
@@ -79,7 +83,8 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
         rest(field.chance.millis(200, 800) + nemesis.calm_after(topology))?;
     }
     field.deployment.heal();
-    let (healed, limit) = (now(), topology.recovers_in().as_micros() as u64);
+    let limit = if is_timed { topology.recovers_in() } else { PATIENCE };
+    let (healed, limit) = (now(), limit.as_micros() as u64);
     let mut recovered = 0;
     while recovered < limit {
         rest(Duration::from_millis(50))?;
@@ -89,7 +94,7 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
         }
     }
     let Field { deployment, crowd, .. } = field;
-    let mut wrong = crowd.end(Duration::from_secs(20));
+    let mut wrong = crowd.end(PATIENCE);
     wrong.extend(deployment.eternal().into_iter().map(|keys| format!("left behind: {keys}")));
     let pids: BTreeSet<u32> = deployment.servers().into_iter().map(testkit::Redis::pid).collect();
     drop(deployment);

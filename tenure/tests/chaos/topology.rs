@@ -139,6 +139,7 @@ impl Deployment {
         };
         if topology.is_voting() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("it can be built");
+            let url = format!("{url}&node_timeout=60s");
             runtime.block_on(async { quorum(&url).await.init().await }).expect("the quorum is new");
         }
         Self { topology, nodes, sentinel: None, cluster: None, url }
@@ -230,7 +231,7 @@ impl Node {
 
 /// The nodes of a quorum or a ring.
 pub(crate) async fn quorum(url: &str) -> Quorum {
-    Quorum::connect(url).await.expect("the nodes answer")
+    Quorum::connect(&testkit::patient(url)).await.expect("the nodes answer")
 }
 
 /// What a server tells of itself.

@@ -4,26 +4,27 @@
 //! The test measures the memory of its process, so it runs in a process of its own.
 
 use std::future::IntoFuture;
-use std::process::Command;
 use std::time::Duration;
 
 use crate::common::{Chaos, ms, run_ready, two_clients};
 use tenure::Client;
 use testkit::bench::resident_bytes;
+use testkit::child::{self, Role};
 
 /// Less than a name and a pointer to it.
 const BYTES: f64 = 24.0;
 
 #[test]
 fn names_leave_nothing_behind() {
-    let mut alone = Command::new(std::env::current_exe().expect("this program has a path"));
-    alone.args(["--exact", "many_names::alone", "--ignored", "--nocapture"]);
-    assert!(alone.status().expect("it starts").success());
+    let mut alone = Role::new("measure").in_test("many_names::alone").start();
+    assert!(alone.wait().success());
+    println!("{}", alone.hear("measured: ").expect("the child has measured"));
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "runs in a process of its own, started by the test above"]
+#[ignore = "child: another test starts it"]
 async fn alone() {
+    let Some(_) = child::role() else { return };
     let names = std::env::var("NAMES").map_or(20_000, |names| names.parse().expect("a number"));
     let (ours, theirs, store) = two_clients();
     let _events = ours.events();
@@ -32,7 +33,7 @@ async fn alone() {
     visit(&ours, &theirs, &store, names / 5..names).await;
     let grown = resident_bytes().saturating_sub(before) as f64;
     let each = grown / (names - names / 5) as f64;
-    println!("{each:.1} bytes for each of {names} names");
+    println!("measured: {each:.1} bytes for each of {names} names");
     assert!(each <= BYTES, "{each} bytes stay of each of {names} names");
     let metrics = ours.metrics();
     assert_eq!((metrics.held, metrics.waiting), (0, 0));

@@ -1,37 +1,40 @@
 //! The checks that need a process of their own. The test program starts itself again for them.
 
 use std::io::{Read, Write, pipe};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::sync::Arc;
-use std::thread::{self, sleep};
+use std::thread;
 
 use fork::{Fork, fork};
 use tenure::store::Store;
 use tenure::{Client, ErrorKind, Guard, Result, block_on};
+use testkit::child::{self, Role};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::checks::program::TTL;
+use crate::deployment::LONGEST_TTL;
 use crate::world::{PATIENCE, World, ms};
-
-const VARIABLE: &str = "TENURE_TEST_CHILD";
 
 /// Runs a program of this file, which gets the store's URL and three names.
 pub(crate) async fn run(program: &str, world: &World) -> Result<()> {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.env(VARIABLE, program).arg(world.deployment.url()).args([(); 3].map(|()| world.name().to_string()));
-    let output = tokio::process::Command::from(command).kill_on_drop(true).output().await.unwrap();
-    assert!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    let role = Role::new(program).arg(world.deployment.url());
+    let mut process = role.arg(world.name()).arg(world.name()).arg(world.name()).start();
+    while process.is_running() {
+        tokio::time::sleep(ms(10)).await;
+    }
+    let status = process.wait();
+    assert!(status.success(), "{program} ended with {status}; its errors are printed above");
     Ok(())
 }
 
 /// Runs the program for which this process was started, if there is one.
 pub(crate) fn main() -> Option<ExitCode> {
-    let program = match &*std::env::var(VARIABLE).ok()? {
+    let (role, args) = child::role()?;
+    let program = match &*role {
         "stuck_log" => stuck_log,
         "fork" => forking,
         _ => many_clients,
     };
-    let [_, url, names @ ..]: [String; 5] = std::env::args().collect::<Vec<_>>().try_into().unwrap();
+    let [url, names @ ..]: [String; 4] = args.try_into().unwrap();
     program(&url, names.each_ref().map(String::as_str)).unwrap();
     Some(ExitCode::SUCCESS)
 }
@@ -41,7 +44,15 @@ fn open(url: &str) -> Result<Client> {
 }
 
 fn client_of(store: Arc<dyn Store>) -> Result<Client> {
-    Client::builder(store).ttl(TTL).op_timeout(PATIENCE).build()
+    Client::builder(store).ttl(LONGEST_TTL).watchdog_interval(ms(1_000)).op_timeout(PATIENCE).build()
+}
+
+/// Waits for two renewals. The first may have been sent before the call.
+fn wait_for_renewals(guard: &Guard) {
+    for _ in 0..2 {
+        let mut left = guard.remaining();
+        testkit::eventually("the hold is renewed", || std::mem::replace(&mut left, guard.remaining()) < left);
+    }
 }
 
 /// A log that blocks every thread but the main one for ever.
@@ -59,9 +70,11 @@ impl<S: tracing::Subscriber> Layer<S> for Stuck {
 fn stuck_log(url: &str, [name, broken, _]: [&str; 3]) -> Result<()> {
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Stuck)).unwrap();
     let client = open(url)?;
-    let (guard, _other) = (block_on(client.lock(name))?, block_on(client.lock(broken))?);
+    let (guard, other) = (block_on(client.lock(name))?, block_on(client.lock(broken))?);
     block_on(client.break_lock(broken))?;
-    sleep(2 * TTL);
+    // The loss writes a warning to the log.
+    testkit::eventually("the broken lock is lost", || !other.is_held());
+    wait_for_renewals(&guard);
     block_on(guard.release())
 }
 
@@ -73,7 +86,7 @@ fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
         use_inherited(client, guard, wanted);
         let client = open(url)?;
         let guard = block_on(client.lock(own))?;
-        sleep(TTL + ms(500));
+        wait_for_renewals(&guard);
         let id = guard.id();
         block_on(guard.release())?;
         write!(to_parent, "{id}").unwrap();

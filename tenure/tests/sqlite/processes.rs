@@ -2,35 +2,57 @@
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{fs, thread};
 
 use crate::place;
 use rusqlite::Connection;
-use tenure::store::{Sqlite, Store};
+use tenure::store::Sqlite;
 use tenure::{Client, ErrorKind, Key};
-use testkit::eventually;
+use testkit::child::{self, Process, Role};
+use testkit::{eventually, patient};
 use tokio::runtime::Runtime;
+use tokio::time::timeout;
 
 const ROUNDS: usize = 50;
+/// A time limit that only ends a test that hangs.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// With this ttl and queue ttl, a waiter asks again only after many minutes.
+const HOUR: Duration = Duration::from_secs(3600);
 
-fn start(role: &str, path: &Path) -> Child {
-    start_by(Command::new(env::current_exe().expect("this program has a path")), role, path)
+fn role(name: &str, path: &Path) -> Role {
+    Role::new(name).arg(path.display()).in_test("processes::a_child")
 }
 
-fn start_by(mut command: Command, role: &str, path: &Path) -> Child {
-    command.args(["--exact", "processes::a_child", "--ignored", "--nocapture"]).stdout(Stdio::null());
-    command.env("TENURE_TEST_ROLE", role).env("TENURE_TEST_PATH", path).spawn().expect("this program starts again")
+fn start(name: &str, path: &Path) -> Process {
+    role(name, path).start()
 }
 
-fn wait_for(mut child: Child) -> ExitStatus {
-    let mut status = None;
-    eventually("a child ends", || {
-        status = child.try_wait().expect("a child can be waited for");
-        status.is_some()
-    });
-    status.expect("it ended")
+async fn open(path: &Path) -> tenure::Result<Sqlite> {
+    Sqlite::connect(&patient(&format!("sqlite:{}", path.display()))).await
+}
+
+/// `connect` opens a file on one thread for all callers. `Sqlite::open` does not, but its `busy_timeout` is fixed.
+fn open_on_this_thread(path: &Path) -> tenure::Result<Sqlite> {
+    let start = Instant::now();
+    match Sqlite::open(path) {
+        // Only a busy machine uses the timeout up. An earlier error is a failure.
+        Err(error) if error.is_transient() && start.elapsed() >= Duration::from_millis(1_500) => {
+            tenure::block_on(open(path))
+        }
+        opened => opened,
+    }
+}
+
+async fn client(path: &Path) -> Client {
+    Client::builder(Arc::new(open(path).await.unwrap()))
+        .ttl(HOUR)
+        .queue_ttl(PATIENCE)
+        .op_timeout(PATIENCE)
+        .build()
+        .unwrap()
 }
 
 fn number(path: &Path) -> usize {
@@ -39,29 +61,27 @@ fn number(path: &Path) -> usize {
 
 /// The work of a process that a test below has started. Without a role it does nothing.
 #[tokio::test]
-#[ignore = "the other tests start it"]
+#[ignore = "child: another test starts it"]
 async fn a_child() {
-    let Ok(role) = env::var("TENURE_TEST_ROLE") else { return };
-    let path = PathBuf::from(env::var_os("TENURE_TEST_PATH").expect("it goes with the role"));
+    let Some((role, args)) = child::role() else { return };
+    let path = PathBuf::from(&args[0]);
     let beside = |name: &str| path.with_file_name(name);
     if role == "open" {
-        // All at the same moment.
-        fs::write(beside(&format!("ready-{}", std::process::id())), "").unwrap();
-        while !beside("go").exists() {
-            std::hint::spin_loop();
-        }
+        // All at the same moment: when the test unlocks this file.
+        let gate = fs::File::open(beside("gate")).unwrap();
+        println!("ready");
+        gate.lock_shared().unwrap();
     }
-    let locks = || Client::new(Sqlite::open(&path).unwrap_or_else(|error| panic!("{error:?}")));
     match role.as_str() {
-        "open" => locks().lock("fresh").await.unwrap().release().await.unwrap(),
+        "open" => client(&path).await.lock("fresh").await.unwrap().release().await.unwrap(),
         "come and go" => {
             for _ in 0..ROUNDS {
-                let guard = locks().lock("gone").await.unwrap();
+                let guard = client(&path).await.lock("gone").await.unwrap();
                 guard.release().await.unwrap();
             }
         }
         "count" => {
-            let lock = locks().lock("count").build().unwrap();
+            let lock = client(&path).await.lock("count").build().unwrap();
             for _ in 0..ROUNDS {
                 let guard = lock.lock().await.unwrap();
                 let n = number(&beside("number"));
@@ -71,22 +91,23 @@ async fn a_child() {
             }
         }
         "hammer" => {
-            let locks = locks();
+            let locks = client(&path).await;
             for n in 0.. {
-                let lock = locks.lock(format!("hammer-{}", n % 7)).ttl(Duration::from_millis(200)).build().unwrap();
+                let ttl = Duration::from_millis(200);
+                let lock = locks.lock(format!("hammer-{}", n % 7)).ttl(ttl).queue_ttl(ttl).build().unwrap();
                 drop(lock.lock().await.unwrap());
-                fs::write(beside(&format!("rounds-{}", std::process::id())), n.to_string()).unwrap();
+                println!("round {n}");
             }
         }
         "hold until killed" => {
-            let _guard = locks().lock("a").await.unwrap();
-            fs::write(beside("held"), "").unwrap();
-            tokio::time::sleep(Duration::from_secs(60)).await;
+            let _guard = client(&path).await.lock("a").await.unwrap();
+            println!("held");
+            child::wait_for_parent();
         }
         "hold until awaited" => {
-            let guard = locks().lock("pushed").await.unwrap();
-            fs::write(beside("held"), "").unwrap();
-            while locks().info("pushed").await.unwrap().waiters.is_empty() {
+            let guard = client(&path).await.lock("pushed").await.unwrap();
+            println!("held");
+            while client(&path).await.info("pushed").await.unwrap().waiters.is_empty() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             guard.release().await.unwrap();
@@ -98,9 +119,9 @@ async fn a_child() {
 #[test]
 fn eight_processes_exclude_each_other() {
     let (_folder, path) = place();
-    let children: Vec<Child> = (0..8).map(|_| start("count", &path)).collect();
-    for child in children {
-        assert!(wait_for(child).success());
+    let children: Vec<Process> = (0..8).map(|_| start("count", &path)).collect();
+    for mut child in children {
+        assert!(child.wait().success());
     }
     assert_eq!(number(&path.with_file_name("number")), 8 * ROUNDS);
 }
@@ -110,17 +131,16 @@ async fn nobody_enters_beside_a_holder_whose_files_were_partly_removed() {
     for removed in [&["-wal", "-shm"][..], &["-wal"], &["-shm"], &[""]] {
         let (_folder, path) = place();
         let mut holder = start("hold until killed", &path);
-        eventually("it holds the lock", || path.with_file_name("held").exists());
+        holder.hear("held").unwrap();
         removed.iter().for_each(|end| fs::remove_file(format!("{}{end}", path.display())).unwrap());
         let url = format!("sqlite:{}?busy_timeout=50ms", path.display());
         // The first attempt must leave nothing that lets the second in.
         let attempts = [Sqlite::connect(&url).await, Sqlite::connect(&url).await];
-        holder.kill().unwrap();
-        holder.wait().unwrap();
+        drop(holder);
         for error in attempts.map(Result::unwrap_err) {
             assert!(error.is_transient() && error.to_string().contains("is missing while"), "{removed:?}: {error}");
         }
-        Sqlite::connect(&url).await.expect("nobody uses it any more");
+        open(&path).await.expect("nobody uses it any more");
     }
 }
 
@@ -128,11 +148,13 @@ async fn nobody_enters_beside_a_holder_whose_files_were_partly_removed() {
 fn many_processes_may_open_a_new_file_at_once() {
     for _ in 0..5 {
         let (folder, path) = place();
-        let children: Vec<Child> = (0..12).map(|_| start("open", &path)).collect();
-        eventually("all are ready", || fs::read_dir(folder.path()).unwrap().count() == 12);
-        fs::write(folder.path().join("go"), "").unwrap();
-        for child in children {
-            assert!(wait_for(child).success());
+        let gate = fs::File::create(folder.path().join("gate")).unwrap();
+        gate.lock().unwrap();
+        let children: Vec<Process> = (0..12).map(|_| start("open", &path)).collect();
+        eventually("all are ready", || children.iter().all(|child| child.has_printed("ready")));
+        gate.unlock().unwrap();
+        for mut child in children {
+            assert!(child.wait().success());
         }
     }
 }
@@ -142,7 +164,7 @@ fn many_threads_may_open_a_new_file_at_once() {
     for _ in 0..20 {
         let (_folder, path) = place();
         let stores = thread::scope(|scope| {
-            let threads: Vec<_> = (0..12).map(|_| scope.spawn(|| Sqlite::open(&path))).collect();
+            let threads: Vec<_> = (0..12).map(|_| scope.spawn(|| open_on_this_thread(&path))).collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
         });
         for store in stores {
@@ -155,9 +177,9 @@ fn many_threads_may_open_a_new_file_at_once() {
 fn a_reader_may_come_while_the_file_is_created() {
     for _ in 0..50 {
         let (_folder, path) = place();
-        let (url, runtime) = (format!("sqlite:{}?create=false", path.display()), Runtime::new().unwrap());
+        let (url, runtime) = (patient(&format!("sqlite:{}?create=false", path.display())), Runtime::new().unwrap());
         thread::scope(|scope| {
-            scope.spawn(|| Sqlite::open(&path).unwrap());
+            scope.spawn(|| open_on_this_thread(&path).unwrap());
             while let Err(error) = runtime.block_on(Sqlite::connect(&url)) {
                 assert_eq!(error.kind(), ErrorKind::Missing, "{error}");
             }
@@ -169,9 +191,9 @@ fn a_reader_may_come_while_the_file_is_created() {
 #[test]
 fn processes_may_come_and_go() {
     let (_folder, path) = place();
-    let children: Vec<Child> = (0..4).map(|_| start("come and go", &path)).collect();
-    for child in children {
-        assert!(wait_for(child).success());
+    let children: Vec<Process> = (0..4).map(|_| start("come and go", &path)).collect();
+    for mut child in children {
+        assert!(child.wait().success());
     }
 }
 
@@ -179,18 +201,15 @@ fn processes_may_come_and_go() {
 async fn a_kill_leaves_the_file_sound_and_the_locks_to_others() {
     let (_folder, path) = place();
     for _ in 0..4 {
-        let mut children = [(); 2].map(|()| start("hammer", &path));
-        for child in &mut children {
-            let rounds = path.with_file_name(format!("rounds-{}", child.id()));
-            eventually("a child works", || number(&rounds) > 30);
-            child.kill().unwrap();
-            child.wait().unwrap();
+        for mut child in [(); 2].map(|()| start("hammer", &path)) {
+            child.hear("round 31").unwrap();
+            drop(child);
         }
-        let locks = Client::new(Sqlite::open(&path).unwrap());
+        let locks = client(&path).await;
         for n in 0..7 {
             // Holds and waiters of the killed processes expire.
             let lock = locks.lock(format!("hammer-{n}")).build().unwrap();
-            lock.lock().timeout(Duration::from_secs(20)).await.unwrap().release().await.unwrap();
+            lock.lock().timeout(PATIENCE).await.unwrap().release().await.unwrap();
         }
         let check = "PRAGMA integrity_check";
         let found: String = Connection::open(&path).unwrap().query_row(check, [], |row| row.get(0)).unwrap();
@@ -212,34 +231,32 @@ async fn the_mode_of_a_new_file_follows_umask_and_folder() {
         let _ = chown(folder.path(), None, Some(65_534));
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(folder_mode)).unwrap();
         let mut shell = Command::new("sh");
-        shell.args(["-c", "umask $0; exec \"$@\"", umask]).arg(env::current_exe().unwrap());
-        let child = start_by(shell, "hold until awaited", &path);
-        eventually("it is held", || path.with_file_name("held").exists());
+        shell.args(["-c", "umask $0; exec \"$@\"", umask]);
+        let mut child = role("hold until awaited", &path).through(shell).start();
+        child.hear("held").unwrap();
         for file in ["locks.db", "locks.db-wal", "locks.db-shm"] {
             let file = fs::metadata(path.with_file_name(file)).unwrap();
             assert_eq!(file.mode() & 0o777, file_mode, "umask {umask}, folder {folder_mode:o}: {file:?}");
             assert!(folder_mode & 0o2000 == 0 || file.gid() == folder.path().metadata().unwrap().gid(), "{file:?}");
         }
-        let lock = Client::new(Sqlite::open(&path).unwrap()).lock("pushed").build().unwrap();
+        let lock = client(&path).await.lock("pushed").build().unwrap();
         lock.lock().await.unwrap().release().await.unwrap();
-        assert!(wait_for(child).success());
+        assert!(child.wait().success());
     }
 }
 
-/// With this queue ttl a client asks again only after ten seconds.
+/// Only a notification can end the wait.
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn a_release_reaches_another_process_at_once() {
     let (_folder, path) = place();
-    let child = start("hold until awaited", &path);
-    eventually("it is held", || path.with_file_name("held").exists());
-    let store = Sqlite::open(&path).unwrap();
-    assert!(store.capabilities().notifications);
-    let lock = Client::new(store).lock("pushed").queue_ttl(Duration::from_secs(30)).build().unwrap();
-    let start = Instant::now();
-    let guard = lock.lock().await.unwrap();
-    assert!(guard.is_held() && start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-    assert!(wait_for(child).success());
+    let mut child = start("hold until awaited", &path);
+    child.hear("held").unwrap();
+    let locks = client(&path).await;
+    assert!(locks.store().capabilities().notifications);
+    let guard = timeout(PATIENCE, locks.lock("pushed").queue_ttl(HOUR)).await.expect("it is notified").unwrap();
+    assert!(guard.is_held());
+    assert!(child.wait().success());
 }
 
 /// With these times, a reader asks again only after 200 s.
@@ -247,7 +264,7 @@ async fn a_release_reaches_another_process_at_once() {
 #[cfg(target_os = "linux")]
 async fn many_readers_are_notified_of_one_release() {
     let (_folder, path) = place();
-    let (here, there) = (Client::new(Sqlite::open(&path).unwrap()), Client::new(Sqlite::open(&path).unwrap()));
+    let (here, there) = (client(&path).await, client(&path).await);
     let time = Duration::from_secs(600);
     let held = there.write("a").ttl(time).await.unwrap();
     let readers: Vec<_> =
@@ -257,7 +274,7 @@ async fn many_readers_are_notified_of_one_release() {
     }
     held.release().await.unwrap();
     let guards = futures_util::future::join_all(readers);
-    let guards = tokio::time::timeout(Duration::from_secs(60), guards).await.expect("all are notified");
+    let guards = timeout(PATIENCE, guards).await.expect("all are notified");
     assert!(guards.iter().all(|guard| guard.as_ref().unwrap().is_ok()));
 }
 
@@ -269,9 +286,9 @@ async fn garbage_in_the_inbox_is_ignored() {
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
     let (_folder, path) = place();
-    let (here, there) = (Client::new(Sqlite::open(&path).unwrap()), Client::new(Sqlite::open(&path).unwrap()));
+    let (here, there) = (client(&path).await, client(&path).await);
     let held = there.lock("pushed").await.unwrap();
-    let lock = here.lock("pushed").queue_ttl(Duration::from_secs(30)).build().unwrap();
+    let lock = here.lock("pushed").queue_ttl(HOUR).build().unwrap();
     let waits = tokio::spawn(async move { lock.lock().await });
     let key = Key::new("pushed").unwrap();
     let inbox = loop {
@@ -286,8 +303,6 @@ async fn garbage_in_the_inbox_is_ignored() {
     for garbage in [&[][..], &[1], &[0x5a; 23], &[0x5a; 24], &[0x5a; 25], &[0xff; 5_000]] {
         socket.send_to_addr(garbage, &address).unwrap();
     }
-    let start = Instant::now();
     held.release().await.unwrap();
-    assert!(waits.await.unwrap().unwrap().is_held());
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    assert!(timeout(PATIENCE, waits).await.expect("it is notified").unwrap().unwrap().is_held());
 }
