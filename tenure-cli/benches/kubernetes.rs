@@ -6,13 +6,11 @@
 #![allow(missing_docs, reason = "a benchmark")]
 #![allow(clippy::disallowed_methods, reason = "a benchmark runs in real time")]
 
-use std::process::{Child, Command, Stdio};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
-use tempfile::NamedTempFile;
 use testkit::bench::{Limit, figure, median};
+use testkit::child::{self, Process, Role, Signal};
 use testkit::{Account, Kubernetes, Scheduler};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -26,10 +24,8 @@ const NAMESPACE: &str = "default";
 const ROLES: [&str; 4] = ["our-leader", "their-leader", "our-standby", "their-standby"];
 
 fn main() {
-    if let [_, word, url, lease] = &std::env::args().collect::<Vec<_>>()[..]
-        && word == "candidate"
-    {
-        return tenure::block_on(be_candidate(url, lease));
+    if let Some((_, args)) = child::role() {
+        return tenure::block_on(be_candidate(&args[0], &args[1]));
     }
     let server = Kubernetes::start();
     let accounts = ROLES.map(|role| counted_account(&server, role));
@@ -86,16 +82,14 @@ fn replace(leaders: Vec<Candidate>, standbys: &[Candidate], signal: Signal, spre
 
 /// A process. Dropping it kills it (SIGKILL).
 enum Candidate {
-    Ours { process: Child, log: NamedTempFile },
+    Ours(Process),
     Theirs(Scheduler),
 }
 
 /// Starts one for each Lease: first ours with the first account, then theirs with the second.
 fn candidates(server: &Kubernetes, accounts: &[Account]) -> Vec<Candidate> {
     let ours = (0..ROUNDS).map(|round| {
-        let (mut command, log) = (Command::new(std::env::current_exe().unwrap()), NamedTempFile::new().unwrap());
-        command.args(["candidate", &accounts[0].url(), &format!("ours-{round}")]);
-        Candidate::Ours { process: command.stdin(Stdio::null()).stdout(log.reopen().unwrap()).spawn().unwrap(), log }
+        Candidate::Ours(Role::new("candidate").arg(accounts[0].url()).arg(format!("ours-{round}")).start())
     });
     let flags = ["--kubeconfig", &accounts[1].kubeconfig, &format!("--leader-elect-lease-duration={TTL:?}")];
     let theirs =
@@ -108,31 +102,22 @@ fn candidates(server: &Kubernetes, accounts: &[Account]) -> Vec<Candidate> {
 impl Candidate {
     fn is_ready(&self) -> bool {
         match self {
-            Self::Ours { log, .. } => std::fs::read_to_string(log).unwrap().contains("connected"),
+            Self::Ours(process) => process.has_printed("connected"),
             Self::Theirs(scheduler) => scheduler.is_candidate(),
         }
     }
 
     fn has_led(&self) -> bool {
         match self {
-            Self::Ours { log, .. } => std::fs::read_to_string(log).unwrap().contains("leading"),
+            Self::Ours(process) => process.has_printed("leading"),
             Self::Theirs(scheduler) => scheduler.has_led(),
         }
     }
 
     fn terminate(&self) {
         match self {
-            Self::Ours { process, .. } => kill_process(Pid::from_child(process), Signal::TERM).unwrap(),
+            Self::Ours(process) => process.signal(Signal::TERM),
             Self::Theirs(scheduler) => scheduler.terminate(),
-        }
-    }
-}
-
-impl Drop for Candidate {
-    fn drop(&mut self) {
-        if let Self::Ours { process, .. } = self {
-            let _ = process.kill();
-            let _ = process.wait();
         }
     }
 }

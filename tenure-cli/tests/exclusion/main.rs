@@ -1,7 +1,7 @@
 //! Many processes of `tenure run` add to one number under one lock. Some of them are killed, and some are stopped.
 //!
 //! ```text
-//!   16 threads, each:   tenure run counter -- exclusion worker …    until 20 of them have ended well
+//!   16 threads, each:   tenure run counter -- this program          until 20 of them have ended well
 //!                          └─ worker: logs that it is in, reads the number, waits a little, writes it plus one, logs
 //! ```
 //!
@@ -28,23 +28,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Failed, Trial};
-use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
+use testkit::child::{self, Role, Signal};
 
-use support::{Running, Store, eventually};
+use support::{Store, eventually};
 
 const PROCESSES: usize = 16;
 const ROUNDS: usize = 20;
-const TTL: Duration = Duration::from_millis(700);
+/// The ttl of a run that is stopped. It must run out.
+const SHORT_TTL: Duration = Duration::from_millis(700);
+/// The ttl of all other runs. It must not run out while they work, but the test may have to wait for it after a kill.
+const TTL: Duration = Duration::from_secs(20);
 
 /// The resource refused the worker's fence.
 const REFUSED: u8 = 10;
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args().skip(1);
-    if arguments.next().as_deref() == Some("worker") {
-        let (folder, part) = (arguments.next().expect("a folder"), arguments.next().expect("a part to play"));
-        return Worker::new(Path::new(&folder), &part).work();
+    if let Some((part, args)) = child::role() {
+        return Worker::new(Path::new(&args[0]), &part).work();
     }
     let trials = |name: &str, store: fn() -> Store| {
         let trial = |promise: &str, stops| Trial::test(format!("{name}::{promise}"), move || contend(&store(), stops));
@@ -94,7 +95,7 @@ fn contend(store: &Store, stops: bool) -> Result<(), Failed> {
                 let (mut round, mut done) = (0, 0);
                 while done < ROUNDS {
                     let fate = Fate::of(process, round, stops);
-                    done += usize::from(one_run(store, &format!("{process}-{round}"), fate, stops, kills));
+                    done += usize::from(one_run(store, fate, stops, kills));
                     round += 1;
                     assert!(round < 2 * ROUNDS, "process {process} ended well {done} times in {round}");
                 }
@@ -108,25 +109,24 @@ fn contend(store: &Store, stops: bool) -> Result<(), Failed> {
 }
 
 /// Whether the command succeeded.
-fn one_run(store: &Store, run: &str, fate: Fate, stops: bool, kills: &AtomicUsize) -> bool {
-    let this = std::env::current_exe().expect("this program has a path");
-    let folder = store.dir.path().to_str().expect("the path is text").to_owned();
+fn one_run(store: &Store, fate: Fate, stops: bool, kills: &AtomicUsize) -> bool {
     let part = match (fate, stops) {
         (Fate::Nothing | Fate::KilledWhileItWaits, false) => "plain",
         (Fate::Nothing | Fate::KilledWhileItWaits, true) => "checked",
+        (Fate::Stopped, _) => "checked-late",
         (_, false) => "plain-slow",
         (_, true) => "checked-slow",
     };
-    let ttl = format!("{}ms", TTL.as_millis());
-    let this = this.to_str().expect("the path is text");
     // A worker that was stopped must go on after its hold has expired, so that the resource has to refuse it.
-    let on_lost = if fate == Fate::Stopped { "warn" } else { "kill" };
-    let options = ["run", "-q", "--ttl", &ttl, "--on-lost", on_lost, "counter"];
-    let mut command = store.tenure(&[&options[..], &["--", this, "worker", &folder, part]].concat());
+    let (ttl, on_lost) = if fate == Fate::Stopped { (SHORT_TTL, "warn") } else { (TTL, "kill") };
+    let ttl = format!("{}ms", ttl.as_millis());
+    let mut command = support::tenure(
+        &testkit::patient(&store.url),
+        &["run", "-q", "--ttl", &ttl, "--on-lost", on_lost, "counter", "--"],
+    );
     // A stopped process reports its lost hold, as expected.
-    let stderr = if fate == Fate::Stopped { Stdio::null() } else { Stdio::inherit() };
-    let mut running = Running::start(command.env("RUN", run).stderr(stderr));
-    let marker = store.path(&format!("in-{run}"));
+    command.stderr(if fate == Fate::Stopped { Stdio::null() } else { Stdio::inherit() });
+    let mut running = Role::new(part).arg(store.dir.path().display()).through(command).start();
     match fate {
         Fate::Nothing => {}
         Fate::KilledWhileItWaits => {
@@ -134,19 +134,23 @@ fn one_run(store: &Store, run: &str, fate: Fate, stops: bool, kills: &AtomicUsiz
             kills.fetch_add(1, Ordering::Relaxed);
             running.signal(Signal::KILL);
         }
+        // On a busy machine, the hold may expire before the worker has read the number.
+        Fate::Stopped if running.hear("read").is_none() => {}
         Fate::KilledWhileItHolds => {
-            support::wait_for_file(&marker);
+            running.hear("read").expect("the worker starts");
             kills.fetch_add(1, Ordering::Relaxed);
             running.signal(Signal::KILL);
         }
         Fate::Stopped => {
-            support::wait_for_file(&marker);
             running.signal(Signal::STOP);
-            std::thread::sleep(TTL * 3 / 2);
+            std::thread::sleep(SHORT_TTL * 3 / 2);
             running.signal(Signal::CONT);
+            // The worker writes only after a later holder has used the resource.
+            assert!(one_run(store, Fate::Nothing, stops, kills), "the lock of a stopped process expires");
+            running.proceed();
         }
     }
-    running.child().wait().expect("it can be waited for").success()
+    running.wait().success()
 }
 
 // -- the verdict -----------------------------------------------------------------------------------------------------
@@ -154,24 +158,26 @@ fn one_run(store: &Store, run: &str, fate: Fate, stops: bool, kills: &AtomicUsiz
 /// One worker's lines of the log.
 #[derive(Debug, Default)]
 struct Stay {
-    fence: u64,
     from: u64,
     to: u64,
     wrote: Option<u64>,
     /// The resource refused its fence.
     refused: bool,
-    slow: bool,
+    /// It works on after its hold has expired.
+    late: bool,
 }
 
 fn judge(store: &Store, stops: bool, kills: usize) -> String {
     let log = std::fs::read_to_string(store.path("log")).expect("there is a log");
     let stays = stays(&log);
-    for pair in stays.windows(2) {
-        let [earlier, later] = pair else { unreachable!() };
-        assert!(earlier.fence < later.fence, "a fence for each: {pair:?}");
-        assert!(earlier.from < later.from, "in the order of their fences: {pair:?}");
-        let may_overlap = stops && earlier.slow;
-        assert!(may_overlap || earlier.to < later.from, "no two at once: {pair:?}");
+    for (n, earlier) in stays.iter().enumerate() {
+        if earlier.late {
+            assert!(earlier.refused, "a late worker is refused: {earlier:?}");
+            continue;
+        }
+        for later in &stays[n + 1..] {
+            assert!(earlier.to < later.from, "one at a time, in the order of their fences: {earlier:?}, {later:?}");
+        }
     }
     let written: Vec<u64> = stays.iter().filter_map(|stay| stay.wrote).collect();
     for pair in written.windows(2) {
@@ -200,13 +206,12 @@ fn stays(log: &str) -> Vec<Stay> {
         let [fence, time, what, value] = fields.as_slice() else { panic!("{line:?}") };
         let number = |text: &str| text.parse::<u64>().unwrap_or_else(|error| panic!("{line:?}: {error}"));
         let stay = stays.entry(number(fence)).or_default();
-        stay.fence = number(fence);
         stay.to = number(time);
         match *what {
             "in" => {
                 assert_eq!(stay.from, 0, "one worker for each fence: {line}");
                 stay.from = number(time);
-                stay.slow = value.ends_with("slow");
+                stay.late = value.ends_with("late");
             }
             "wrote" => stay.wrote = Some(number(value)),
             "refused" => stay.refused = true,
@@ -241,10 +246,12 @@ impl Worker {
     fn work(mut self) -> ExitCode {
         self.note("in", &self.part.clone());
         let Some(number) = self.read() else { return self.refused() };
-        if self.part.ends_with("slow") {
-            let run = std::env::var("RUN").expect("the run has a name");
-            File::create(self.folder.join(format!("in-{run}"))).expect("the marker can be made");
-            std::thread::sleep(TTL + Duration::from_millis(100));
+        println!("read");
+        if self.part.ends_with("late") {
+            child::wait_for_parent();
+        } else if self.part.ends_with("slow") {
+            // If this worker survives the kill, it writes while others hold the lock.
+            std::thread::sleep(Duration::from_millis(800));
         } else {
             std::thread::sleep(Duration::from_millis(1));
         }
