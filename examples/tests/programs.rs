@@ -30,7 +30,11 @@ fn the_shop_pays_an_order_once_and_hands_its_lead_over() {
     let (sender, lines) = mpsc::channel();
     let start = |_| {
         let mut shop = Command::new(env!("CARGO_BIN_EXE_shop"));
-        let mut process = shop.env("DATABASE_URL", server.url()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let mut process = shop
+            .env("DATABASE_URL", testkit::patient(&server.url()))
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("it starts");
         let (output, id, sender) = (BufReader::new(process.stdout.take().unwrap()), process.id(), sender.clone());
         std::thread::spawn(move || output.lines().try_for_each(|line| sender.send((id, line.unwrap()))));
         process
@@ -61,8 +65,12 @@ impl Service {
     /// Starts it, and waits until it leads.
     fn start(store: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
-        let mut process =
-            command.env("TENURE_STORE", store).env("LISTEN", "127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
+        let mut process = command
+            .env("TENURE_STORE", testkit::patient(store))
+            .env("LISTEN", "127.0.0.1:0")
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut lines = BufReader::new(process.stdout.as_mut().unwrap()).lines().map(Result::unwrap);
         let address = lines.find_map(|line| Some(line.strip_prefix("listening on ")?.to_owned())).unwrap();
         assert!(lines.any(|line| line == "this process leads"));
@@ -87,7 +95,8 @@ impl Drop for Service {
 #[tokio::test]
 async fn the_service_answers_409_for_a_busy_lock_and_gives_up_its_lead_at_sigterm() {
     let server = testkit::Redis::start();
-    let (mut service, client) = (Service::start(&server.url()), tenure::open(&server.url()).await.unwrap());
+    let (mut service, client) =
+        (Service::start(&server.url()), tenure::open(&testkit::patient(&server.url())).await.unwrap());
     let _busy = client.lock("order-2").await.unwrap();
     assert_eq!((service.pay(1), service.pay(2)), (200, 409));
     terminate(service.process.id());

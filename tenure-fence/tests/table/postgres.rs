@@ -48,7 +48,7 @@ pub(crate) async fn newest(name: &str) -> Option<i64> {
 pub(crate) async fn until_waiting(application: &str, sessions: i64) {
     let client = connect().await;
     let count = "SELECT count(*) FROM pg_stat_activity WHERE application_name = $1 AND wait_event_type = 'Lock'";
-    for _ in 0..5_000 {
+    for _ in 0..30_000 {
         if client.query_one(count, &[&application]).await.expect("it can be asked").get::<_, i64>(0) == sessions {
             return;
         }

@@ -109,7 +109,7 @@ async fn a_connection_that_breaks_accepts_nothing() {
     let mut client = connect().await;
     let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
     let tx = client.transaction().await.unwrap();
-    server().psql(&format!("SELECT pg_terminate_backend({pid}, 5000)"));
+    server().psql(&format!("SELECT pg_terminate_backend({pid}, 60000)"));
     let error = table.check_tokio_postgres(&tx, "r", Fence::new(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Retry, "{error}");
     assert_eq!(newest("broken").await, None);

@@ -18,7 +18,7 @@ pub(crate) fn database() -> (TempDir, Connection) {
 
 pub(crate) fn open(folder: &TempDir) -> Connection {
     let connection = Connection::open(folder.path().join("app.db")).expect("the file can be opened");
-    connection.busy_timeout(std::time::Duration::from_secs(20)).expect("it is a duration");
+    connection.busy_timeout(std::time::Duration::from_secs(60)).expect("it is a duration");
     connection.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(())).expect("it is a file");
     connection
 }

@@ -29,7 +29,7 @@ async fn sqlite_conforms() {
 #[tokio::test]
 async fn redis_conforms() {
     let server = testkit::Redis::start();
-    let url = format!("{}?prefix=shop", server.url());
+    let url = testkit::patient(&format!("{}?prefix=shop", server.url()));
     let (one, other) = (RedisJournal::connect(&url).await.unwrap(), RedisJournal::connect(&url).await.unwrap());
     check(&one, &other, "run").await;
     assert!(server.command(&["EXISTS", "shop:journal:{run/expect}"]).contains(":1"));
@@ -42,8 +42,8 @@ async fn redis_conforms() {
 async fn postgres_conforms() {
     let server = testkit::Postgres::start();
     let (one, other) = (
-        PostgresJournal::connect(&server.url()).await.unwrap(),
-        PostgresJournal::connect(&server.url()).await.unwrap(),
+        PostgresJournal::connect(&testkit::patient(&server.url())).await.unwrap(),
+        PostgresJournal::connect(&testkit::patient(&server.url())).await.unwrap(),
     );
     let error = one.load("a").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Missing, "{error}");
@@ -55,7 +55,7 @@ async fn postgres_conforms() {
 #[tokio::test]
 async fn postgres_is_durable_only_if_it_syncs_before_it_replies() {
     let server = testkit::Postgres::start_fast();
-    let error = open_journal(&server.url()).await.unwrap().require_durable().await.unwrap_err();
+    let error = open_journal(&testkit::patient(&server.url())).await.unwrap().require_durable().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
     assert!(error.to_string().contains("fsync"), "{error}");
     let wrong = server.url().replace("postgres:", "nobody:s3cret");
@@ -66,7 +66,7 @@ async fn postgres_is_durable_only_if_it_syncs_before_it_replies() {
 #[tokio::test]
 async fn redis_is_durable_only_if_it_syncs_before_it_replies() {
     let server = testkit::Redis::start_durable();
-    let journal = open_journal(&server.url()).await.unwrap();
+    let journal = open_journal(&testkit::patient(&server.url())).await.unwrap();
     journal.require_durable().await.unwrap();
     server.command(&["CONFIG", "SET", "maxmemory", "100mb"]);
     for (setting, value, fine) in [
@@ -86,10 +86,10 @@ async fn redis_is_durable_only_if_it_syncs_before_it_replies() {
 #[tokio::test]
 async fn acknowledged_writes_survive_a_crash_of_a_durable_redis() {
     let mut server = testkit::Redis::start_durable();
-    let journal = open_journal(&server.url()).await.unwrap();
+    let journal = open_journal(&testkit::patient(&server.url())).await.unwrap();
     journal.write("a", None, b"decided", Keep::UntilForgotten).await.unwrap();
     server.restart();
-    let again = open_journal(&server.url()).await.unwrap();
+    let again = open_journal(&testkit::patient(&server.url())).await.unwrap();
     assert_eq!(again.load("a").await.unwrap().unwrap().value, b"decided");
 }
 
@@ -108,7 +108,7 @@ async fn urls_without_a_journal_are_refused() {
     assert!(!error.contains("s3cret"), "{error}");
     let server = testkit::Redis::start();
     server.command(&["SET", "tenure:journal:{a}", "somebody's"]);
-    let journal = open_journal(&server.url()).await.unwrap();
+    let journal = open_journal(&testkit::patient(&server.url())).await.unwrap();
     let error = journal.write("a", None, b"", Keep::UntilForgotten).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Foreign, "{error}");
 }
@@ -119,7 +119,7 @@ async fn postgres_vouches_for_no_entry_that_its_synchronous_standby_lacks() {
     let server = testkit::Postgres::start_with(&["fsync=off", "synchronous_commit=local", "client_min_messages=error"]);
     server.psql(PostgresJournal::MIGRATION);
     let mut standby = server.add_standby();
-    let journal = PostgresJournal::connect(&server.url()).await.unwrap();
+    let journal = PostgresJournal::connect(&testkit::patient(&server.url())).await.unwrap();
     assert_eq!(journal.write("a", None, b"open", Keep::UntilForgotten).await.unwrap(), Written::Done(1));
     assert_eq!(journal.load("a").await.unwrap().unwrap().version, 1);
     standby.hang(&server);

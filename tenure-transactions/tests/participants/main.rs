@@ -65,7 +65,7 @@ impl Bench for InRedis<'_> {
 async fn redis_conforms() {
     let server = testkit::Redis::start_durable();
     server.command(&["SET", "stock", "100"]);
-    let participant = RedisParticipant::connect("stock", &server.url()).await.unwrap();
+    let participant = RedisParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap();
     check(&participant, &InRedis(&server), "run").await;
     assert!(server.command(&["SCARD", "taken"]).starts_with(":2"), "the commits were carried out");
     // Only what somebody may still ask for is kept forever.
@@ -83,7 +83,7 @@ async fn redis_checks_all_work_before_it_reserves() {
     // Numbers for Lua, but not for INCRBY.
     server.command(&["MSET", "hex", "0x10", "zero", "007", "point", "1.0"]);
     let add = |key: &str| RedisOp::Add { key: key.into(), by: 1 };
-    let participant = RedisParticipant::connect("stock", &server.url()).await.unwrap();
+    let participant = RedisParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap();
     let take = |by| RedisOp::Take { key: "stock".into(), by };
     let set = RedisOp::Set { key: "a".into(), value: "text".into() };
     let works = [
@@ -110,7 +110,7 @@ async fn redis_checks_all_work_before_it_reserves() {
 #[tokio::test]
 async fn redis_must_sync_before_it_replies() {
     let server = testkit::Redis::start();
-    let error = RedisParticipant::connect("stock", &server.url()).await.unwrap_err();
+    let error = RedisParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
     assert!(error.to_string().contains("appendfsync always"), "{error}");
 }
@@ -121,7 +121,7 @@ async fn the_next_holder_commits_again_after_a_restored_backup() {
     server.command(&["SET", "stock", "100"]);
     let place = tempfile::tempdir().unwrap();
     let journal = SqliteJournal::connect(&format!("sqlite:{}/journal.db", place.path().display())).await.unwrap();
-    let participant = RedisParticipant::connect("stock", &server.url()).await.unwrap();
+    let participant = RedisParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap();
     let coordinator = Coordinator::new(Arc::new(journal)).await.unwrap().participant(participant).unwrap();
     let lock = tenure::open("memory:").await.unwrap().lock("l").build().unwrap();
     let (guard, work) = (lock.lock().await.unwrap(), InRedis(&server).taking(5));
@@ -159,7 +159,7 @@ impl Bench for InPostgres<'_> {
 async fn postgres_conforms() {
     let server = testkit::Postgres::start();
     server.psql("CREATE TABLE stock (n int); INSERT INTO stock VALUES (100); CREATE TABLE taken (n int)");
-    let participant = PostgresParticipant::connect("stock", &server.url()).await.unwrap();
+    let participant = PostgresParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap();
     participant.migrate().await.unwrap();
     check(&participant, &InPostgres(&server), "run").await;
     assert_eq!(server.psql("SELECT count(*) FROM taken").trim(), "2", "only the commits were carried out");
@@ -184,7 +184,7 @@ async fn postgres_conforms() {
 #[tokio::test]
 async fn postgres_refuses_work_without_a_parameter() {
     let server = testkit::Postgres::start();
-    let participant = PostgresParticipant::connect("stock", &server.url()).await.unwrap();
+    let participant = PostgresParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap();
     participant.migrate().await.unwrap();
     let work = SqlWork::new().reserve(Statement::new("SELECT $1::int + $2::int").param(1));
     let branch = Branch { id: format!("{:032x}", 7).parse().unwrap(), lock: "l".into(), fence: Fence::new(1) };
@@ -198,11 +198,11 @@ async fn recovery_never_puts_an_earlier_value_of_a_hold_back() {
     // The first commit fails at Postgres: its second run, after the trial, divides by zero.
     postgres.psql("CREATE TABLE orders AS SELECT 'new'::text AS state; CREATE SEQUENCE runs");
     let update = Statement::new("UPDATE orders SET state = $1 WHERE 1 / (nextval('runs') - 2) IS NOT NULL");
-    let orders = PostgresParticipant::connect("orders", &postgres.url()).await.unwrap();
+    let orders = PostgresParticipant::connect("orders", &testkit::patient(&postgres.url())).await.unwrap();
     orders.migrate().await.unwrap();
     let proxy = testkit::Proxy::to(redis.port());
-    let cache = RedisParticipant::connect("cache", &redis.url()).await.unwrap();
-    let post = RedisParticipant::connect("post", &proxy.url()).await.unwrap();
+    let cache = RedisParticipant::connect("cache", &testkit::patient(&redis.url())).await.unwrap();
+    let post = RedisParticipant::connect("post", &testkit::patient(&proxy.url())).await.unwrap();
     let coordinator = Coordinator::new(Arc::new(MemoryJournal::new())).await.unwrap();
     let coordinator = coordinator.participant(orders).unwrap().participant(cache).unwrap().participant(post).unwrap();
     let client = tenure::open("memory:").await.unwrap();
@@ -247,7 +247,7 @@ async fn postgres_acknowledges_no_step_that_its_synchronous_standby_lacks() {
     let server = testkit::Postgres::start();
     server.psql(PostgresParticipant::MIGRATION);
     let mut standby = server.add_standby();
-    let participant = PostgresParticipant::connect("stock", &server.url()).await.unwrap();
+    let participant = PostgresParticipant::connect("stock", &testkit::patient(&server.url())).await.unwrap();
     let branch = |id: u32| Branch { id: format!("{id:032x}").parse().unwrap(), lock: "l".into(), fence: Fence::new(1) };
     let work = Vec::from(SqlWork::new());
     assert_eq!(participant.prepare(&branch(1), &work).await.unwrap(), Vote::Prepared);

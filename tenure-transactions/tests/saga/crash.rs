@@ -8,23 +8,23 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use rustix::process::{Signal, getpid, kill_process};
-use tenure::{Fence, Result};
+use tenure::{Client, Fence, Result};
 use tenure_transactions::journal::{Entry as Kept, Journal, Keep, Written, open_journal};
 use tenure_transactions::saga::{Call, Failure, Saga, SagaState, SagaStatus};
+use testkit::child::{self, Process, Role};
 
 use super::checker::check;
 use super::world::{Entry, STEPS};
 
-const TTL: Duration = Duration::from_millis(700);
-/// The number of rounds that run at the same time. They mostly wait until the hold of a killed process expires.
-const AT_ONCE: usize = 8;
+/// The number of rounds that run at the same time.
+const AT_ONCE: usize = 4;
 
 /// Counts the points that one process passes, and kills it at one of them.
 #[derive(Clone, Debug)]
@@ -131,68 +131,44 @@ impl Journal for Interrupted {
     }
 }
 
-fn given(name: &str) -> Option<String> {
-    std::env::var(format!("TENURE_SAGA_{name}")).ok()
+/// No hold of this client expires, so a process passes the same points on a busy machine.
+async fn client(url: &str) -> Client {
+    let builder = Client::builder(tenure::store::open(url).await.unwrap());
+    let minute = Duration::from_secs(60);
+    builder.ttl(60 * minute).queue_ttl(minute).op_timeout(minute).build().unwrap()
 }
 
 /// Runs the saga until it has ended. The tests below start it as a process; as a test, it does nothing.
 #[tokio::test]
-#[ignore = "the other tests start it"]
+#[ignore = "child: another test starts it"]
 async fn a_child() {
-    let (Some(url), Some(id), Some(path)) = (given("URL"), given("ID"), given("PATH")) else { return };
-    let number = |name| given(name).and_then(|value| value.parse().ok());
-    let points = Points { passed: Arc::default(), deadly: number("KILL") };
-    let refused = number("REFUSE").map(|step| step as usize);
-    let ledger = Ledger { path: path.into(), points: points.clone(), refused };
+    let Some((_, args)) = child::role() else { return };
+    let [url, id, path, kill, refused]: [String; 5] = args.try_into().unwrap();
+    let points = Points { passed: Arc::default(), deadly: kill.parse().ok() };
+    let ledger = Ledger { path: path.into(), points: points.clone(), refused: refused.parse().ok() };
     let mut saga = Saga::builder("order");
     for (step, name) in STEPS.iter().enumerate() {
         saga = saga.step(*name, move |call| attempt(call, step), move |call| attempt(call, step));
     }
     let journal = Interrupted { to: open_journal(&url).await.unwrap(), points };
     let saga = saga.build(ledger, Arc::new(journal)).unwrap();
-    let lock = tenure::open(&url).await.unwrap().lock(id.as_str()).ttl(TTL).build().unwrap();
-    loop {
-        let guard = lock.lock().await.unwrap();
-        // Finish what a killed process left. There may be nothing yet.
-        let ended = saga.resume_all(&guard).await;
-        let ended = match ended {
-            Ok(_) => saga.run(&id, &"a lamp", &guard).await,
-            Err(error) => Err(error),
-        };
-        match ended {
-            Ok(status) if status.is_settled() => return,
-            // On a busy machine, a renewal can come too late.
-            Err(error) if error.is_lost() => {}
-            other => panic!("{other:?}"),
-        }
-    }
+    let guard = client(&url).await.lock(id.as_str()).await.unwrap();
+    // Finish what a killed process left. There may be nothing yet.
+    saga.resume_all(&guard).await.unwrap();
+    let status = saga.run(&id, &"a lamp", &guard).await.unwrap();
+    assert!(status.is_settled(), "{status:?}");
+    guard.release().await.unwrap();
 }
 
-fn start(round: &Round, kill: Option<u32>) -> Child {
-    let mut command = Command::new(std::env::current_exe().expect("this program has a path"));
-    command.args(["--exact", "crash::a_child", "--ignored", "--nocapture"]).stdout(Stdio::null());
-    command.env("TENURE_SAGA_URL", &round.url).env("TENURE_SAGA_ID", &round.id).env("TENURE_SAGA_PATH", &round.path);
-    if let Some(kill) = kill {
-        command.env("TENURE_SAGA_KILL", kill.to_string());
-    }
-    if let Some(step) = round.refused {
-        command.env("TENURE_SAGA_REFUSE", step.to_string());
-    }
-    command.spawn().expect("this program starts again")
+fn start(round: &Round, kill: Option<u32>) -> Process {
+    let kill = kill.map(|point| point.to_string()).unwrap_or_default();
+    let refused = round.refused.map(|step| step.to_string()).unwrap_or_default();
+    let role = Role::new("saga").arg(&round.url).arg(&round.id).arg(round.path.display()).arg(kill).arg(refused);
+    role.in_test("crash::a_child").start()
 }
 
-async fn wait_for(mut child: Child) -> ExitStatus {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(status) = child.try_wait().expect("a child can be waited for") {
-            return status;
-        }
-        if Instant::now() > deadline {
-            child.kill().expect("a child can be killed");
-            panic!("a process did not end within a minute");
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+async fn wait_for(mut child: Process) -> ExitStatus {
+    tokio::task::spawn_blocking(move || child.wait()).await.unwrap()
 }
 
 struct Round {
@@ -209,8 +185,9 @@ async fn play(round: Round, kill: u32) -> bool {
     let killed = first.signal() == Some(9);
     assert!(killed || first.success(), "{first:?}");
     if killed {
+        client(&round.url).await.break_lock(&round.id).await.unwrap();
         // In every second round, two processes compete.
-        let others: Vec<Child> = (0..1 + kill % 2).map(|_| start(&round, None)).collect();
+        let others: Vec<Process> = (0..1 + kill % 2).map(|_| start(&round, None)).collect();
         for other in others {
             assert!(wait_for(other).await.success());
         }
@@ -241,7 +218,7 @@ async fn another_process_finishes_the_saga_of_a_killed_one() {
             let id = format!("order-{kill}-{}", refused.is_some());
             let path = folder.path().join(&id);
             let _ = File::create(&path).unwrap();
-            play(Round { url: server.url(), id, path, refused }, kill)
+            play(Round { url: testkit::patient(&server.url()), id, path, refused }, kill)
         };
         let rounds = futures_util::stream::iter((0..=points).map(round));
         let killed: Vec<bool> =

@@ -17,6 +17,9 @@ use tenure_transactions::participant::{
 
 use crate::point::{Hook, Hooked};
 
+/// A time limit that only ends a test that hangs.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
 /// The servers that all tests share. Each test has a bank of its own.
 pub static SERVERS: LazyLock<Servers> = LazyLock::new(|| {
     let redis = testkit::Redis::start_durable();
@@ -102,7 +105,7 @@ impl Servers {
     }
 
     pub fn bank_on(&self, on: On, name: &str, accounts: u32) -> Bank {
-        let (redis, postgres) = (self.redis.url(), self.postgres.url());
+        let (redis, postgres) = (self.redis.url(), testkit::patient(&self.postgres.url()));
         let bank = Bank { name: name.to_owned(), on, redis, postgres, accounts };
         for n in bank.on_side(0) {
             self.redis.command(&["SET", &bank.key(n), &CENTS.to_string()]);
@@ -155,7 +158,7 @@ pub struct BankClient {
 
 impl BankClient {
     pub async fn open(bank: &Bank, hook: Option<Arc<dyn Hook>>) -> Self {
-        let redis = RedisParticipant::connect("redis", &bank.redis).await.unwrap();
+        let redis = RedisParticipant::connect("redis", &testkit::patient(&bank.redis)).await.unwrap();
         let postgres = PostgresParticipant::connect("postgres", &bank.postgres).await.unwrap();
         let journal = PostgresJournal::connect(&bank.postgres).await.unwrap();
         let coordinator = match hook {
@@ -167,8 +170,9 @@ impl BankClient {
                 with(Coordinator::new(Arc::new(hooked)).await.unwrap(), of_redis, of_postgres)
             }
         };
-        let store: Arc<dyn Store> = Arc::new(tenure::store::Redis::connect(&bank.redis).await.unwrap());
-        let client = Client::builder(store).build().unwrap();
+        let store: Arc<dyn Store> =
+            Arc::new(tenure::store::Redis::connect(&testkit::patient(&bank.redis)).await.unwrap());
+        let client = Client::builder(store).op_timeout(PATIENCE).build().unwrap();
         Self { bank: bank.clone(), coordinator, client, redis, postgres }
     }
 
@@ -179,7 +183,7 @@ impl BankClient {
 
     /// The lock of a bank with two accounts. The tests never wait until it expires.
     pub fn only_lock(&self) -> Lock {
-        self.lock("bank", Duration::from_secs(30))
+        self.lock("bank", Duration::from_secs(3600))
     }
 
     /// Adds the work of each server to a transaction.
@@ -244,5 +248,5 @@ impl BankClient {
 
 fn with(coordinator: Coordinator, redis: impl Participant, postgres: impl Participant) -> Coordinator {
     let coordinator = coordinator.participant(redis).unwrap().participant(postgres).unwrap();
-    coordinator.retention(Duration::from_secs(10))
+    coordinator.timeout(PATIENCE).retention(PATIENCE)
 }

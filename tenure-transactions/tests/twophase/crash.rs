@@ -1,12 +1,12 @@
 //! A process is killed at a point of a transaction, and others recover.
 
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tenure_transactions::coordinator::TransactionOutcome;
+use testkit::child::Role;
 
 use crate::arena::{Bank, BankClient, CENTS, SERVERS, Transfer};
 use crate::point::{Act, Hook, is_decided};
@@ -68,10 +68,9 @@ pub fn worker(order: &str) {
 pub fn at(point: &str) {
     let bank = SERVERS.bank(&format!("crash-{}", point.replace(' ', "-")), 2);
     let order = serde_json::to_string(&Order { bank: bank.clone(), point: point.to_owned() }).unwrap();
-    let program = std::env::current_exe().unwrap();
-    let worker = Command::new(program).args(["worker", &order]).stdin(Stdio::null()).output().unwrap();
-    let signal = std::os::unix::process::ExitStatusExt::signal(&worker.status);
-    assert_eq!(signal, Some(9), "the process was not killed {point}: {worker:?}");
+    let mut worker = Role::new("worker").arg(order).start();
+    let signal = std::os::unix::process::ExitStatusExt::signal(&worker.wait());
+    assert_eq!(signal, Some(9), "the process was not killed {point}: {:?}", worker.hear(""));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let (one, other) = tokio::join!(BankClient::open(&bank, None), BankClient::open(&bank, None));

@@ -22,17 +22,16 @@ mod point;
 mod soak;
 
 fn main() -> ExitCode {
+    if let Some((role, args)) = testkit::child::role() {
+        match &*role {
+            "worker" => crash::worker(&args[0]),
+            _ => soak::teller(&args[0]),
+        }
+        return ExitCode::SUCCESS;
+    }
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.as_slice() {
-        ["worker", order] => {
-            crash::worker(order);
-            ExitCode::SUCCESS
-        }
-        ["teller", order] => {
-            soak::teller(order);
-            ExitCode::SUCCESS
-        }
         ["soak", on, transfers, processes, kills] => {
             let number = |text: &str| text.parse::<u32>().expect("three numbers: transfers, processes, kills");
             let (_, on) = BANKS.into_iter().find(|(name, _)| name == on).expect("redis, postgres, both or saga");

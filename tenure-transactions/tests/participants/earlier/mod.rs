@@ -38,12 +38,14 @@ async fn transactions_and_sagas_of_the_first_release_are_finished() {
     for (kind, url) in
         [("sqlite", format!("sqlite:{}", file.display())), ("redis", redis.url()), ("postgres", postgres.url())]
     {
-        let journal = open_journal(&url).await.unwrap();
+        let journal = open_journal(&testkit::patient(&url)).await.unwrap();
         let mut coordinator = Coordinator::new(journal.clone()).await.unwrap();
-        coordinator =
-            coordinator.participant(RedisParticipant::connect("points", &redis.url()).await.unwrap()).unwrap();
-        coordinator =
-            coordinator.participant(PostgresParticipant::connect("orders", &postgres.url()).await.unwrap()).unwrap();
+        coordinator = coordinator
+            .participant(RedisParticipant::connect("points", &testkit::patient(&redis.url())).await.unwrap())
+            .unwrap();
+        coordinator = coordinator
+            .participant(PostgresParticipant::connect("orders", &testkit::patient(&postgres.url())).await.unwrap())
+            .unwrap();
         let records = coordinator.list().await.unwrap();
         assert_eq!(records.len(), TRANSACTIONS.len(), "{kind}");
         for (name, location) in &records[0].participants {

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -22,6 +21,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use tenure::Client;
 use tenure::store::Store;
+use testkit::child::{Process, Role};
 
 use crate::arena::{Bank, CENTS, On, Servers, Transfer};
 
@@ -213,17 +213,16 @@ pub fn run(servers: &Servers, on: On, size: Size) -> String {
     let Size { transfers, accounts, processes, kills } = size;
     let (bank, folder) = (servers.bank_on(on, &format!("soak-{on:?}"), accounts), tempfile::tempdir().unwrap());
     let start = Instant::now();
-    let launch = |number: u32| -> Child {
+    let launch = |number: u32| {
         let order = Order { bank: bank.clone(), folder: folder.path().to_owned(), number, seed, size };
         let order = serde_json::to_string(&order).unwrap();
-        let program = std::env::current_exe().unwrap();
-        Command::new(program).args(["teller", &order]).stdin(Stdio::null()).spawn().unwrap()
+        Role::new("teller").arg(order).start()
     };
     let mut random = StdRng::seed_from_u64(seed);
-    let mut tellers: Vec<Child> = (0..processes).map(launch).collect();
+    let mut tellers: Vec<Process> = (0..processes).map(launch).collect();
     let (mut number, mut killed) = (processes, 0);
     let taken = || std::fs::metadata(folder.path().join("taken")).map_or(0, |file| file.len());
-    while tellers.iter_mut().any(|teller| teller.try_wait().unwrap().is_none()) {
+    while tellers.iter_mut().any(Process::is_running) {
         std::thread::sleep(ms(1));
         // Spread the kills over the whole run.
         if killed == kills || taken() < transfers * u64::from(killed + 1) / u64::from(kills + 1) {
@@ -231,13 +230,12 @@ pub fn run(servers: &Servers, on: On, size: Size) -> String {
         }
         std::thread::sleep(ms(random.random_range(0..20)));
         let n = random.random_range(0..tellers.len());
-        tellers[n].kill().unwrap();
-        tellers[n].wait().unwrap();
+        // This drops the old teller, which kills it.
         tellers[n] = launch(number);
         (number, killed) = (number + 1, killed + 1);
     }
     for teller in &mut tellers {
-        assert!(teller.wait().unwrap().success(), "seed {seed}: a teller failed");
+        assert!(teller.wait().success(), "seed {seed}: a teller failed");
     }
     let elapsed = start.elapsed().as_secs_f64();
     let mut logged = read(folder.path());

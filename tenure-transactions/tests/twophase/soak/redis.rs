@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tenure::{Client, Lock, Txid};
 
 use super::{Logged, Teller, client, insist, ms};
-use crate::arena::{Bank, Transfer};
+use crate::arena::{Bank, PATIENCE, Transfer};
 
 pub async fn work(bank: &Bank, teller: &mut Teller) {
     // Balances and outcomes are read through another connection. So the answer may arrive before the request that it is
@@ -24,7 +24,9 @@ pub async fn work(bank: &Bank, teller: &mut Teller) {
 }
 
 pub async fn connection(bank: &Bank) -> redis::aio::MultiplexedConnection {
-    redis::Client::open(&*bank.redis).unwrap().get_multiplexed_async_connection().await.unwrap()
+    let config =
+        redis::AsyncConnectionConfig::new().set_connection_timeout(Some(PATIENCE)).set_response_timeout(Some(PATIENCE));
+    redis::Client::open(&*bank.redis).unwrap().get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
 pub fn lock(client: &Client, bank: &Bank, n: u32) -> Lock {
