@@ -1,13 +1,12 @@
 //! What the holder of a lock notices when its server, the network or its permissions fail: `docs/guarantees.md` lists it.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tenure::{Client, ErrorKind, EventKind, Events, Guard, Lock, Loss};
 use testkit::{Proxy, Redis};
 
-use crate::common::requests::{ms, secs, within};
-
-const TTL: Duration = Duration::from_secs(1);
+use crate::common::requests::{ms, secs, until_renewed, within};
+use crate::open;
 
 /// A held lock, and the events of its client.
 struct Holder {
@@ -18,9 +17,8 @@ struct Holder {
 }
 
 impl Holder {
-    async fn new(url: &str) -> Self {
-        let locks = tenure::open(url).await.unwrap();
-        let lock = locks.lock("a").ttl(TTL).build().unwrap();
+    async fn new(locks: Client) -> Self {
+        let lock = locks.lock("a").ttl(secs(50)).watchdog_interval(ms(500)).build().unwrap();
         let mut events = locks.events();
         let guard = lock.lock().await.unwrap();
         next(&mut events, |event| matches!(event, EventKind::Renewed { .. })).await;
@@ -29,11 +27,18 @@ impl Holder {
 
     /// The lock is renewed twice from now on, and is not lost before.
     async fn goes_on(&mut self) {
-        for _ in 0..2 {
-            let seen = next(&mut self.events, |event| matches!(event, EventKind::Renewed { .. })).await;
-            assert!(!seen.iter().any(|event| matches!(event, EventKind::Lost { .. })), "{seen:?}");
-        }
+        until_renewed(&self.locks).await;
+        self.events = self.locks.events();
         assert!(self.guard.is_held());
+    }
+
+    /// Exchanges the hold for one that expires soon if its renewals fail.
+    async fn with_short_ttl(self) -> Self {
+        let Self { locks, lock, guard, .. } = self;
+        guard.release().await.unwrap();
+        let events = locks.events();
+        let guard = within(locks.lock("a").ttl(secs(1))).await.unwrap();
+        Self { locks, lock, guard, events }
     }
 
     /// A renewal fails. Returns the error in the event.
@@ -63,7 +68,7 @@ impl Holder {
     }
 }
 
-/// All events up to the first `wanted` one, which must come within 10 s.
+/// All events up to the first `wanted` one, which must come within a minute.
 async fn next(events: &mut Events, wanted: impl Fn(&EventKind) -> bool) -> Vec<EventKind> {
     let mut seen = Vec::new();
     let found = async {
@@ -71,7 +76,7 @@ async fn next(events: &mut Events, wanted: impl Fn(&EventKind) -> bool) -> Vec<E
             seen.push(events.recv().await.expect("the client lives").kind);
         }
     };
-    let is_found = tokio::time::timeout(secs(10), found).await.is_ok();
+    let is_found = tokio::time::timeout(secs(60), found).await.is_ok();
     assert!(is_found, "only {seen:?}");
     seen
 }
@@ -80,12 +85,12 @@ async fn next(events: &mut Events, wanted: impl Fn(&EventKind) -> bool) -> Vec<E
 async fn short_disturbances_do_not_end_a_hold() {
     let server = Redis::start();
     let proxy = Proxy::to(server.port());
-    let mut holder = Holder::new(&proxy.url()).await;
+    let mut holder = Holder::new(open(&proxy.url()).await).await;
     for n in 0..5 {
         match n {
             0 => {
                 server.pause();
-                tokio::time::sleep(TTL / 2).await;
+                tokio::time::sleep(ms(600)).await;
                 server.resume();
             }
             1 => _ = server.command(&["CLIENT", "KILL", "TYPE", "normal"]),
@@ -107,17 +112,22 @@ async fn short_disturbances_do_not_end_a_hold() {
 async fn a_silent_server_ends_the_hold_before_it_expires_there() {
     let server = Redis::start();
     let proxy = Proxy::to(server.port());
-    let mut holder = Holder::new(&proxy.url()).await;
-    let mut nodes = holder.locks.events();
-    // The last renewal that may arrive was sent before this.
-    let stopped = Instant::now();
+    let mut holder = Holder::new(open(&proxy.url()).await).await.with_short_ttl().await;
+    // The renewals of this hold give up soon, and go on after the other hold has ended.
+    let other = holder.locks.lock("b").ttl(secs(50)).watchdog_interval(ms(500)).op_timeout(ms(300));
+    let other = within(other).await.unwrap();
+    let (mut nodes, mut suspects) = (holder.locks.events(), holder.locks.events());
     proxy.silence(true);
-    holder.becomes_suspect().await;
+    // Any pause between these readings moves the deadline back or the expiry forward.
+    let deadline = Instant::now() + holder.guard.remaining();
+    let left = server.command(&["PTTL", "tenure:{a}"]).trim()[1..].parse().unwrap_or(0);
+    assert!(deadline <= Instant::now() + ms(left), "it expires there in {left} ms: {:?}", holder.guard);
     holder.is_lost(Loss::Expired).await;
-    assert!(stopped.elapsed() < TTL, "{:?}", stopped.elapsed());
+    next(&mut suspects, |event| matches!(event, EventKind::Suspect { .. })).await;
     next(&mut nodes, |event| matches!(event, EventKind::NodeDown { .. })).await;
     assert!(!holder.locks.health()[0].up);
     proxy.silence(false);
+    drop(other);
     let locks = holder.locks.clone();
     holder.can_lock_again().await;
     next(&mut nodes, |event| matches!(event, EventKind::NodeUp)).await;
@@ -127,7 +137,7 @@ async fn a_silent_server_ends_the_hold_before_it_expires_there() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_without_data_ends_the_hold_at_the_next_renewal() {
     let mut server = Redis::start();
-    let mut holder = Holder::new(&server.url()).await;
+    let mut holder = Holder::new(open(&server.url()).await).await;
     server.restart();
     holder.is_lost(Loss::Gone).await;
     holder.can_lock_again().await;
@@ -138,13 +148,14 @@ async fn revoked_permissions_end_the_hold_unless_they_are_given_back_in_time() {
     let server = Redis::start();
     let rights = ["on", ">secret", "resetchannels", "~tenure:*", "&tenure:inbox:*", "+@all"];
     server.command(&[&["ACL", "SETUSER", "locks"][..], &rights].concat());
-    let mut holder = Holder::new(&format!("redis://locks:secret@127.0.0.1:{}", server.port())).await;
+    let mut holder = Holder::new(open(&format!("redis://locks:secret@127.0.0.1:{}", server.port())).await).await;
     server.command(&["ACL", "SETUSER", "locks", "-evalsha"]);
     let error = holder.becomes_suspect().await;
     assert!(error.contains("does not let this user") && !error.contains("secret"), "{error}");
     server.command(&["ACL", "SETUSER", "locks", "+evalsha"]);
     holder.goes_on().await;
 
+    let mut holder = holder.with_short_ttl().await;
     server.command(&["ACL", "SETUSER", "locks", "-evalsha"]);
     holder.is_lost(Loss::Expired).await;
     server.command(&["ACL", "SETUSER", "locks", "+evalsha"]);

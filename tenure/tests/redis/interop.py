@@ -12,17 +12,14 @@ client = redis.Redis(port=int(sys.argv[1]))
 lock = client.lock("tenure:{a}", timeout=float(sys.argv[2]), sleep=0.01)
 
 
-def count(seconds):
-    """Adds to the counter as `count` in interop.rs does, and returns how often."""
-    rounds, end = 0, time.monotonic() + seconds
-    while time.monotonic() < end:
+def count(rounds):
+    """Adds to the counter as `count` in interop.rs does."""
+    for _ in range(rounds):
         with lock:
             value = int(client.get("counter") or 0)
             time.sleep(0.001)
             client.set("counter", value + 1)
-        rounds += 1
         time.sleep(0.01)
-    return rounds
 
 
 for line in sys.stdin:

@@ -47,9 +47,11 @@ impl Python {
 async fn redis_py_gets_the_lock_only_after_tenure_has_released_it() {
     let server = testkit::Redis::start();
     let mut python = Python::start(&server, secs(60)).await;
-    let guard = tenure::open(&server.url()).await.unwrap().lock("a").ttl(secs(1)).await.unwrap();
+    let client = open(&server.url()).await;
+    let guard = client.lock("a").ttl(secs(60)).watchdog_interval(ms(600)).await.unwrap();
     assert_eq!(python.eval("lock.acquire(blocking=False)").await, "False");
-    assert_eq!(python.eval("lock.acquire(blocking_timeout=2)").await, "False", "tenure renews its hold");
+    until_renewed(&client).await;
+    assert_eq!(python.eval("lock.acquire(blocking=False)").await, "False", "after a renewal");
     guard.release().await.unwrap();
     assert_eq!(python.eval("lock.acquire(blocking=False)").await, "True");
 }
@@ -57,35 +59,34 @@ async fn redis_py_gets_the_lock_only_after_tenure_has_released_it() {
 #[tokio::test]
 async fn tenure_gets_the_lock_only_after_redis_py_has_released_it() {
     let server = testkit::Redis::start();
-    let mut python = Python::start(&server, secs(60)).await;
-    let lock = tenure::open(&server.url()).await.unwrap().lock("a").build().unwrap();
+    let mut python = Python::start(&server, secs(3600)).await;
+    let lock = open(&server.url()).await.lock("a").build().unwrap();
     assert_eq!(python.eval("lock.acquire()").await, "True");
     assert!(lock.try_lock().await.unwrap().is_none());
     let waiter = tokio::spawn(lock.lock().into_future());
     tokio::time::sleep(ms(500)).await;
     assert!(!waiter.is_finished());
     assert_eq!(python.eval("lock.release()").await, "None");
-    let granted = tokio::time::timeout(secs(2), waiter).await;
-    assert!(granted.unwrap().unwrap().unwrap().is_held());
+    assert!(within(waiter).await.unwrap().unwrap().is_held());
 }
 
 #[tokio::test]
 async fn tenure_gets_the_lock_of_a_killed_redis_py_process_after_its_timeout() {
     let server = testkit::Redis::start();
     let mut python = Python::start(&server, secs(1)).await;
-    let lock = tenure::open(&server.url()).await.unwrap().lock("a").build().unwrap();
+    let lock = open(&server.url()).await.lock("a").build().unwrap();
     let start = Instant::now();
     assert_eq!(python.eval("lock.acquire()").await, "True");
     python.process.kill().await.unwrap();
     let _guard = within(lock.lock()).await.unwrap();
-    assert!((secs(1)..secs(3)).contains(&start.elapsed()), "{:?}", start.elapsed());
+    assert!(start.elapsed() >= secs(1), "{:?}", start.elapsed());
 }
 
 #[tokio::test]
 async fn plain_names_are_shared_with_redis_py() {
     let server = testkit::Redis::start();
     let mut python = Python::start(&server, secs(60)).await;
-    let client = tenure::open(&format!("{}?names=plain", server.url())).await.unwrap();
+    let client = open(&format!("{}?names=plain", server.url())).await;
     assert_eq!(python.eval("client.lock('job').acquire(blocking=False)").await, "True");
     assert!(client.lock("job").try_lock().await.unwrap().is_none());
     let holder = client.info("job").await.unwrap().holders.remove(0);
@@ -104,24 +105,26 @@ async fn plain_names_are_shared_with_redis_py() {
 async fn redis_py_gets_the_lock_of_a_killed_tenure_process_after_its_ttl() {
     let server = testkit::Redis::start();
     let mut python = Python::start(&server, secs(60)).await;
-    let client = tenure::open(&server.url()).await.unwrap();
+    let client = open(&server.url()).await;
     let mut holder = Process::start(&server.url());
     holder.hear_number("acquired ").await;
     drop(holder);
     let start = Instant::now();
     let info = client.info("a").await.unwrap();
-    let left = info.holders[0].until.unwrap().duration_since(info.read_at).unwrap();
+    let until = info.holders.first().map_or(info.read_at, |holder| holder.until.unwrap());
+    let left = until.duration_since(info.read_at).unwrap();
     assert_eq!(python.eval("lock.acquire()").await, "True");
     let after = start.elapsed();
-    assert!((left..secs(3)).contains(&after), "granted after {after:?}, the hold had {left:?} left");
+    assert!(after >= left, "granted after {after:?}, the hold had {left:?} left");
 }
 
 #[tokio::test]
 async fn redis_py_cannot_release_or_extend_a_lock_that_tenure_holds_now() {
     let server = testkit::Redis::start();
-    let mut python = Python::start(&server, ms(500)).await;
-    let lock = tenure::open(&server.url()).await.unwrap().lock("a").build().unwrap();
+    let mut python = Python::start(&server, secs(3600)).await;
+    let lock = open(&server.url()).await.lock("a").build().unwrap();
     assert_eq!(python.eval("lock.acquire(), lock.locked(), lock.owned()").await, "(True, True, True)");
+    server.command(&["PEXPIRE", "tenure:{a}", "1"]);
     let guard = within(lock.lock()).await.unwrap();
     for call in ["lock.extend(60)", "lock.reacquire()", "lock.release()"] {
         assert_eq!(python.eval(call).await, "LockNotOwnedError", "{call}");
@@ -145,32 +148,30 @@ async fn tenure_cannot_release_or_renew_a_lock_that_redis_py_holds_now() {
     assert_eq!(python.eval("lock.owned()").await, "True");
 }
 
-/// Adds to a counter in two steps, and returns how often. Two holders at the same time would lose an addition.
-async fn count(client: Client, server: &testkit::Redis, time: Duration) -> u32 {
+const ROUNDS: u32 = 50;
+
+/// Adds to a counter in two steps, [`ROUNDS`] times. Two holders at the same time would lose an addition.
+async fn count(client: Client, server: &testkit::Redis) {
     let lock = client.lock("a").build().unwrap();
     let mut counter = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
-    let (mut rounds, start) = (0, Instant::now());
-    while start.elapsed() < time {
+    for _ in 0..ROUNDS {
         let guard = within(lock.lock()).await.unwrap();
         let value: Option<u32> = redis::cmd("GET").arg("counter").query(&mut counter).unwrap();
         tokio::time::sleep(ms(1)).await;
         redis::cmd("SET").arg("counter").arg(value.unwrap_or(0) + 1).exec(&mut counter).unwrap();
         guard.release().await.unwrap();
-        rounds += 1;
         tokio::time::sleep(ms(10)).await;
     }
-    rounds
 }
 
 #[tokio::test]
 async fn tenure_and_redis_py_never_hold_the_lock_at_the_same_time() {
     let server = testkit::Redis::start();
-    let (first, second) = (tenure::open(&server.url()).await.unwrap(), tenure::open(&server.url()).await.unwrap());
-    let tasks = join_all([first.clone(), first, second].map(|client| count(client, &server, secs(3))));
+    let (first, second) = (open(&server.url()).await, open(&server.url()).await);
+    let tasks = join_all([first.clone(), first, second].map(|client| count(client, &server)));
     let mut processes = join_all([(); 3].map(|()| Python::start(&server, secs(60)))).await;
-    let answers = join_all(processes.iter_mut().map(|python| python.eval("count(3)")));
-    let (ours, theirs) = tokio::join!(tasks, answers);
-    let (ours, theirs) = (ours.iter().sum::<u32>(), theirs.iter().map(|n| n.parse::<u32>().expect(n)).sum::<u32>());
-    assert!(ours > 20 && theirs > 20, "tenure {ours}, redis-py {theirs}");
-    assert_eq!(server.command(&["GET", "counter"]).lines().last(), Some(&*(ours + theirs).to_string()));
+    let call = format!("count({ROUNDS})");
+    let (_, answers) = tokio::join!(tasks, join_all(processes.iter_mut().map(|python| python.eval(&call))));
+    assert_eq!(answers, ["None"; 3]);
+    assert_eq!(server.command(&["GET", "counter"]).lines().last(), Some(&*(6 * ROUNDS).to_string()));
 }

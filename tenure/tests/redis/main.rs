@@ -19,12 +19,36 @@ use tenure::Error;
 use tenure::store::Redis;
 
 async fn connect(url: &str) -> Redis {
-    within(Redis::connect(url)).await.unwrap_or_else(|error| panic!("{}", full_text(&error)))
+    within(Redis::connect(&patient(url))).await.unwrap_or_else(|error| panic!("{}", full_text(&error)))
+}
+
+/// Connects with time limits that the test will let run out. A stall of the machine may exceed them before that.
+async fn connect_hastily(url: &str) -> Redis {
+    retry(async || Redis::connect(url).await).await
+}
+
+async fn open(url: &str) -> tenure::Client {
+    patient_client(connect(url).await)
+}
+
+/// A connection of the program, without the short time limits of the `redis` crate.
+async fn own_connection(url: &str) -> redis::aio::MultiplexedConnection {
+    let config = redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+    within(redis::Client::open(url).unwrap().get_multiplexed_async_connection_with_config(&config)).await.unwrap()
+}
+
+fn patient_manager() -> redis::aio::ConnectionManagerConfig {
+    redis::aio::ConnectionManagerConfig::new().set_response_timeout(None).set_connection_timeout(None)
+}
+
+/// Acquires a free lock where the store has a fixed limit: it waits 500 ms for replicas, and 1 s for a new connection.
+async fn hold_with_retries(store: &Redis, name: &str, id: u128) {
+    fence_of(retry(async || tenure::store::Store::apply(store, &key(name), &acquire(id)).await).await.outcome);
 }
 
 /// The error of a URL that cannot be opened.
 async fn refusal(url: &str) -> Error {
-    within(Redis::connect(url)).await.expect_err(url)
+    within(Redis::connect(&patient(url))).await.expect_err(url)
 }
 
 /// How often the server has run a command.

@@ -25,7 +25,7 @@ macro_rules! recipe {
         #[tokio::test]
         async fn $test() {
             let server = Redis::start();
-            $recipe::show(&tenure::store::open(&server.url()).await.unwrap()).await.unwrap();
+            $recipe::show(&tenure::store::open(&testkit::patient(&server.url())).await.unwrap()).await.unwrap();
         }
     };
 }
@@ -50,7 +50,7 @@ async fn work_goes_on_after_a_failover() {
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         server.lock().unwrap().restart();
     };
-    failover_drill::show(&tenure::store::open(&url).await.unwrap(), outage).await.unwrap();
+    failover_drill::show(&tenure::store::open(&testkit::patient(&url)).await.unwrap(), outage).await.unwrap();
 }
 
 /// The lines of a text, without what they are indented by.

@@ -20,7 +20,7 @@ async fn joined_operations_answer_and_store_the_same_as_the_rule() {
     let seed = std::env::var("TENURE_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
     println!("TENURE_SEED={seed}");
     let (server, mut rng) = (testkit::Redis::start(), StdRng::seed_from_u64(seed));
-    let store = Redis::connect(&format!("{}?response_timeout=60s", server.url())).await.unwrap();
+    let store = Redis::connect(&testkit::patient(&server.url())).await.unwrap();
     let keys: Vec<Key> = (0..LOCKS).map(|n| Key::new(n.to_string()).unwrap()).collect();
     let (mut records, mut latest) = (vec![Record::default(); LOCKS], [0; LOCKS]);
     let mut fences: HashMap<RequestId, u64> = HashMap::new();

@@ -31,7 +31,7 @@ async fn a_distant_cluster_can_be_opened_with_a_longer_timeout() {
     let (cluster, _turn) = cluster().await;
     let distant = Proxy::to(cluster.nodes[0].port());
     distant.delay(ms(200));
-    let options = "connect_timeout=20s&response_timeout=20s";
+    let options = "connect_timeout=60s&response_timeout=60s";
     let store = connect(&format!("redis-cluster://127.0.0.1:{}?{options}", distant.port())).await;
     hold(&store, "a", 1).await;
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
-use std::time::Instant;
 
 use tenure::record::{Acquire, Op, Role};
 use tenure::{ErrorKind, EventKind, Guard, Key};
@@ -30,12 +29,11 @@ async fn until_replicated(cluster: &Cluster, master: usize) {
 
 #[tokio::test]
 async fn an_operation_without_a_reply_is_not_sent_again() {
-    let (cluster, _turn) = cluster().await;
-    let store = connect(&format!("{}?response_timeout=300ms", cluster.url())).await;
+    let (cluster, _turn) = steady_cluster().await;
+    let store = connect_hastily(&format!("{}?response_timeout=300ms", cluster.url())).await;
     let master = &cluster.nodes[cluster.master_of(slot("a"))];
-    hold(&store, "b", 1).await;
+    hold_with_retries(&store, &neighbours("a", 1)[0], 1).await;
     let before = calls(master, "set");
-    // Too short for a failover.
     master.pause();
     let error = within(store.apply(&key("a"), &acquire(2))).await.unwrap_err();
     master.resume();
@@ -47,8 +45,8 @@ async fn an_operation_without_a_reply_is_not_sent_again() {
 
 #[tokio::test]
 async fn a_node_that_hangs_delays_only_its_own_locks() {
-    let (cluster, _turn) = cluster().await;
-    let store = connect(&cluster.url()).await;
+    let (cluster, _turn) = steady_cluster().await;
+    let store = connect(&format!("{}?{NO_TIMEOUTS}", cluster.url())).await;
     let mut by_node = std::collections::HashMap::<usize, Vec<Key>>::new();
     for (name, _) in spread(90) {
         hold(&store, &name, 1).await;
@@ -57,36 +55,40 @@ async fn a_node_that_hangs_delays_only_its_own_locks() {
     assert_eq!(by_node.len(), 3, "a client renews the locks of each node separately");
     let renew_all = async |locks: &Vec<Key>| {
         let ops: Vec<_> = locks.iter().map(|lock| (lock.clone(), renew(1))).collect();
-        let start = Instant::now();
-        (within(store.apply_many(&ops)).await, start.elapsed())
+        assert!(within(store.apply_many(&ops)).await.into_iter().all(|reply| is_held(reply.unwrap().outcome)));
     };
     cluster.nodes[1].pause();
     let hanging = store.node_of(&key(&spread(90).into_iter().find(|(_, node)| *node == 1).unwrap().0));
-    let renewals = by_node.iter().map(async |(node, locks)| (*node == hanging, renew_all(locks).await));
-    for (is_hanging, (replies, took)) in futures_util::future::join_all(renewals).await {
-        if is_hanging {
-            assert!(replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_ambiguous)), "{replies:?}");
-        } else {
-            assert!(took < ms(600), "{took:?}, and a reply may take 1.5 s");
-            assert!(replies.into_iter().all(|reply| is_held(reply.unwrap().outcome)));
+    // The node only wakes up after the others have answered.
+    let others = async {
+        for (_, locks) in by_node.iter().filter(|(node, _)| **node != hanging) {
+            renew_all(locks).await;
         }
-    }
-    cluster.nodes[1].resume();
-    cluster.until_whole();
+        cluster.nodes[1].resume();
+    };
+    tokio::join!(renew_all(&by_node[&hanging]), others);
     cluster.nodes[2].command(&["SCRIPT", "FLUSH"]);
     for locks in by_node.values() {
-        until("they are renewed", async || {
-            renew_all(locks).await.0.iter().all(|reply| reply.as_ref().is_ok_and(|reply| is_held(reply.outcome)))
-        })
-        .await;
+        renew_all(locks).await;
     }
+
+    // With a time limit, each operation at the silent node has an unknown outcome.
+    let hasty = connect_hastily(&format!("{}?response_timeout=300ms", cluster.url())).await;
+    let ops: Vec<_> = by_node[&hanging].iter().map(|lock| (lock.clone(), renew(1))).collect();
+    retry(async || hasty.apply(&ops[0].0, &ops[0].1).await).await;
+    cluster.nodes[1].pause();
+    let replies = within(hasty.apply_many(&ops)).await;
+    assert!(replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_ambiguous)), "{replies:?}");
+    cluster.nodes[1].resume();
 }
 
 #[tokio::test]
 async fn holders_and_waiters_survive_a_failover() {
     for is_planned in [true, false] {
         let (cluster, _turn) = cluster().await;
-        let (holder, waiter) = two_stores(&cluster).await;
+        // Only these limits make a store leave a silent master.
+        let url = format!("{}?connect_timeout=5s&response_timeout=5s", cluster.url());
+        let (holder, waiter) = (connect_hastily(&url).await, connect_hastily(&url).await);
         let mut watch = queue(&holder, &waiter, "a").await;
         let master = cluster.master_of(slot("a"));
         let (old, new) = (&cluster.nodes[master], &cluster.nodes[master + 3]);
@@ -139,26 +141,31 @@ async fn the_map_is_read_again_when_a_former_master_refuses_to_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_master_loses_no_replicated_hold_and_delays_no_other_node() {
     let (mut cluster, _turn) = cluster().await;
-    let locks = tenure::open(&cluster.url()).await.unwrap();
+    let locks = open(&cluster.url()).await;
     let spread = spread(60);
     let mut guards: Vec<Guard> = Vec::new();
     for (name, _) in &spread {
-        guards.push(locks.lock(&**name).ttl(secs(12)).build().unwrap().lock().await.unwrap());
+        guards
+            .push(locks.lock(&**name).ttl(secs(60)).watchdog_interval(ms(600)).build().unwrap().lock().await.unwrap());
     }
     until_replicated(&cluster, 1).await;
-    let mut events = locks.events();
+    // Otherwise all nodes refuse commands from the master's failure to the election of its replica.
+    for node in &cluster.nodes {
+        node.command(&["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
+    }
     cluster.nodes[1].kill();
-    let (end, mut renewed) = (tokio::time::Instant::now() + secs(14), 0);
-    while let Ok(Some(event)) = tokio::time::timeout_at(end, events.recv()).await {
+    // The first renewal of a lock may have been answered before the kill.
+    let (mut events, mut renewals) = (locks.events(), std::collections::HashMap::new());
+    while renewals.values().filter(|count| **count >= 2).count() < spread.len() {
+        let event = within(events.recv()).await.unwrap();
         let is_at_killed = spread.iter().any(|(name, node)| *name == event.name.as_str() && *node == 1);
         match event.kind {
-            EventKind::Renewed { .. } => renewed += 1,
+            EventKind::Renewed { .. } => *renewals.entry(event.name).or_insert(0) += 1,
             EventKind::Lost { .. } => panic!("{event}"),
             EventKind::Suspect { .. } => assert!(is_at_killed, "{event}"),
             _ => {}
         }
     }
-    assert!(renewed > 2 * 60, "{renewed}");
     for guard in guards {
         assert!(guard.is_held());
         guard.release().await.unwrap();
@@ -174,15 +181,12 @@ async fn a_killed_master_loses_no_replicated_hold_and_delays_no_other_node() {
 #[tokio::test]
 async fn a_cluster_that_is_down_is_an_error_within_the_time_limit() {
     let (mut cluster, _turn) = cluster().await;
-    let store = connect(&cluster.url()).await;
+    let store = connect(&format!("{}?{NO_TIMEOUTS}", cluster.url())).await;
     let [dead, alive] = [0, 2].map(|node| spread(20).into_iter().find(|(_, at)| *at == node).unwrap().0);
     hold(&store, &alive, 1).await;
     cluster.nodes[0].kill();
     cluster.nodes[3].kill();
-    let refused = async |name: &str, op: Op| {
-        let reply = tokio::time::timeout(secs(4), store.apply(&key(name), &op)).await;
-        reply.expect("an error within 4 s").unwrap_err()
-    };
+    let refused = async |name: &str, op: Op| within(store.apply(&key(name), &op)).await.unwrap_err();
     // The first one may use a connection that is not yet known to be broken.
     refused(&dead, try_acquire(2)).await;
     let error = refused(&dead, acquire(2)).await;

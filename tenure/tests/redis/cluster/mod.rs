@@ -22,6 +22,12 @@ async fn cluster() -> (Cluster, MutexGuard<'static, ()>) {
     (cluster, turn)
 }
 
+/// A cluster that takes no node for dead while a test runs.
+async fn steady_cluster() -> (Cluster, MutexGuard<'static, ()>) {
+    let turn = TURN.lock().await;
+    (tokio::task::spawn_blocking(|| Cluster::start_with_timeout(600_000)).await.unwrap(), turn)
+}
+
 /// Two stores: one for a holder, and one for a waiter.
 async fn two_stores(cluster: &Cluster) -> (Redis, Redis) {
     (connect(&cluster.url()).await, connect(&cluster.url()).await)

@@ -100,9 +100,9 @@ async fn exclusion_holds_while_a_slot_moves_through_all_nodes() {
     let books: Arc<Vec<(AtomicBool, AtomicU64)>> = Arc::new(names.iter().map(|_| Default::default()).collect());
     let mut tasks = Vec::new();
     for _ in 0..2 {
-        let locks = tenure::open(&cluster.url()).await.unwrap();
+        let locks = open(&cluster.url()).await;
         for worker in 0..4 {
-            let lock = locks.lock(&*names[worker]).ttl(secs(5)).local_queue(false).build().unwrap();
+            let lock = locks.lock(&*names[worker]).local_queue(false).build().unwrap();
             let (is_over, rounds, books) = (is_over.clone(), rounds.clone(), books.clone());
             tasks.push(tokio::spawn(async move {
                 let (inside, last) = &books[worker];

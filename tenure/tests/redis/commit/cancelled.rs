@@ -18,7 +18,7 @@ async fn a_cancelled_commit_writes_everything_or_nothing_and_the_lock_can_be_rel
             }
             let ended = within(cancelled_after(k, tx.commit())).await;
             drop(guard);
-            let is_committed = within(client.resolve(&id)).await.unwrap();
+            let is_committed = retry(async || client.resolve(&id).await).await;
             until("the lock is free", async || client.info(&name).await.is_ok_and(|info| !info.is_locked())).await;
             assert_eq!(client.resolve(&id).await.unwrap(), is_committed);
             assert_eq!(keys.map(|key| exists(&server, &key)), [is_committed; 2], "at point {k}");

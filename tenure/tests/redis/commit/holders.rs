@@ -55,7 +55,8 @@ async fn every_lock_of_a_transaction_has_to_be_held() {
 async fn a_hold_that_is_over_is_refused_without_asking_the_store() {
     let (server, proxy, client) = start_behind_proxy().await;
     for is_released in [false, true] {
-        let guard = client.lock("a").ttl(ms(50)).watchdog(false).build().unwrap().lock().await.unwrap();
+        let ttl = if is_released { secs(600) } else { ms(50) };
+        let guard = client.lock("a").ttl(ttl).watchdog(false).build().unwrap().lock().await.unwrap();
         let mut tx = begin(&guard);
         tx.set("data", "1");
         if is_released {
@@ -128,6 +129,7 @@ async fn the_store_refuses_an_older_fence_in_every_encoding() {
             n += 1;
             commit_store(&client).commit(&increment(&name, id, fence, n)).await.unwrap()
         };
+        let start = clock(&server);
         let before = client.store().read(&key).await.unwrap().record;
         assert_eq!(commit(fence).await, Verdict::Committed);
         assert_eq!(commit(fence - 1).await, Verdict::NotHeld { lock: key.clone() });
@@ -135,7 +137,7 @@ async fn the_store_refuses_an_older_fence_in_every_encoding() {
         assert_eq!(commit(fence + 1).await, Verdict::Committed);
         let mut after = client.store().read(&key).await.unwrap().record;
         // A reading computes the key's expiry from two commands, between which time passes.
-        assert!(after.expires.abs_diff(before.expires) < 1_000_000);
+        assert!(after.expires.abs_diff(before.expires) <= clock(&server) - start + 2_000);
         after.expires = before.expires;
         assert_eq!(after, before, "with {others} others");
         count += 3;
@@ -256,7 +258,7 @@ async fn a_hold_is_not_passed_on_while_its_commit_may_still_arrive() {
 async fn with_plain_names_a_lost_lock_and_its_key_are_refused() {
     let server = testkit::Redis::start();
     let client = client(&format!("{}?names=plain", server.url())).await;
-    let guard = client.lock("job").ttl(ms(300)).watchdog(false).build().unwrap().lock().await.unwrap();
+    let guard = client.lock("job").watchdog(false).build().unwrap().lock().await.unwrap();
     let mut tx = begin(&guard);
     tx.set("job", "it would be held for ever");
     assert_eq!(kind(tx.commit().await), ErrorKind::Invalid);

@@ -19,7 +19,7 @@ use testkit::{Proxy, cancelled_after};
 use crate::*;
 
 async fn client(url: &str) -> Client {
-    Client::new(connect(url).await)
+    patient_client(connect(url).await)
 }
 
 /// A server, and a client of it.

@@ -72,6 +72,7 @@ async fn a_commit_without_a_reply_can_be_resolved_later() {
             proxy.hold_requests(true);
         }
         assert_eq!(kind(within(tx.commit()).await), ErrorKind::NoReply);
+        until("it has arrived", async || !arrives || exists(&server, &key)).await;
         assert_eq!(direct.resolve(&id).await.unwrap(), arrives);
         proxy.silence(false);
         proxy.hold_requests(false);
@@ -82,19 +83,28 @@ async fn a_commit_without_a_reply_can_be_resolved_later() {
 
 #[tokio::test]
 async fn a_commit_whose_outcome_was_forgotten_is_not_reported_as_rolled_back() {
-    let (server, proxy, client) = start_behind_proxy().await;
-    let guard = client.lock("a").op_timeout(ms(1_500)).build().unwrap().lock().await.unwrap();
-    let mut tx = begin(&guard).outcome_retention(ms(1_000));
-    tx.set("data", "1");
-    proxy.refuse(true);
-    proxy.lose_reply(1);
-    let commit = tokio::spawn(tx.commit());
-    until("it was carried out, and the reply is lost", async || exists(&server, "data")).await;
-    until("the outcome is forgotten", async || outcomes(&server).is_empty()).await;
-    let before = calls(&server, "evalsha");
-    proxy.refuse(false);
-    until("the client asks again", async || calls(&server, "evalsha") > before).await;
-    assert_eq!(kind(within(commit).await.unwrap()), ErrorKind::NoReply);
+    for _ in 0..SET_UPS {
+        let (server, proxy, client) = start_behind_proxy().await;
+        let guard = lock(&client, "a").await;
+        let mut tx = begin(&guard).outcome_retention(ms(1_000));
+        let end = tx.set("data", "1").id().until;
+        proxy.refuse(true);
+        proxy.lose_reply(1);
+        let commit = tokio::spawn(tx.commit());
+        until("its time is over", async || clock(&server) > end).await;
+        if !exists(&server, "data") {
+            // The commit did not arrive in its time, so there is no outcome to forget.
+            commit.abort();
+            continue;
+        }
+        until("the outcome is forgotten", async || outcomes(&server).is_empty()).await;
+        let before = calls(&server, "evalsha");
+        proxy.refuse(false);
+        until("the client asks again", async || calls(&server, "evalsha") > before).await;
+        assert_eq!(kind(within(commit).await.unwrap()), ErrorKind::NoReply);
+        return;
+    }
+    panic!("no commit was carried out");
 }
 
 #[tokio::test]
@@ -106,6 +116,8 @@ async fn outcomes_survive_a_crash_of_a_durable_server() {
     tx.set("data", "1").rpush("list", "x");
     let id = tx.id().clone();
     tx.commit().await.unwrap();
+    // A commit without a reply is sent again for twice this time.
+    let guard = within(client.lock("b").op_timeout(ms(300))).await.unwrap();
     server.kill();
     let mut tx = begin(&guard);
     tx.set("late", "1");
@@ -148,25 +160,26 @@ async fn a_commit_needs_as_many_replicas_as_a_grant() {
     master.wait_for_replicas(1);
     let url = format!("{}?replicas=1", master.url());
     let client = self::client(&url).await;
-    let guard = client.lock("a").op_timeout(ms(400)).build().unwrap().lock().await.unwrap();
+    let guard = lock(&client, "first").await;
     let mut tx = begin(&guard);
     tx.set("data", "1");
     tx.commit().await.unwrap();
     assert_eq!(get(&replica, "data"), "1");
 
+    let client = Client::builder(client.store().clone()).build().unwrap();
+    let guard = within(client.lock("a").op_timeout(ms(400))).await.unwrap();
     let mut tx = begin(&guard);
     tx.set("data", "2");
     let id = tx.id().clone();
     replica.pause();
     assert_eq!(kind(within(tx.commit()).await), ErrorKind::NoReply);
-    assert_eq!(get(&master, "data"), "2", "only the master has it, so it can still be lost");
+    until("only the master has it, so it can still be lost", async || get(&master, "data") == "2").await;
     // Redis counts the replicas that have the last write of a connection. The other one has not written anything.
-    let elsewhere = self::client(&url).await;
+    let elsewhere = Client::new(connect(&url).await);
     for client in [&client, &elsewhere] {
         assert_eq!(kind(client.resolve(&id).await), ErrorKind::NoReply);
     }
     replica.resume();
-    until("the replica is back", async || elsewhere.resolve(&id).await.is_ok()).await;
-    assert!(elsewhere.resolve(&id).await.unwrap());
+    assert!(retry(async || elsewhere.resolve(&id).await).await);
     assert_eq!(get(&replica, "data"), "2");
 }

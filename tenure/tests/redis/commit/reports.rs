@@ -27,7 +27,7 @@ fn counts(metrics: &Metrics) -> [u64; 4] {
 async fn every_commit_is_an_event_and_is_counted() {
     let (_server, proxy, client) = start_behind_proxy().await;
     let mut events = client.events();
-    let guard = client.lock("a").op_timeout(ms(60)).build().unwrap().lock().await.unwrap();
+    let guard = lock(&client, "a").await;
 
     let mut tx = begin(&guard);
     let id = tx.set("data", "1").id().clone();
@@ -50,6 +50,8 @@ async fn every_commit_is_an_event_and_is_counted() {
     drop(begin(&guard));
     assert_eq!(counts(&client.metrics()), [1, 1, 0, 2]);
 
+    guard.release().await.unwrap();
+    let guard = within(client.lock("a").op_timeout(ms(60))).await.unwrap();
     proxy.hold_requests(true);
     let tx = begin(&guard);
     let id = tx.id().clone();

@@ -50,10 +50,10 @@ async fn a_transaction_that_is_not_committed_writes_nothing() {
 async fn an_outcome_is_kept_for_its_time() {
     let (server, client) = start().await;
     let guard = lock(&client, "a").await;
-    let mut brief = begin(&guard).outcome_retention(ms(1_500));
-    brief.set("data", "1");
-    let committed = brief.id().clone();
-    brief.commit().await.unwrap();
+    let mut tx = begin(&guard);
+    tx.set("data", "1");
+    let committed = tx.id().clone();
+    tx.commit().await.unwrap();
     assert!(client.resolve(&committed).await.unwrap());
     assert!(!client.resolve(begin(&guard).id()).await.unwrap());
     let keys = outcomes(&server);
@@ -69,10 +69,25 @@ async fn an_outcome_is_kept_for_its_time() {
     assert_eq!(kind(late.commit().await), ErrorKind::RolledBack);
     assert!(!exists(&server, "late"));
     assert_eq!(kind(client.resolve(&id).await), ErrorKind::Missing);
+
+    let committed = within(async {
+        loop {
+            let brief = begin(&guard).outcome_retention(ms(1_000));
+            let id = brief.id().clone();
+            match brief.commit().await {
+                Ok(()) => break id,
+                Err(error) => assert!(clock(&server) >= id.until, "it arrived in its time: {error}"),
+            }
+        }
+    });
+    let committed = committed.await;
     until("the outcome is forgotten", async || {
-        client.resolve(&committed).await.is_err_and(|error| error.kind() == ErrorKind::Missing)
+        let outcome = client.resolve(&committed).await.map_err(|error| error.kind());
+        assert!(matches!(outcome, Ok(true) | Err(ErrorKind::Missing)), "{outcome:?}");
+        outcome.is_err()
     })
     .await;
+    assert!(clock(&server) >= committed.until, "it was forgotten too soon");
     for invalid in [ms(999), Duration::MAX] {
         assert_eq!(kind(begin(&guard).outcome_retention(invalid).commit().await), ErrorKind::Invalid);
     }

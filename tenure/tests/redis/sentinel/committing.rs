@@ -9,7 +9,7 @@ use super::*;
 const OPTIONS: [&str; 2] = ["", "?replicas=1"];
 
 async fn open(group: &SentinelGroup, options: &str) -> Client {
-    Client::new(retry(async || Redis::connect(&(group.url() + options)).await).await)
+    patient_client(connect_hastily(&(group.url() + options)).await)
 }
 
 fn account(locks: &Client) -> Lock {
@@ -55,7 +55,7 @@ async fn holds_and_commits_survive_planned_failovers_and_fences_rise() {
 async fn a_commit_that_reached_a_replica_is_resolved_as_committed_after_a_failover() {
     let mut group = SentinelGroup::start();
     let locks = open(&group, "?replicas=2").await;
-    let guard = account(&locks).lock().await.unwrap();
+    let guard = locks.lock("account").op_timeout(secs(2)).await.unwrap();
     let mut tx = guard.begin_transaction().unwrap();
     let id = tx.incr("count", 1).id().clone();
     // One replica has it, and the reply waits for the other one.
@@ -85,7 +85,7 @@ async fn a_commit_that_a_failover_loses_is_resolved_as_rolled_back() {
         group.proxy.as_ref().unwrap().silence(true);
         let error = within(tx.commit()).await.unwrap_err();
         assert!(error.is_ambiguous(), "{options:?} {error}");
-        assert_eq!(count(&group.nodes[0]), "1", "{options:?}: the master should have carried it out");
+        until("the master has carried it out", async || count(&group.nodes[0]) == "1").await;
 
         let master = group.master_after(0);
         let theirs = open(&group, options).await;

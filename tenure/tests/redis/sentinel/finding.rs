@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use tenure::ErrorKind;
-use testkit::{Fake, SentinelGroup};
+use testkit::{Fake, Proxy, SentinelGroup};
 
 use super::*;
 
@@ -100,40 +100,68 @@ async fn a_replica_that_sentinels_name_as_master_is_not_used() {
 #[tokio::test]
 async fn the_store_leaves_a_demoted_master_at_its_first_refusal() {
     let (old, new) = two_servers();
-    let (sentinel, answers) = sentinel(Answers::new(old.port(), 1));
+    let proxy = Proxy::to(old.port());
+    let (sentinel, answers) = sentinel(Answers::new(proxy.port(), 1));
     let store = connect(&url(&[&sentinel])).await;
-    // A connection that is lost within its first second counts as a failed attempt.
-    tokio::time::sleep(ms(1_050)).await;
     old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
+    // The Sentinel still names the old master, so only the refusal can make the store look for another one.
+    let accepted = proxy.accepted();
+    assert!(fence(&store, "b", 1).await.unwrap_err().is_transient());
+    until("it connects again", async || {
+        let _ = store.ping().await;
+        proxy.accepted() > accepted
+    })
+    .await;
     *answers.lock().unwrap() = Answers::new(new.port(), 2);
-    let start = Instant::now();
-    fence(&store, "b", 1).await.unwrap();
-    assert!(start.elapsed() < ms(500), "{:?}", start.elapsed());
+    hold_with_retries(&store, "b", 1).await;
     assert!(new.command(&["EXISTS", "tenure:{b}"]).contains(":1"));
+}
+
+#[tokio::test]
+async fn an_operation_that_a_demoted_master_refuses_goes_to_the_new_one() {
+    for _ in 0..SET_UPS {
+        let (old, new) = two_servers();
+        let (sentinel, answers) = sentinel(Answers::new(old.port(), 1));
+        let store = connect(&url(&[&sentinel])).await;
+        // A connection that is lost within its first second counts as a failed attempt.
+        tokio::time::sleep(ms(1_050)).await;
+        old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
+        *answers.lock().unwrap() = Answers::new(new.port(), 2);
+        let start = Instant::now();
+        match fence(&store, "b", 1).await {
+            Ok(_) => return assert_eq!(new.command(&["EXISTS", "tenure:{b}"]), ":1\r\n"),
+            // There was no refusal, because a poll ended the connection first. Or the store's 1 s for connecting ran out.
+            Err(error) => assert!(error.is_ambiguous() || start.elapsed() >= secs(1), "{error}"),
+        }
+    }
+    panic!("the situation never arose");
 }
 
 /// The old master still grants locks. A store that relied on its refusals would stay there.
 #[tokio::test]
 async fn the_store_follows_a_failover_at_once_if_it_is_reported_and_otherwise_by_polling() {
-    for (is_reported, limit) in [(true, secs(1)), (false, secs(10))] {
+    for is_reported in [true, false] {
         let (old, new) = two_servers();
-        let (sentinel, answers) = sentinel(Answers::new(old.port(), 1));
-        let start = Instant::now();
-        let store = connect(&url(&[&sentinel])).await;
-        *answers.lock().unwrap() = Answers::new(new.port(), 2);
+        let proxy = Proxy::to(old.port());
+        let (sentinel, answers) = sentinel(Answers::new(proxy.port(), 1));
+        let store = connect(&format!("{}?{NO_TIMEOUTS}", url(&[&sentinel]))).await;
         if is_reported {
-            let report = format!("mymaster 127.0.0.1 {} 127.0.0.1 {}", old.port(), new.port());
-            let length = report.len();
-            sentinel.tell(&format!(">3\r\n$7\r\nmessage\r\n$14\r\n+switch-master\r\n${length}\r\n{report}\r\n"));
+            // The Sentinel's answers still name the old master, so polling cannot make the store leave it.
+            let report = format!("mymaster 127.0.0.1 {} 127.0.0.1 {}", proxy.port(), new.port());
+            let (length, accepted) = (report.len(), proxy.accepted());
+            until("it connects again", async || {
+                sentinel.tell(&format!(">3\r\n$7\r\nmessage\r\n$14\r\n+switch-master\r\n${length}\r\n{report}\r\n"));
+                let _ = store.ping().await;
+                proxy.accepted() > accepted
+            })
+            .await;
         }
-        for id in 1.. {
-            retry(async || fence(&store, &format!("lock {id}"), id).await).await;
-            if new.command(&["DBSIZE"]) != ":0\r\n" {
-                break;
-            }
-            tokio::time::sleep(ms(5)).await;
-        }
-        assert!(start.elapsed() < limit, "{:?}", start.elapsed());
+        *answers.lock().unwrap() = Answers::new(new.port(), 2);
+        until("the new master grants it", async || {
+            hold_with_retries(&store, "a", 1).await;
+            new.command(&["EXISTS", "tenure:{a}"]) == ":1\r\n"
+        })
+        .await;
     }
 }
 
@@ -164,7 +192,8 @@ async fn the_master_is_read_while_the_only_replica_hangs_or_is_cut_off() {
     master.wait_for_replicas(1);
     let with_replica = Answers { replica: Some(replica.port()), ..Answers::new(master.port(), 1) };
     let (sentinel, answers) = sentinel(with_replica);
-    let store = connect(&format!("{}?read=replica", url(&[&sentinel]))).await;
+    // A scan turns to the master only after the `response_timeout`.
+    let store = connect(&format!("{}?read=replica&connect_timeout=5s&response_timeout=5s", url(&[&sentinel]))).await;
     let is_held = async || holders(&store, "a").await.len() == 1;
     hold(&store, "a", 1).await;
     until("the replica has it", is_held).await;

@@ -12,16 +12,13 @@ use tenure::{Client, Fence, Result};
 
 use crate::*;
 
-/// Repeats it during a failover, for at most a minute.
-async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> T {
-    let start = Instant::now();
-    loop {
-        match within(attempt()).await {
-            Ok(value) => return value,
-            Err(error) => assert!(error.is_transient() && start.elapsed() < secs(60), "{error:?}"),
-        }
-        tokio::time::sleep(ms(20)).await;
+/// A group whose Sentinels begin no failover, however long a server is silent.
+fn steady_group() -> testkit::SentinelGroup {
+    let group = testkit::SentinelGroup::start();
+    for sentinel in &group.sentinels {
+        assert_eq!(sentinel.command(&["SENTINEL", "SET", "mymaster", "down-after-milliseconds", "3600000"]), "");
     }
+    group
 }
 
 /// Acquires a free lock, and returns the fence.

@@ -133,9 +133,12 @@ async fn a_url_that_leads_to_a_wrong_server_fails_soon_and_says_what_to_use() {
         ("redis", at(tls_port), ErrorKind::Unavailable, "use rediss://"),
         ("rediss", at(plain.port()), ErrorKind::Unavailable, "use redis://"),
     ] {
-        let url = format!("{scheme}://{place}?connect_timeout=1s");
+        // Only the silent servers need the limit. A plain Redis is silent when it gets the start of TLS.
+        let limits =
+            if words == "1s" || scheme == "rediss" { "connect_timeout=1s&response_timeout=60m" } else { NO_TIMEOUTS };
+        let url = format!("{scheme}://{place}?{limits}");
         let locked = async { tenure::open(&url).await?.lock("deploy").build()?.lock().await };
-        let Ok(Err(error)) = tokio::time::timeout(secs(20), locked).await else {
+        let Ok(Err(error)) = tokio::time::timeout(secs(60), locked).await else {
             unclear.push(format!("{url}: no error"));
             continue;
         };
@@ -204,7 +207,7 @@ async fn thousands_of_locks_are_listed_and_no_other_keys() {
 #[tokio::test]
 async fn a_dropped_connect_leaves_no_connection() {
     let server = testkit::Redis::start();
-    let (url, mut polls, mut is_done) = (server.url(), 0, false);
+    let (url, mut polls, mut is_done) = (patient(&server.url()), 0, false);
     while !is_done {
         {
             let mut opening = std::pin::pin!(tenure::open(&url));
@@ -219,13 +222,23 @@ async fn a_dropped_connect_leaves_no_connection() {
         until("its connection is closed", async || connections(&server) == 0).await;
         polls += 1;
     }
-    assert!(polls > 3, "expected more await points: {polls}");
+
+    // A server that is quick may have left few of these points. This one cannot answer.
+    let proxy = testkit::Proxy::to(server.port());
+    proxy.silence(true);
+    let url = format!("{}?{NO_TIMEOUTS}", proxy.url());
+    tokio::select! {
+        _ = tenure::open(&url) => panic!("no reply can come"),
+        () = until("it has connected", async || connections(&server) == 1) => {}
+    }
+    proxy.silence(false);
+    until("its connection is closed", async || connections(&server) == 0).await;
 }
 
 #[tokio::test]
 async fn all_tasks_of_a_client_share_one_connection() {
     let server = testkit::Redis::start();
-    let locks = tenure::open(&server.url()).await.unwrap();
+    let locks = open(&server.url()).await;
     let hold = |i| locks.lock(format!("lock {i}")).into_future();
     let guards = futures_util::future::join_all((0..200).map(hold)).await;
     assert!(guards.iter().all(Result::is_ok) && connections(&server) == 1);

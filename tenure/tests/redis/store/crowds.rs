@@ -25,15 +25,11 @@ fn cancelled(id: u128) -> Op {
     Op::Release(Release { id: RequestId::new(id), tombstone: secs(600), fence: 0 })
 }
 
-async fn patient(server: &testkit::Redis) -> Redis {
-    connect(&format!("{}?response_timeout=60s", server.url())).await
-}
-
 /// The whole crowd is replaced once, so the cost of packing the record anew is included.
 #[tokio::test]
 async fn an_operation_costs_the_same_in_a_crowd_of_ten_times_the_size() {
     let server = testkit::Redis::start_with(&["--appendonly", "yes", "--appendfsync", "no"]);
-    let store = patient(&server).await;
+    let store = connect(&server.url()).await;
     let spent =
         || [info(&server, "total_commands_processed"), info(&server, "aof_current_size"), calls(&server, "get")];
     for (kind, enter) in [("waiters", waiter as fn(u128) -> Op), ("readers", reader), ("tombstones", cancelled)] {
@@ -54,7 +50,7 @@ async fn an_operation_costs_the_same_in_a_crowd_of_ten_times_the_size() {
 #[tokio::test]
 async fn dead_waiters_leave_at_once_and_the_lock_gets_its_plain_key_back() {
     let server = testkit::Redis::start();
-    let store = patient(&server).await;
+    let store = connect(&server.url()).await;
     let dead = (2..300).map(|id| Op::Acquire(Acquire { queue_ttl: ms(500), ..request(id) }));
     all_done(&store, "a", [waiter(1)].into_iter().chain(dead).chain([waiter(300)])).await;
     until("they have expired", async || store.read(&key("a")).await.unwrap().record.queue.len() == 1).await;
@@ -67,7 +63,7 @@ async fn dead_waiters_leave_at_once_and_the_lock_gets_its_plain_key_back() {
 #[tokio::test]
 async fn a_full_lock_refuses_new_requests_and_serves_those_that_it_has() {
     let server = testkit::Redis::start();
-    let (store, most) = (patient(&server).await, Record::MAX_REQUESTS as u128);
+    let (store, most) = (connect(&server.url()).await, Record::MAX_REQUESTS as u128);
     let outcomes = all_done(&store, "a", (0..=most).map(waiter)).await;
     assert!(matches!(outcomes[..], [.., Outcome::Busy { .. }, Outcome::Refused(Refusal::Full)]));
     let outcomes = all_done(&store, "a", [renew(0), waiter(1), release(0), waiter(most)]).await;
@@ -96,7 +92,7 @@ async fn long_a_full_lock_keeps_its_waiters() {
 async fn a_user_without_the_rights_for_crowds_takes_turns_with_others() {
     let server = testkit::Redis::start();
     server.command(&[&["ACL", "SETUSER", "locks", "on", ">pw"], &super::connecting::documented_rights()[..]].concat());
-    let stores = [patient(&server).await, connect(&server.url().replace("//", "//locks:pw@")).await];
+    let stores = [connect(&server.url()).await, connect(&server.url().replace("//", "//locks:pw@")).await];
     // Before Redis 7.0, the store has to try its rights once.
     server.command(&["ACL", "LOG", "RESET"]);
     for id in 0..40 {
@@ -112,7 +108,7 @@ async fn a_user_without_the_rights_for_crowds_takes_turns_with_others() {
 #[tokio::test]
 async fn a_waiter_confirms_its_grant_with_one_command() {
     let server = testkit::Redis::start();
-    let store = patient(&server).await;
+    let store = connect(&server.url()).await;
     for op in [waiter(1), waiter(2), release(1)] {
         done(&store, "a", op).await;
     }
@@ -127,8 +123,8 @@ async fn a_waiter_confirms_its_grant_with_one_command() {
 #[tokio::test]
 async fn only_the_holder_commits_beside_a_crowd() {
     let server = testkit::Redis::start();
-    let store = patient(&server).await;
-    let guard = tenure::Client::new(store.clone()).lock("a").await.unwrap();
+    let store = connect(&server.url()).await;
+    let guard = patient_client(store.clone()).lock("a").await.unwrap();
     all_done(&store, "a", (1..50).map(waiter)).await;
     let commit = async |value: &'static str| {
         let mut transaction = guard.begin_transaction().unwrap();

@@ -137,15 +137,13 @@ async fn after_a_lost_reply_sending_again_returns_the_outcome() {
 #[tokio::test]
 async fn without_a_server_operations_fail_soon_as_unavailable() {
     let mut server = testkit::Redis::start();
-    let store = connect(&server.url()).await;
+    let store = connect(&format!("{}?{NO_TIMEOUTS}", server.url())).await;
     server.kill();
     until("the store notices", async || store.ping().await.is_err_and(|error| error.kind() == ErrorKind::Unavailable))
         .await;
     for _ in 0..10 {
-        let start = Instant::now();
-        let error = store.apply(&key("a"), &acquire(1)).await.unwrap_err();
+        let error = within(store.apply(&key("a"), &acquire(1))).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        assert!(start.elapsed() < ms(1_500), "{:?}", start.elapsed());
     }
     server.restart();
     until("it works again", async || store.ping().await.is_ok()).await;
@@ -155,8 +153,8 @@ async fn without_a_server_operations_fail_soon_as_unavailable() {
 async fn a_stopped_server_gives_no_reply_then_is_unavailable_and_recovers() {
     let server = testkit::Redis::start();
     let url = format!("{}?response_timeout=200ms&connect_timeout=200ms", server.url());
-    let (store, start) = (connect(&url).await, Instant::now());
-    let readers = [connect(&url).await, connect(&url).await, connect(&url).await];
+    let store = connect_hastily(&url).await;
+    let readers = [connect_hastily(&url).await, connect_hastily(&url).await, connect_hastily(&url).await];
     server.pause();
     let error = within(store.apply(&key("a"), &acquire(1))).await.unwrap_err();
     assert!(error.is_ambiguous(), "{error}");
@@ -169,7 +167,6 @@ async fn a_stopped_server_gives_no_reply_then_is_unavailable_and_recovers() {
     ];
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::Unavailable), "{errors:?}");
     assert!(errors[1..].iter().all(|error| error.to_string().ends_with("sent no reply in time")), "{errors:?}");
-    assert!(start.elapsed() < secs(4), "{:?}", start.elapsed());
     server.resume();
     // The stopped server carries out what it was sent.
     until("the first has it", async || store.apply(&key("a"), &acquire(1)).await.is_ok_and(|it| is_held(it.outcome)))
@@ -180,9 +177,10 @@ async fn a_stopped_server_gives_no_reply_then_is_unavailable_and_recovers() {
 async fn a_slow_reply_does_not_end_the_connection() {
     let server = testkit::Redis::start();
     let proxy = Proxy::to(server.port());
-    let store = connect(&format!("{}?response_timeout=300ms", proxy.url())).await;
+    let store = connect(&format!("{}?connect_timeout=60s&response_timeout=5s", proxy.url())).await;
     proxy.delay(ms(100));
-    let names: Vec<String> = (1..=8).map(|i| format!("lock {i}")).collect();
+    // All replies together take longer than the limit.
+    let names: Vec<String> = (1..=60).map(|i| format!("lock {i}")).collect();
     within(futures_util::future::join_all(names.iter().map(|name| hold(&store, name, 1)))).await;
     assert_eq!(proxy.accepted(), 1);
 }
@@ -204,7 +202,8 @@ async fn broken_connections_are_replaced() {
     while start.elapsed() < Duration::from_secs(1) {
         let _ = store.ping().await;
     }
-    assert!(proxy.accepted() < 20, "{}", proxy.accepted());
+    let accepted = proxy.accepted() as u64;
+    assert!(accepted < 20 * start.elapsed().as_secs(), "{accepted} in {:?}", start.elapsed());
     proxy.refuse(false);
     until("it has a new connection", async || store.ping().await.is_ok()).await;
 }

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
+use tenure::ErrorKind;
 use tenure::store::{Password, Store};
-use tenure::{Client, ErrorKind};
 use testkit::{Certificates, TlsRedis};
 
 use crate::*;
@@ -15,7 +15,7 @@ fn cli(args: &str) -> String {
 
 /// A waiter gets the lock from a holder, with a higher fence.
 async fn hands_over(holder: &str, waiter: &str) {
-    let (first, second) = (Client::new(connect(holder).await), Client::new(connect(waiter).await));
+    let (first, second) = (patient_client(connect(holder).await), patient_client(connect(waiter).await));
     let guard = first.lock("a").await.unwrap();
     let (fence, next) = (guard.fence(), tokio::spawn(second.lock("a").into_future()));
     until("it waits", async || first.info("a").await.unwrap().waiters.len() == 1).await;
@@ -36,7 +36,7 @@ async fn a_url_leads_to_the_database_in_which_redis_cli_finds_the_lock() {
         "valkey://:p%40w@HOST/2?protocol=resp3",
         "redis://bob:pw@HOST/2?protocol=2",
         "redis://p%40w@HOST/2?protocol=2",
-        "redis://HOST?db=2&username=bob&password=pw&socket_timeout=2.5&health_check_interval=30&decode_responses=True",
+        "redis://HOST?db=2&username=bob&password=pw&socket_timeout=60.5&socket_connect_timeout=60&health_check_interval=30&decode_responses=True",
         "unix://SOCKET?db=2&user=bob&pass=pw",
         "unix://bob:pw@SOCKET?db=2",
         "valkey+unix:SOCKET?db=2&pass=p%40w",
@@ -198,7 +198,7 @@ async fn a_hold_survives_a_new_password_and_a_cut_connection() {
     let path = file.clone();
     let provided = Redis::builder(&url).password(Password::provider(move || tokio::fs::read_to_string(path.clone())));
     let stores = [provided.open().await.unwrap(), connect(&format!("{url}?password_file={}", file.display())).await];
-    let [one, other] = stores.map(Client::new);
+    let [one, other] = stores.map(patient_client);
     let guards = [one.lock("a").await.unwrap(), other.lock("b").await.unwrap()];
     assert_eq!(rotate("second"), ":2\r\n");
     for guard in guards {
@@ -210,13 +210,13 @@ async fn a_hold_survives_a_new_password_and_a_cut_connection() {
 #[tokio::test]
 async fn a_lazy_store_is_made_while_its_server_is_down() {
     let mut server = testkit::Redis::start();
-    let config = redis::aio::ConnectionManagerConfig::new().set_number_of_retries(0);
+    let config = patient_manager().set_number_of_retries(0);
     let manager = redis::Client::open(server.url()).unwrap().get_connection_manager_with_config(config).await.unwrap();
     server.kill();
-    let clients =
-        [Redis::over(manager), Redis::builder(&server.url())].map(|builder| Client::new(builder.lazy().unwrap()));
+    let clients = [Redis::over(manager), Redis::builder(&patient(&server.url()))]
+        .map(|builder| patient_client(builder.lazy().unwrap()));
     for client in &clients {
-        assert!(client.lock("a").try_lock().await.unwrap_err().is_transient());
+        assert!(client.lock("a").op_timeout(secs(2)).try_lock().await.unwrap_err().is_transient());
     }
     server.restart();
     for client in &clients {

@@ -60,7 +60,7 @@ async fn a_lock_that_is_taken_twice_in_one_write_gets_two_fences() {
 #[tokio::test]
 async fn candidates_of_elections_share_no_tick() {
     let server = testkit::Redis::start();
-    let (store, client) = (connect(&server.url()).await, tenure::open(&server.url()).await.unwrap());
+    let (store, client) = (connect(&server.url()).await, open(&server.url()).await);
     tokio::spawn(async move { client.leader("a").run(|_| std::future::pending()).await });
     until("it leads", async || holders(&store, "a").await.len() == 1).await;
     let meta = store.read(&key("a")).await.unwrap().record.holders[0].meta.clone();
@@ -83,14 +83,7 @@ async fn a_bad_key_fails_only_its_own_lock() {
         let url = server.url().replace("//", "//app:pw@");
         let store = match way {
             "tasks" | "apply_many" => connect(&url).await,
-            _ => {
-                let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
-                let client = redis::Client::open(url).unwrap();
-                Redis::over(client.get_multiplexed_async_connection_with_config(&config).await.unwrap())
-                    .open()
-                    .await
-                    .unwrap()
-            }
+            _ => Redis::over(own_connection(&url).await).open().await.unwrap(),
         };
         outcomes(at_once(&store, &each(try_acquire)).await);
         server.command(&["DEL", "tenure:{10}"]);
@@ -161,7 +154,7 @@ async fn a_release_uses_the_conditional_delete_where_it_may_and_the_script_elsew
     assert_eq!((deletes(), holders(&store, "a").await), (2 * expected, vec![RequestId::new(3)]));
 
     // The release of a dropped guard must be complete with its first command.
-    drop(tenure::Client::new(store.clone()).lock("b").await.unwrap());
+    drop(patient_client(store.clone()).lock("b").await.unwrap());
     until("it is free", async || holders(&store, "b").await.is_empty()).await;
     assert_eq!(deletes(), 2 * expected);
 

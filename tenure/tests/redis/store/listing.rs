@@ -9,7 +9,7 @@ use crate::*;
 async fn a_listing_reads_less_than_500_bytes_for_each_lock() {
     for names in ["prefixed", "plain"] {
         let server = testkit::Redis::start();
-        let client = tenure::open(&format!("{}?names={names}", server.url())).await.unwrap();
+        let client = open(&format!("{}?names={names}", server.url())).await;
         server.command(&["SET", "page", &"x".repeat(1 << 20)]);
         server.command(&["RPUSH", "list", "x"]);
         let mut guards = Vec::new();

@@ -23,7 +23,7 @@ fn the_last_guard_of_a_runtime_is_released() {
     for in_task in [false, true].repeat(20) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let client = tenure::open(&server.url()).await.unwrap();
+            let client = crate::open(&server.url()).await;
             let work = async move {
                 for _ in 0..3 {
                     drop(client.lock("a").await.unwrap());

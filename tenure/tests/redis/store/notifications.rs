@@ -67,11 +67,12 @@ async fn notifications_work_again_after_connections_were_killed_and_after_a_rest
 async fn waiters_poll_until_the_server_allows_the_subscription() {
     let server = testkit::Redis::start();
     server.command(&["ACL", "SETUSER", "locks", "on", "nopass", "~*", "+@all", "resetchannels", "&*"]);
-    let theirs = tenure::open(&server.url()).await.unwrap();
-    let ours = tenure::open(&server.url().replace("redis://", "redis://locks:any@")).await.unwrap();
+    let theirs = open(&server.url()).await;
+    let ours = open(&server.url().replace("redis://", "redis://locks:any@")).await;
     for may_subscribe in [false, true] {
         let guard = theirs.lock("a").into_future().await.unwrap();
-        let waiting = tokio::spawn(ours.lock("a").into_future());
+        // A waiter that relies on notifications asks again only after 200 s.
+        let waiting = tokio::spawn(ours.lock("a").queue_ttl(secs(600)).into_future());
         until("both clients are subscribed", async || subscribers(&server) == 2).await;
         if !may_subscribe {
             // This ends the connection, too.
@@ -79,7 +80,7 @@ async fn waiters_poll_until_the_server_allows_the_subscription() {
             until("the subscription has ended", async || subscribers(&server) == 1).await;
         }
         guard.release().await.unwrap();
-        let guard = tokio::time::timeout(secs(3), waiting).await.expect("it is granted soon").unwrap().unwrap();
+        let guard = within(waiting).await.unwrap().unwrap();
         server.command(&["ACL", "SETUSER", "locks", "&*"]);
         guard.release().await.unwrap();
     }
@@ -91,7 +92,7 @@ async fn waiters_are_woken_when_a_silent_connection_is_replaced() {
     let server = testkit::Redis::start();
     let proxy = Proxy::to(server.port());
     let holder = connect(&server.url()).await;
-    let waiter = connect(&format!("{}?response_timeout=300ms", proxy.url())).await;
+    let waiter = connect(&format!("{}?connect_timeout=60s&response_timeout=5s", proxy.url())).await;
     let mut watch = queue(&server, &holder, &waiter).await;
     proxy.silence(true);
     done(&holder, "a", release(1)).await;
@@ -106,9 +107,9 @@ async fn waiters_are_woken_when_a_silent_connection_is_replaced() {
 async fn a_store_on_a_connection_of_the_program_subscribes_again_after_an_outage() {
     let mut server = testkit::Redis::start();
     let client = redis::Client::open(server.url()).unwrap();
-    let connection = redis::aio::ConnectionManager::new(client.clone()).await.unwrap();
+    let connection = redis::aio::ConnectionManager::new_with_config(client.clone(), patient_manager()).await.unwrap();
     let store = within(Redis::over(connection).notifications(&client).open()).await.unwrap();
-    let locks = tenure::Client::new(store);
+    let locks = patient_client(store);
     drop(locks.lock("a").await.unwrap());
     until("it is subscribed", async || subscribers(&server) == 1).await;
     server.kill();

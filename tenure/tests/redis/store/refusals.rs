@@ -54,7 +54,7 @@ async fn a_value_of_another_program_is_not_changed_and_affects_only_its_own_lock
         assert_eq!(store.read(&key("a")).await.unwrap_err().kind(), kind);
         assert_eq!(dump(&mut direct), before, "{value:?}");
     }
-    let listed = tenure::Client::new(store).list().await.unwrap();
+    let listed = patient_client(store).list().await.unwrap();
     let listed: Vec<_> = listed.iter().map(|info| (&*info.name, info.unreadable.is_some())).collect();
     assert_eq!(listed, [("a", true), ("after", false), ("before", false)]);
 }
@@ -84,13 +84,13 @@ async fn a_text_of_another_program_is_a_lock_that_it_holds() {
 #[tokio::test]
 async fn a_hold_whose_record_was_replaced_is_lost_at_its_next_renewal() {
     let server = testkit::Redis::start();
-    let locks = tenure::open(&server.url()).await.unwrap();
+    let locks = open(&server.url()).await;
     for command in ["SET", "SADD"] {
-        let guard = locks.lock("a").watchdog_interval(ms(500)).build().unwrap().lock().await.unwrap();
+        let guard = locks.lock("a").ttl(secs(60)).watchdog_interval(ms(600)).build().unwrap().lock().await.unwrap();
         server.command(&["DEL", "tenure:{a}"]);
         server.command(&[command, "tenure:{a}", "of another program"]);
-        // Its deadline is 30 s away.
-        assert_eq!(tokio::time::timeout(secs(20), guard.lost()).await, Ok(Loss::Gone), "{command}");
+        // At its deadline it would be `Expired`.
+        assert_eq!(within(guard.lost()).await, Loss::Gone, "{command}");
         server.command(&["DEL", "tenure:{a}"]);
     }
 }
@@ -185,7 +185,7 @@ async fn a_free_lock_that_was_taken_without_a_fence_is_released() {
     let server = testkit::Redis::start();
     let rights = super::connecting::documented_rights();
     server.command(&[&["ACL", "SETUSER", "locks", "on", ">pw"], &rights[..]].concat());
-    let locks = tenure::open(&server.url().replace("redis://", "redis://locks:pw@")).await.unwrap();
+    let locks = open(&server.url().replace("redis://", "redis://locks:pw@")).await;
     server.command(&["ACL", "SETUSER", "locks", "-xadd"]);
     let lock = locks.lock("a").build().unwrap();
     let error = lock.try_lock().await.unwrap_err();
@@ -200,7 +200,7 @@ async fn a_dropped_guard_is_released_as_soon_as_its_user_may_do_it_again() {
     let server = testkit::Redis::start();
     let rights = super::connecting::documented_rights();
     server.command(&[&["ACL", "SETUSER", "locks", "on", ">pw"], &rights[..]].concat());
-    let locks = tenure::open(&server.url().replace("redis://", "redis://locks:pw@")).await.unwrap();
+    let locks = open(&server.url().replace("redis://", "redis://locks:pw@")).await;
     let lock = locks.lock("a").ttl(Duration::from_secs(600)).build().unwrap();
     let guard = lock.lock().await.unwrap();
     server.command(&["ACL", "SETUSER", "locks", "-evalsha"]);
@@ -216,7 +216,7 @@ async fn a_dropped_guard_is_released_as_soon_as_its_user_may_do_it_again() {
 #[tokio::test]
 async fn invalid_metadata_is_not_decoded_and_does_no_harm() {
     let server = testkit::Redis::start();
-    let locks = tenure::open(&server.url()).await.unwrap();
+    let locks = open(&server.url()).await;
     let json = |purpose: usize| format!(r#"{{"host":"h","pid":1,"purpose":"{}"}}"#, "x".repeat(purpose)).into_bytes();
     let fits = json(1_024 - json(0).len());
     let too_long = json(fits.len());

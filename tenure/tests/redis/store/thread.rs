@@ -1,23 +1,29 @@
 //! tenure's own thread, with wrappers around the store and with code of the program. `tests/promises` has the rest.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::thread::sleep;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use tenure::store::{Breaker, Lazy, Password, Redis, Store};
 use tenure::{Client, Guard, block_on};
 
-const TTL: Duration = Duration::from_secs(3);
+const TTL: Duration = Duration::from_secs(60);
+
+/// Blocks the thread until renewals have moved the end of each hold by a second.
+fn until_renewed(guards: &[Guard]) {
+    let ends: Vec<_> = guards.iter().map(|guard| guard.expires_at() + Duration::from_secs(1)).collect();
+    for (guard, end) in guards.iter().zip(ends) {
+        testkit::eventually(guard.name(), || guard.expires_at() > end && guard.is_held());
+    }
+}
 
 async fn hold(store: Arc<dyn Store>, name: &str) -> Guard {
-    Client::builder(store).ttl(TTL).build().unwrap().lock(name).await.unwrap()
+    Client::builder(store).ttl(TTL).watchdog_interval(TTL / 100).build().unwrap().lock(name).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_wrapped_store_renews_while_the_program_is_blocked() {
     let server = testkit::Redis::start();
-    let (url, its_url) = (server.url(), server.url());
+    let (url, its_url) = (testkit::patient(&server.url()), testkit::patient(&server.url()));
     let with = Lazy::with("redis", move || Redis::builder(&its_url).open());
     let guards = [
         hold(Arc::new(Lazy::new(&url).unwrap()), "url").await,
@@ -25,22 +31,25 @@ async fn a_wrapped_store_renews_while_the_program_is_blocked() {
         hold(Arc::new(with), "function").await,
         hold(Arc::new(Breaker::new(tenure::store::open(&url).await.unwrap())), "breaker").await,
     ];
-    sleep(TTL + TTL / 4);
-    assert_eq!(guards.iter().filter(|guard| !guard.is_held()).map(Guard::name).collect::<Vec<_>>(), [""; 0]);
+    until_renewed(&guards);
 }
 
 #[test]
 fn a_password_provider_that_blocks_stops_no_renewal_of_another_store() {
     let (server, other) = (testkit::Redis::start(), testkit::Redis::start());
-    let guard = block_on(async { hold(tenure::store::open(&other.url()).await.unwrap(), "a").await });
-    let was_called = Arc::new(AtomicBool::new(false));
-    let called = was_called.clone();
+    let guard =
+        block_on(async { hold(tenure::store::open(&testkit::patient(&other.url())).await.unwrap(), "a").await });
+    let ((called, calls), (unblock, blocked)) = (mpsc::channel(), mpsc::channel::<()>());
+    let blocked = Mutex::new(blocked);
     let password = Password::provider(move || {
-        called.store(true, SeqCst);
-        sleep(TTL + TTL / 4);
+        let _ = called.send(());
+        let _ = blocked.lock().unwrap().recv();
         async { std::io::Result::Ok("secret".to_owned()) }
     });
-    let _ = block_on(Redis::builder(&server.url()).password(password).open());
-    sleep(TTL);
-    assert!(was_called.load(SeqCst) && guard.is_held());
+    let url = testkit::patient(&server.url());
+    let opening = std::thread::spawn(move || drop(block_on(Redis::builder(&url).password(password).open())));
+    calls.recv_timeout(TTL).expect("the provider is called");
+    until_renewed(&[guard]);
+    drop(unblock);
+    opening.join().unwrap();
 }

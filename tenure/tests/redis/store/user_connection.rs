@@ -30,7 +30,8 @@ async fn a_lost_reply_is_distinguished_from_an_operation_that_was_not_sent() {
     let server = testkit::Redis::start();
     let client = redis::Client::open(server.url()).unwrap();
     for (is_sent, kind) in [(false, ErrorKind::Unavailable), (true, ErrorKind::NoReply)] {
-        let connection = client.get_multiplexed_async_connection().await.unwrap();
+        let config = redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+        let connection = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
         let store = within(Redis::over(Failing { connection, is_sent }).open()).await.unwrap();
         let error = store.apply(&key("a"), &acquire(1)).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
@@ -41,7 +42,7 @@ async fn a_lost_reply_is_distinguished_from_an_operation_that_was_not_sent() {
 #[tokio::test]
 async fn it_is_no_node_of_a_quorum_or_a_ring() {
     let server = testkit::Redis::start();
-    let connection = redis::Client::open(server.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
+    let connection = own_connection(&server.url()).await;
     let store = std::sync::Arc::new(Redis::over(connection).open().await.unwrap());
     for builder in [Quorum::builder(), Quorum::ring()] {
         let error = builder.node("a", store.clone()).build().unwrap_err();
