@@ -1,14 +1,14 @@
 //! URLs, TLS, passwords that change, and members that are down.
 
+use tenure::ErrorKind;
 use tenure::store::{Etcd, Lazy, Password, Store};
-use tenure::{Client, ErrorKind};
 use testkit::Certificates;
 
 use crate::client;
 use crate::common::requests::*;
 
 async fn refused(url: &str, kind: ErrorKind, says: &str) {
-    let error = within(Etcd::connect(url)).await.expect_err(url);
+    let error = within(Etcd::connect(&patient(url))).await.expect_err(url);
     assert!(error.kind() == kind && error.to_string().contains(says), "{url}: {error:?}");
     assert!(!full_text(&error).contains("hunter2"), "{error:?}");
 }
@@ -69,7 +69,7 @@ async fn a_hold_survives_a_new_password_and_a_cut_connection() {
         server.etcdctl(command);
     }
     let provider = Password::provider(move || tokio::fs::read_to_string(path.clone()));
-    let by_provider = Client::new(Etcd::builder(&url).password(provider).open().await.unwrap());
+    let by_provider = patient_client(Etcd::builder(&url).password(provider).open().await.unwrap());
     let guards = [within(by_file.lock("a")).await.unwrap(), within(by_provider.lock("b")).await.unwrap()];
     for (old, new, is_cut) in [("first", "second", false), ("second", "third", true)] {
         let login = etcd_client::ConnectOptions::new().with_user("root", old);
@@ -98,12 +98,21 @@ async fn a_member_that_is_down_or_silent_defeats_nothing() {
     // A client uses the member that answers first.
     second.delay(ms(300));
     third.delay(ms(300));
-    let store = Etcd::connect(&url).await.unwrap();
-    hold(&store, "a", 1).await;
+    let store = within(async {
+        loop {
+            let store = Etcd::connect(&url).await.unwrap();
+            hold(&store, "a", 1).await;
+            first.cut(true, true);
+            if tokio::time::timeout(ms(1_100), store.ping()).await.is_err() {
+                return store;
+            }
+            // That member was held up, so the client has chosen another one.
+            first.heal();
+        }
+    });
+    let store = store.await;
     second.heal();
     third.heal();
-    first.cut(true, true);
-    assert!(tokio::time::timeout(ms(1_100), store.ping()).await.is_err());
     assert!(is_held(done(&store, "a", renew(1)).await));
 }
 
@@ -135,7 +144,7 @@ async fn members_that_the_url_does_not_name_do_not_vouch_for_its_other_address()
 async fn a_full_etcd_with_two_addresses_releases_its_locks() {
     let server = testkit::Etcd::start_small();
     let alias = testkit::Proxy::raw_to(server.port());
-    hold(&Etcd::connect(&server.url()).await.unwrap(), "a", 1).await;
+    hold(&Etcd::connect(&patient(&server.url())).await.unwrap(), "a", 1).await;
     server.fill();
     let store = within(Etcd::connect(&format!("{},127.0.0.1:{}", server.url(), alias.port()))).await.unwrap();
     done(&store, "a", release(1)).await;
@@ -174,7 +183,7 @@ async fn a_first_member_that_is_installed_again_has_the_id_of_its_cluster_and_gr
     let others = [1, 2].map(|n| first.add_member(n, &[]));
     let hosts = [&first, &others[0], &others[1]].map(|member| format!("127.0.0.1:{}", member.port()));
     let url = format!("etcd://{}?connect_timeout=2s", hosts.join(","));
-    let store = Etcd::connect(&url).await.unwrap();
+    let store = retry(async || Etcd::connect(&url).await).await;
     hold(&store, "a", 1).await;
     first.restart_alone();
     others.iter().for_each(testkit::Etcd::pause);
@@ -229,18 +238,17 @@ async fn a_member_without_a_leader_says_so() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_learns_of_a_grant_that_came_while_it_did_not_listen() {
     let server = testkit::Etcd::start();
-    let (near, proxy) = (Etcd::connect(&server.url()).await.unwrap(), testkit::Proxy::raw_to(server.port()));
+    let (near, proxy) = (Etcd::connect(&patient(&server.url())).await.unwrap(), testkit::Proxy::raw_to(server.port()));
     hold(&near, "a", 1).await;
     let far = client(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
     // It would ask again by itself after 200 s.
     let wait = |name| tokio::spawn(far.lock(name).ttl(secs(600)).queue_ttl(secs(600)).into_future());
     let is_queued = async |name| !near.read(&key(name)).await.unwrap().record.queue.is_empty();
-    let soon = |waiter| tokio::time::timeout(secs(20), waiter);
 
     let waiter = wait("a");
     until("it waits right after it has opened", async || is_queued("a").await).await;
     done(&near, "a", release(1)).await;
-    soon(waiter).await.unwrap().unwrap().unwrap().release().await.unwrap();
+    within(waiter).await.unwrap().unwrap().release().await.unwrap();
 
     hold(&near, "b", 2).await;
     let waiter = wait("b");
@@ -251,7 +259,7 @@ async fn a_waiter_learns_of_a_grant_that_came_while_it_did_not_listen() {
     proxy.cut();
     done(&near, "b", release(2)).await;
     proxy.refuse(false);
-    soon(waiter).await.unwrap().unwrap().unwrap().release().await.unwrap();
+    within(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[test]
@@ -265,7 +273,7 @@ fn a_dropped_guard_is_released_while_its_task_blocks_the_only_worker() {
             let ours = client(&url).await;
             drop(ours.lock("a").ttl(secs(600)).await.unwrap());
             let next =
-                || tenure::block_on(async { client(&url).await.lock("a").timeout(secs(20)).await?.release().await });
+                || tenure::block_on(async { client(&url).await.lock("a").timeout(secs(60)).await?.release().await });
             std::thread::scope(|scope| scope.spawn(next).join().unwrap())
         });
         runtime.block_on(task).unwrap().unwrap();
@@ -276,7 +284,7 @@ fn a_dropped_guard_is_released_while_its_task_blocks_the_only_worker() {
 fn a_store_outlives_the_runtime_that_opened_it() {
     let server = testkit::Etcd::start();
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let store = runtime().block_on(Etcd::connect(&server.url())).unwrap();
+    let store = runtime().block_on(Etcd::connect(&patient(&server.url()))).unwrap();
     runtime().block_on(async {
         let mut watch = store.watch(&key("a"), request(2).id);
         hold(&store, "a", 1).await;
@@ -304,7 +312,7 @@ async fn a_lazy_store_starts_while_the_server_is_down() {
     for store in [&by_url, &by_function] {
         assert_eq!(store.apply(&key("a"), &acquire(1)).await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
-    let waiter = tokio::spawn(async move { Client::new(by_function).lock("a").await.unwrap() });
+    let waiter = tokio::spawn(async move { patient_client(by_function).lock("a").await.unwrap() });
     proxy.refuse(false);
     let guard = within(waiter).await.unwrap();
     assert!(!is_held(done(&by_url, "a", acquire(2)).await));

@@ -12,11 +12,12 @@ mod terms;
 use std::sync::Arc;
 
 use common::requests::*;
+use tenure::record::{Acquire, Op};
 use tenure::store::{Etcd, Quorum, Store};
 use tenure::{Client, ErrorKind};
 
 async fn client(url: &str) -> Client {
-    Client::new(within(Etcd::connect(url)).await.unwrap())
+    patient_client(within(Etcd::connect(&patient(url))).await.unwrap())
 }
 
 /// All keys, without the ids of requests.
@@ -29,17 +30,19 @@ fn keys(server: &testkit::Etcd) -> Vec<String> {
 async fn clients(members: &[testkit::Etcd]) -> (Client, Client) {
     let hosts: Vec<String> = members.iter().map(|member| format!("127.0.0.1:{}", member.port())).collect();
     let url = format!("etcd://{}", hosts.join(","));
-    (client(&url).await, client(&url).await)
+    // Only the default `op_timeout` makes a client leave a silent member soon.
+    let client = async || Client::new(retry(async || Etcd::connect(&url).await).await);
+    (client().await, client().await)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_stays_held_while_each_member_dies_and_comes_back() {
     let mut members = testkit::Etcd::start_cluster(3);
     let (ours, theirs) = clients(&members).await;
-    let guard = within(ours.lock("a").ttl(secs(6))).await.unwrap();
+    let guard = within(ours.lock("a").ttl(secs(60)).watchdog_interval(ms(600))).await.unwrap();
     for member in &mut members {
         member.kill();
-        tokio::time::sleep(secs(7)).await;
+        until_renewed(&ours).await;
         assert!(guard.is_held(), "{guard:?}");
         assert!(theirs.lock("a").timeout(ms(500)).await.is_err());
         member.restart();
@@ -72,13 +75,14 @@ async fn a_lock_stays_held_while_the_leader_hangs() {
 async fn a_clock_that_is_an_hour_ahead_ends_no_hold() {
     let server = testkit::Etcd::start();
     let (ours, theirs) = (client(&server.url()).await, client(&server.url()).await);
-    let guard = within(ours.lock("a").ttl(secs(3))).await.unwrap();
+    let guard = within(ours.lock("a").ttl(secs(60)).watchdog_interval(ms(600))).await.unwrap();
     // As another client would have written it.
     let clock = keys(&server).into_iter().find(|key| key.starts_with("tenure/clock/")).unwrap();
     let ahead = guard.fence().get() + 3_600_000_000;
     server.etcdctl(&["put", &clock, &ahead.to_string()]);
     let waiter = tokio::spawn(async move { theirs.lock("a").await.unwrap().fence() });
-    tokio::time::sleep(secs(5)).await;
+    until("it waits", async || ours.info("a").await.unwrap().waiters.len() == 1).await;
+    until_renewed(&ours).await;
     assert!(guard.is_held() && !waiter.is_finished(), "{guard:?}");
     guard.release().await.unwrap();
     assert!(within(waiter).await.unwrap().get() > ahead);
@@ -94,10 +98,10 @@ async fn a_clock_that_is_set_back_makes_no_lease_longer() {
     let clock = keys(&server).into_iter().find(|key| key.starts_with("tenure/clock/")).unwrap();
     let ahead = server.etcdctl(&["get", &clock, "--print-value-only"]).trim().parse::<u64>().unwrap() + 3_600_000_000;
     server.etcdctl(&["put", &clock, &ahead.to_string()]);
-    let mut lease = within(ours.lock("a").build().unwrap().lease(secs(10)).into_future()).await.unwrap();
+    let mut lease = within(ours.lock("a").build().unwrap().lease(secs(600)).into_future()).await.unwrap();
     server.etcdctl(&["del", &clock]);
     lease.refresh().await.unwrap();
-    assert!(lease.remaining() <= secs(10), "{:?}", lease.remaining());
+    assert!(lease.remaining() <= secs(600), "{:?}", lease.remaining());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,7 +138,7 @@ async fn fences_that_were_passed_on_stay_below_the_next_grant_whatever_the_clock
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_etcd_grants_nothing_and_says_why_but_renews_and_releases() {
     let server = testkit::Etcd::start_small();
-    let store = within(Etcd::connect(&server.url())).await.unwrap();
+    let store = within(Etcd::connect(&patient(&server.url()))).await.unwrap();
     hold(&store, "kept", 1).await;
     hold(&store, "released", 2).await;
     server.fill();
@@ -170,11 +174,11 @@ async fn no_leases_of_etcd_pile_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_release_makes_room_for_more_readers_than_a_transaction_can_write() {
     let server = testkit::Etcd::start();
-    let store = within(Etcd::connect(&server.url())).await.unwrap();
-    let writer = within(Client::new(store.clone()).write("a")).await.unwrap();
+    let store = within(Etcd::connect(&patient(&server.url()))).await.unwrap();
+    let writer = within(patient_client(store.clone()).write("a")).await.unwrap();
     let read = |_| {
         // Each has a client, so that all of them wait in etcd.
-        let reader = Client::new(store.clone());
+        let reader = patient_client(store.clone());
         tokio::spawn(async move { reader.read("a").await.unwrap() })
     };
     let readers: Vec<_> = (0..150).map(read).collect();
@@ -191,12 +195,12 @@ async fn a_release_makes_room_for_more_readers_than_a_transaction_can_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_clocks_stay() {
     let server = testkit::Etcd::start();
-    let (ours, theirs) = (client(&server.url()).await, Etcd::connect(&server.url()).await.unwrap());
-    let guard = within(ours.lock("a/b").ttl(secs(2))).await.unwrap();
-    // One waits, and dies after it was granted the lock.
-    assert!(!is_held(done(&theirs, "a/b", acquire(1)).await));
-    guard.release().await.unwrap();
+    let (ours, theirs) = (client(&server.url()).await, Etcd::connect(&patient(&server.url())).await.unwrap());
+    let guard = within(ours.lock("a/b")).await.unwrap();
     assert!(keys(&server).iter().any(|key| key.starts_with("tenure/lock/a%2Fb/")));
+    // One waits, and dies after it was granted the lock.
+    assert!(!is_held(done(&theirs, "a/b", Op::Acquire(Acquire { queue_ttl: secs(3), ..request(1) })).await));
+    guard.release().await.unwrap();
     until("all else has expired", async || keys(&server).iter().all(|key| key.starts_with("tenure/clock/"))).await;
 }
 
@@ -231,10 +235,10 @@ async fn a_login_is_checked_and_sees_only_its_prefix() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_is_away_is_unavailable_and_found_again() {
     let mut server = testkit::Etcd::start();
-    let store = within(Etcd::connect(&server.url())).await.unwrap();
+    let store = within(Etcd::connect(&patient(&server.url()))).await.unwrap();
     server.kill();
     assert_eq!(store.read(&key("a")).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert_eq!(within(Etcd::connect(&server.url())).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(within(Etcd::connect(&patient(&server.url()))).await.unwrap_err().kind(), ErrorKind::Unavailable);
     server.restart();
     until("it answers", async || store.read(&key("a")).await.is_ok()).await;
 }
@@ -242,7 +246,7 @@ async fn a_server_that_is_away_is_unavailable_and_found_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_is_no_node_of_a_quorum() {
     let server = testkit::Etcd::start();
-    let store = within(Etcd::connect(&server.url())).await.unwrap();
+    let store = within(Etcd::connect(&patient(&server.url()))).await.unwrap();
     let error = Quorum::builder().node("a", Arc::new(store)).build().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
 }

@@ -41,7 +41,7 @@ async fn resuming_only_reads_and_tells_the_time_that_is_left_whatever_the_clocks
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shorter_renewal_neither_shortens_a_term_nor_begins_it_again() {
     let server = testkit::Etcd::start();
-    let store = within(Etcd::connect(&server.url())).await.unwrap();
+    let store = within(Etcd::connect(&patient(&server.url()))).await.unwrap();
     let ask = |ttl| Op::Acquire(Acquire { ttl, ..request(1) });
     done(&store, "a", ask(secs(600))).await;
     until("a part of the term has passed", async || seconds_left(&server, "a") < 597).await;

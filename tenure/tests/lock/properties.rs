@@ -102,7 +102,7 @@ async fn a_lock_passes_from_task_to_task_only_as_often_as_its_store_allows() -> 
 async fn a_store_that_allows_our_thread_gets_renewals_while_the_runtime_is_blocked() -> Result<()> {
     let store = Chaos::new(Env::system());
     let client = Client::new(Own(store.clone(), "own", Some(Properties::new().own_thread(true))));
-    let guard = client.lock("a").ttl(ms(3_000)).await?;
+    let guard = client.lock("a").ttl(ms(60_000)).watchdog_interval(ms(600)).await?;
     testkit::eventually("it is renewed", || store.take_sends().iter().any(|send| send.is_renewal()));
     guard.release().await
 }

@@ -16,9 +16,12 @@ async fn fill(store: &Postgres) {
 async fn the_pool_keeps_to_its_size_and_closes_idle_connections() {
     let server = server();
     let proxy = testkit::Proxy::raw_to(server.port());
+    let start = std::time::Instant::now();
     let store = store(&format!("{}?pool_size=4&idle_timeout=2s", server.url_through(proxy.port()))).await;
     fill(&store).await;
-    assert!((3..=5).contains(&proxy.accepted()), "{}", proxy.accepted());
+    // Each time that the idle timeout passes, the pool may replace its connections.
+    let (accepted, most) = (proxy.accepted() as u64, 5 + 4 * (start.elapsed().as_secs() / 2));
+    assert!((3..=most).contains(&accepted), "{accepted}");
     until("only the listener is left", async || server.psql(&format!("SELECT count(*) {OURS}")) == "1").await;
     hold(&store, "a", 1).await;
 }
@@ -46,9 +49,8 @@ async fn one_retry_is_enough_after_a_nat_has_forgotten_all_connections() {
     let proxy = testkit::Proxy::raw_to(server.port());
     let store = store(&server.url_through(proxy.port())).await;
     hold(&store, "a", 1).await;
+    until_cleaned(&server).await;
     fill(&store).await;
-    // The store's upkeep ends meanwhile.
-    tokio::time::sleep(ms(300)).await;
     proxy.strand_requests();
     assert!(tokio::time::timeout(secs(1), store.apply(&key("a"), &renew(1))).await.is_err());
     assert!(is_held(done(&store, "a", renew(1)).await));
@@ -112,7 +114,7 @@ async fn both_versions_of_sqlx_work_through_a_pooler() {
         ($sqlx:ident) => {
             let pool = $sqlx::PgPool::connect_lazy(&pooler.url()).unwrap();
             let guard =
-                within(Client::new(Postgres::over(pool.clone()).open().await.unwrap()).read(NAME).purpose(NAME))
+                within(patient_client(Postgres::over(pool.clone()).open().await.unwrap()).read(NAME).purpose(NAME))
                     .await
                     .unwrap();
             let mut transaction = pool.begin().await.unwrap();
@@ -134,10 +136,10 @@ async fn a_program_with_a_pool_starts_while_the_server_is_down() {
     let mut server = server();
     server.stop();
     let pool = sqlx_postgres::PgPoolOptions::new().acquire_timeout(secs(1)).connect_lazy(&server.url()).unwrap();
-    let client = Client::new(Postgres::over(pool).lazy());
-    assert!(client.lock("a").try_lock().await.unwrap_err().is_transient());
+    let client = patient_client(Postgres::over(pool).lazy());
+    assert!(client.lock("a").op_timeout(secs(2)).try_lock().await.unwrap_err().is_transient());
     server.restart();
-    within(client.lock("a")).await.unwrap().release().await.unwrap();
+    assert!(within(client.lock("a")).await.unwrap().is_held());
 }
 
 #[test]
@@ -182,7 +184,7 @@ fn a_dropped_guard_is_released_while_its_task_blocks_the_thread() {
         let (server, runtime) = (server.clone(), builder().enable_all().build().unwrap());
         let task = async move {
             let idle_timeout = if is_connected { "60s" } else { "1s" };
-            let client = Client::new(store(&format!("{}?idle_timeout={idle_timeout}", server.url())).await);
+            let client = patient_client(store(&format!("{}?idle_timeout={idle_timeout}", server.url())).await);
             let guard = client.lock("a").ttl(secs(600)).await.unwrap();
             let idle = format!("SELECT count(*) {OURS} AND query NOT LIKE 'LISTEN%'");
             while !is_connected && server.psql(&idle) != "0" {

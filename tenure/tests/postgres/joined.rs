@@ -54,9 +54,7 @@ async fn a_statement_does_not_wait_for_the_reply_to_an_earlier_one() {
     let store = store(&format!("{}?pool_size=1", server.url_through(link.port()))).await;
     // The store's upkeep begins with the first lock, and needs the connection for itself.
     hold(&store, "first", 1).await;
-    let cleaned =
-        "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle' AND query LIKE 'DELETE FROM tenure_request%'";
-    until("the upkeep is over", async || server.psql(cleaned) == "1").await;
+    until_cleaned(&server).await;
     store.ping().await.unwrap();
     link.cut(false, true);
     let pair = |names: [&str; 2]| names.map(|name| (key(name), acquire(1)));
@@ -76,9 +74,15 @@ async fn a_statement_does_not_wait_for_the_reply_to_an_earlier_one() {
     }
 }
 
+/// A server whose functions wait for a row for longer than any test.
+fn server_without_lock_timeout() -> testkit::Postgres {
+    assert!(Postgres::MIGRATION.contains("lock_timeout = '3s'"));
+    server_with(&Postgres::MIGRATION.replace("lock_timeout = '3s'", "lock_timeout = '1h'"))
+}
+
 #[tokio::test]
 async fn a_lock_in_trouble_delays_or_fails_only_itself() {
-    let server = server();
+    let server = server_without_lock_timeout();
     server.psql("ALTER TABLE tenure_lock ADD CHECK (name NOT LIKE '%refused')");
     let ((stores, _pooler), admin) = (stores(&server, 2).await, database(&server).await);
     for (way, store) in &stores {
@@ -104,7 +108,7 @@ async fn a_lock_in_trouble_delays_or_fails_only_itself() {
             }
             admin.batch_execute("COMMIT").await.unwrap();
         };
-        // If the others waited for the row, these would reach the server's `lock_timeout` first.
+        // If the others waited for the row, the transaction would never end.
         let ((), replies) = join(rest, join_all(in_trouble.iter().map(apply))).await;
         let kinds: Vec<_> = replies.into_iter().map(|reply| reply.map(is_held).map_err(|error| error.kind())).collect();
         assert_eq!(kinds, [Ok(false), Err(ErrorKind::Corrupt), Ok(true), Ok(false)], "{way}");
@@ -118,7 +122,7 @@ async fn a_lock_in_trouble_delays_or_fails_only_itself() {
 
 #[tokio::test]
 async fn more_kept_rows_than_connections_delay_no_other_lock() {
-    let server = server();
+    let server = server_without_lock_timeout();
     let ((stores, _pooler), admin) = (stores(&server, 4).await, database(&server).await);
     for (way, store) in &stores {
         let (kept, others) = (names(&format!("kept {way}"), 12), names(way, 2));
@@ -132,25 +136,25 @@ async fn more_kept_rows_than_connections_delay_no_other_lock() {
             }
             admin.batch_execute("COMMIT").await.unwrap();
         };
-        // If the others waited for a connection, these would reach the server's `lock_timeout` first.
+        // If the others waited for a connection, the transaction would never end.
         assert!(join(on_all(store, &kept, renew(1)), rest).await.0.into_iter().all(is_held), "{way}");
     }
 }
 
 #[tokio::test]
 async fn many_tasks_on_a_kept_row_delay_no_other_lock_of_their_client() {
-    let server = server();
+    let server = server_without_lock_timeout();
     let (client, admin) = (client(&server).await, database(&server).await);
     let _guard = client.semaphore("kept", 1_000).await.unwrap();
     admin.batch_execute("BEGIN; SELECT FROM tenure_lock FOR UPDATE").await.unwrap();
-    let ask = |_| client.semaphore("kept", 1_000).local_queue(false).op_timeout(secs(3)).try_lock();
+    let ask = |_| client.semaphore("kept", 1_000).local_queue(false).op_timeout(secs(600)).try_lock();
     let free = async {
         for name in names("free", 3) {
-            assert!(client.lock(name).op_timeout(secs(20)).try_lock().await.unwrap().is_some());
+            assert!(client.lock(name).try_lock().await.unwrap().is_some());
         }
         admin.batch_execute("COMMIT").await.unwrap();
     };
-    // If the free locks waited for these, these would time out first.
+    // If the free locks waited for these, the transaction would never end.
     let (granted, ()) = join(join_all((0..100).map(ask)), free).await;
     assert!(granted.into_iter().all(|answer| answer.unwrap().is_some()));
 }

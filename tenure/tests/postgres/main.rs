@@ -43,7 +43,7 @@ fn server_with(statements: &str) -> testkit::Postgres {
 }
 
 async fn client(server: &testkit::Postgres) -> Client {
-    Client::new(within(Postgres::connect(&server.url())).await.unwrap())
+    patient_client(within(Postgres::connect(&patient(&server.url()))).await.unwrap())
 }
 
 /// A connection of the program's own.
@@ -54,11 +54,18 @@ async fn database(server: &testkit::Postgres) -> tokio_postgres::Client {
 }
 
 async fn store(url: &str) -> Postgres {
-    within(Postgres::connect(url)).await.unwrap()
+    within(Postgres::connect(&patient(url))).await.unwrap()
+}
+
+/// Waits for the end of the upkeep that begins with a store's first lock.
+async fn until_cleaned(server: &testkit::Postgres) {
+    let cleaned =
+        "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle' AND query LIKE 'DELETE FROM tenure_request%'";
+    until("the upkeep is over", async || server.psql(cleaned) == "1").await;
 }
 
 async fn assert_refused(url: &str, kind: ErrorKind, words: &str) {
-    let error = within(Postgres::connect(url)).await.unwrap_err();
+    let error = within(Postgres::connect(&patient(url))).await.unwrap_err();
     assert!(error.kind() == kind && error.to_string().contains(words), "{error:?}");
 }
 

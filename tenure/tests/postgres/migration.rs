@@ -201,9 +201,9 @@ async fn the_owner_can_migrate_after_a_superuser_has() {
 async fn a_quorum_resumes_shared_leases_after_an_older_migration() {
     let server = server();
     let node = Arc::new(store(&server.url()).await);
-    let quorum = tenure::store::Quorum::builder().node("only", node).node_timeout(secs(10)).build().unwrap();
+    let quorum = tenure::store::Quorum::builder().node("only", node).node_timeout(secs(60)).build().unwrap();
     quorum.init().await.unwrap();
-    let client = Client::builder(Arc::new(quorum)).op_timeout(secs(10)).build().unwrap();
+    let client = Client::builder(Arc::new(quorum)).op_timeout(secs(60)).build().unwrap();
     let reader = client.read("a").build().unwrap();
     let mut leases = [reader.lease(secs(60)).await.unwrap(), reader.lease(secs(60)).await.unwrap()];
     server.psql(&LATEST);

@@ -17,8 +17,8 @@ async fn each_waiter_is_notified_of_its_grant() {
         let client = client(&server).await;
         let mut events = client.events();
         waiters.push(tokio::spawn(async move {
-            // It asks by itself only after 20 s.
-            client.lock("a").queue_ttl(secs(60)).await.unwrap().release().await.unwrap();
+            // It asks by itself only after 200 s.
+            client.lock("a").queue_ttl(secs(600)).await.unwrap().release().await.unwrap();
             loop {
                 if let EventKind::Acquired { notified, .. } = events.recv().await.unwrap().kind {
                     return notified;
@@ -45,7 +45,7 @@ async fn a_pooler_that_delivers_no_notifications_is_noticed() {
     for (url, notifications) in [(pooler.url(), false), (format!("{}?listen_url={direct}", pooler.url()), true)] {
         let (one, other) = (Postgres::connect(&url).await.unwrap(), Postgres::connect(&url).await.unwrap());
         assert_eq!(one.capabilities().notifications, notifications);
-        let (one, other) = (Client::new(one), Client::new(other));
+        let (one, other) = (patient_client(one), patient_client(other));
         let guard = within(one.lock("a").ttl(secs(30))).await.unwrap();
         let waiter = tokio::spawn(async move { other.lock("a").await });
         let queued = async || one.info("a").await.unwrap().waiters.len() == 1;
@@ -71,10 +71,10 @@ async fn held_locks_use_no_connection() {
 #[tokio::test]
 async fn locks_survive_a_crash_of_the_server() {
     let mut server = server();
-    let store = Postgres::connect(&server.url()).await.unwrap();
+    let store = Postgres::connect(&patient(&server.url())).await.unwrap();
     hold(&store, "a", 1).await;
     server.restart();
-    let after = Postgres::connect(&server.url()).await.unwrap();
+    let after = Postgres::connect(&patient(&server.url())).await.unwrap();
     assert_eq!(holders(&after, "a").await.len(), 1);
     // The old store connects again.
     super::until("it answers", async || store.read(&key("a")).await.is_ok()).await;
@@ -83,7 +83,7 @@ async fn locks_survive_a_crash_of_the_server() {
 #[tokio::test]
 async fn a_missing_table_and_missing_rights_are_explained() {
     let server = testkit::Postgres::start_fast();
-    let error = Postgres::connect(&server.url()).await.unwrap_err();
+    let error = Postgres::connect(&patient(&server.url())).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Missing);
     assert!(error.to_string().contains("`tenure migrate`"), "{error}");
 
@@ -123,12 +123,12 @@ async fn a_waiter_without_notifications_asks_again() {
     let server = server();
     let store = async || {
         let database = std::sync::Arc::new(database(&server).await);
-        Client::new(Postgres::over(database).open().await.unwrap())
+        patient_client(Postgres::over(database).open().await.unwrap())
     };
     let (one, other) = (store().await, store().await);
     let guard = within(one.lock("a")).await.unwrap();
-    let waiter = tokio::spawn(async move { other.lock("a").queue_ttl(secs(60)).await });
-    tokio::time::sleep(ms(300)).await;
+    let waiter = tokio::spawn(async move { other.lock("a").queue_ttl(secs(600)).await });
+    super::until("it is queued", async || one.info("a").await.unwrap().waiters.len() == 1).await;
     let version = || server.psql("SELECT version FROM tenure_lock WHERE name = 'a'");
     let before = version();
     tokio::time::sleep(ms(500)).await;
@@ -140,7 +140,7 @@ async fn a_waiter_without_notifications_asks_again() {
 #[tokio::test]
 async fn a_session_that_accepts_no_writes_is_not_used_again() {
     let server = server();
-    let (store, admin) = (Postgres::connect(&server.url()).await.unwrap(), database(&server).await);
+    let (store, admin) = (Postgres::connect(&patient(&server.url())).await.unwrap(), database(&server).await);
     let read_only = async |value: &str| {
         let alter = format!("ALTER DATABASE postgres SET default_transaction_read_only = {value}");
         admin.batch_execute(&alter).await.unwrap();
@@ -179,7 +179,7 @@ async fn the_second_host_is_tried_if_the_first_is_silent() {
         connections.push(connection.unwrap());
     }
     let both = server.url().replace("@127.0.0.1", &format!("@{address},127.0.0.1"));
-    let store = within(Postgres::connect(&format!("{both}?connect_timeout=1"))).await.unwrap();
+    let store = within(Postgres::connect(&format!("{both}?connect_timeout=600&tcp_user_timeout=300"))).await.unwrap();
     hold(&store, "a", 1).await;
 }
 
@@ -215,7 +215,7 @@ async fn statements_that_hang_keep_few_connections() {
 #[tokio::test]
 async fn nobody_waits_forever_for_a_locked_table() {
     let server = server();
-    let (store, mut database) = (Postgres::connect(&server.url()).await.unwrap(), database(&server).await);
+    let (store, mut database) = (Postgres::connect(&patient(&server.url())).await.unwrap(), database(&server).await);
     hold(&store, "a", 1).await;
     let transaction = database.transaction().await.unwrap();
     transaction.batch_execute("LOCK TABLE tenure_lock").await.unwrap();

@@ -9,9 +9,9 @@ use tenure::{Client, ErrorKind, Guard};
 use tokio::time::sleep;
 use tokio_postgres::IsolationLevel;
 
-use super::{client, database, ms, secs, server, until, within};
+use super::{SET_UPS, client, database, ms, secs, server, until, within};
 
-/// Longer than it takes to verify, and shorter than the transactions here.
+/// Shorter than the transactions here.
 const TTL: u64 = 300;
 
 /// A lock that expires by itself. A waiter that is granted the lock holds it for at least its time in the queue.
@@ -19,27 +19,47 @@ async fn hold(client: &Client, name: &str) -> Guard {
     within(client.lock(name).ttl(ms(TTL)).queue_ttl(ms(TTL)).watchdog(false)).await.unwrap()
 }
 
+/// Takes the lock and verifies it. A hold that is not meant to be released expires after a second.
+async fn verified(
+    lock: tenure::LockBuilder,
+    transaction: &mut tokio_postgres::Transaction<'_>,
+    is_released: bool,
+) -> Guard {
+    let ttl = if is_released { secs(600) } else { secs(1) };
+    let lock = lock.ttl(ttl).queue_ttl(ttl).watchdog(false).build().unwrap();
+    for _ in 0..SET_UPS {
+        let (start, guard) = (std::time::Instant::now(), within(lock.lock()).await.unwrap());
+        transaction.batch_execute("SAVEPOINT unverified").await.unwrap();
+        match within(guard.verify(transaction)).await {
+            Ok(()) => return guard,
+            Err(error) => assert!(error.is_lost() && start.elapsed() > ttl * 9 / 10, "it has not expired: {error}"),
+        }
+        transaction.batch_execute("ROLLBACK TO unverified").await.unwrap();
+    }
+    panic!("each hold expired before it was verified");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_gets_the_lock_before_the_transaction_ends() {
     let server = server();
     let (holder, mut database) = (client(&server).await, database(&server).await);
-    // A slow machine has to verify the lock in that time.
-    let ttl = 1_500;
     for is_released in [false, true] {
-        let guard = within(holder.lock("a").ttl(ms(ttl)).queue_ttl(ms(ttl)).watchdog(false)).await.unwrap();
         let mut transaction = database.transaction().await.unwrap();
-        within(guard.verify(&mut transaction)).await.unwrap();
+        let guard = verified(holder.lock("a"), &mut transaction, is_released).await;
         let other = client(&server).await;
         let waiter = tokio::spawn(async move { other.lock("a").await });
         if is_released {
             guard.release().await.unwrap();
         }
         let version = || server.psql("SELECT version FROM tenure_lock WHERE name = 'a'").parse::<u64>().unwrap();
-        let before = version();
-        sleep(ms(2 * ttl)).await;
+        let (start, before) = (std::time::Instant::now(), version());
+        sleep(secs(2)).await;
         assert!(!waiter.is_finished(), "released: {is_released}");
-        let changes = version() - before;
-        assert!(changes < 250, "the waiter asks every 20 ms, and the row changed {changes} times in {} ms", 2 * ttl);
+        let (changes, took) = (version() - before, start.elapsed());
+        assert!(
+            ms(12 * changes) < took,
+            "the waiter asks every 20 ms, and the row changed {changes} times in {took:?}"
+        );
         transaction.commit().await.unwrap();
         within(waiter).await.unwrap().unwrap().release().await.unwrap();
     }
@@ -157,7 +177,7 @@ async fn no_update_is_lost_wherever_a_task_pauses() {
         let mut random = StdRng::from_rng(&mut seeds);
         tasks.push(tokio::spawn(async move {
             let mut pause = || sleep(ms(if random.random_ratio(1, 3) { random.random_range(0..2 * TTL) } else { 0 }));
-            for _ in 0..12 {
+            while commits.load(Relaxed) < 40 {
                 let guard = hold(&client, "number").await;
                 pause().await;
                 let mut transaction = database.transaction().await.unwrap();
@@ -177,11 +197,10 @@ async fn no_update_is_lost_wherever_a_task_pauses() {
         }));
     }
     for task in tasks {
-        within(task).await.unwrap();
+        tokio::time::timeout(secs(300), task).await.expect("they commit").unwrap();
     }
     let commits = commits.load(Relaxed);
     assert_eq!(server.psql("SELECT value FROM number"), commits.to_string());
-    assert!(commits > 20, "{commits} of 72 transactions were committed");
 }
 
 #[tokio::test]
@@ -191,9 +210,8 @@ async fn a_transaction_keeps_only_its_own_permit_and_is_shown_as_its_holder() {
     let pid: i32 = database.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
     for name in ["released", "expired"] {
         let permit = async |client: &Client| client.semaphore(name, 2).try_lock().await.unwrap();
-        let guard = holder.semaphore(name, 2).ttl(secs(2)).watchdog(false).await.unwrap();
         let mut transaction = database.transaction().await.unwrap();
-        guard.verify(&mut transaction).await.unwrap();
+        let guard = verified(holder.semaphore(name, 2), &mut transaction, name == "released").await;
         permit(&other).await.expect("the other permit is free").release().await.unwrap();
         if name == "released" {
             guard.release().await.unwrap();

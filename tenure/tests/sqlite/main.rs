@@ -25,6 +25,11 @@ fn place() -> (TempDir, PathBuf) {
     (folder, path)
 }
 
+/// Opens the store, which waits for a minute if another connection is held up in a transaction.
+async fn patient(path: &std::path::Path) -> tenure::store::Sqlite {
+    tenure::store::Sqlite::connect(&testkit::patient(&format!("sqlite:{}", path.display()))).await.unwrap()
+}
+
 /// A request that does not wait, for a lock that is forgotten when it is released.
 fn request(id: u128, ttl: Duration) -> Acquire {
     Acquire {

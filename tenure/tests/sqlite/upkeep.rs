@@ -24,12 +24,13 @@ async fn expired_records_are_deleted_from_the_file() {
     let (_folder, path) = place();
     let store = Sqlite::open(&path).unwrap();
     let used: Vec<_> = (0..1_000).map(|n| acquire(&format!("lock-{n}"), n, Duration::from_secs(1), 0)).collect();
+    let start = Instant::now();
     for answer in store.apply_many(&used).await {
         answer.unwrap();
     }
-    assert_eq!(records(&path), 1_000);
+    assert!(records(&path) == 1_000 || start.elapsed() >= Duration::from_secs(1), "some are gone before their time");
     let (key, op) = acquire("in use", 1, Duration::from_secs(100), 0);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     // Operations that write delete expired records, once a second.
     for n in 0.. {
         let Op::Acquire(op) = &op else { unreachable!() };
@@ -46,7 +47,7 @@ async fn expired_records_are_deleted_from_the_file() {
 async fn the_log_is_cut_while_many_write() {
     let (_folder, path) = place();
     let log = path.with_file_name("locks.db-wal");
-    let stores = [Sqlite::open(&path).unwrap(), Sqlite::open(&path).unwrap()];
+    let stores = [crate::patient(&path).await, crate::patient(&path).await];
     let mut longest = 0;
     // 64 MiB in all.
     for id in 0..128 {

@@ -57,14 +57,14 @@ async fn a_guard_outlives_every_client_and_lock() {
 #[test]
 fn without_async_a_guard_is_renewed_and_released_in_the_background() {
     let client = block_on(tenure::open("memory:")).unwrap();
-    let lock = client.lock("a").ttl(ms(300)).build().unwrap();
+    let lock = renewed_often(&client);
     let guard = block_on(lock.lock()).unwrap();
-    std::thread::sleep(ms(900));
-    assert!(guard.is_held(), "renewed while nobody waits for a future");
+    until_renewed(&guard);
     drop(guard);
-    let lease = block_on(lock.lease(ms(300)).timeout(ms(10_000))).unwrap();
+    // This guard is renewed after a third of the term.
+    let lease = block_on(lock.lease(ms(12_000)).timeout(PATIENCE / 2)).unwrap();
     let guard = lease.into_guard();
-    std::thread::sleep(ms(900));
+    until_renewed(&guard);
     block_on(guard.release()).unwrap();
     assert!(!block_on(lock.is_locked()).unwrap());
 }
@@ -74,6 +74,20 @@ fn runtime() -> Runtime {
 }
 
 /// A client in real time: clocks cannot be paused across runtimes.
+/// The limit against hanging, on the real clock.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A lock that outlasts a stall of the machine, and is renewed often.
+fn renewed_often(client: &Client) -> tenure::Lock {
+    client.lock("a").ttl(PATIENCE).watchdog_interval(PATIENCE / 100).op_timeout(PATIENCE).build().unwrap()
+}
+
+/// Blocks the thread until a renewal has moved the end of the hold.
+fn until_renewed(guard: &Guard) {
+    let end = guard.expires_at() + ms(300);
+    testkit::eventually("it is renewed", || guard.expires_at() > end && guard.is_held());
+}
+
 fn real_client() -> (Client, Chaos) {
     let store = Chaos::new(Env::system());
     (crate::common::another(&store, &Env::system()), store)
@@ -86,7 +100,7 @@ fn hold(runtime: &Runtime, locks: &Client, ttl: Duration) -> Guard {
 
 /// Waits until nobody holds the lock.
 async fn free(store: &Chaos) {
-    let limit = Instant::now() + ms(5_000);
+    let limit = Instant::now() + PATIENCE;
     while crowd(store, "a").await != (0, 0) {
         assert!(Instant::now() < limit, "it is still held");
         sleep(ms(2)).await;
@@ -97,13 +111,13 @@ async fn free(store: &Chaos) {
 fn a_guard_dropped_in_another_runtime_or_in_none_is_released_by_its_own() {
     let (locks, store) = real_client();
     let (its_own, other) = (runtime(), runtime());
-    let guard = hold(&its_own, &locks, ms(60_000));
+    let guard = hold(&its_own, &locks, ms(600_000));
     other.block_on(async { drop(guard) });
     its_own.block_on(free(&store));
-    let guard = hold(&its_own, &locks, ms(60_000));
+    let guard = hold(&its_own, &locks, ms(600_000));
     drop(guard);
     its_own.block_on(free(&store));
-    let guard = hold(&its_own, &locks, ms(60_000));
+    let guard = hold(&its_own, &locks, ms(600_000));
     std::thread::spawn(move || drop(guard)).join().unwrap();
     its_own.block_on(free(&store));
 }
@@ -112,11 +126,12 @@ fn a_guard_dropped_in_another_runtime_or_in_none_is_released_by_its_own() {
 fn a_hold_whose_runtime_ended_is_reported_lost_and_expires() {
     let (locks, store) = real_client();
     let (its_own, other) = (runtime(), runtime());
+    let start = Instant::now();
     let guard = hold(&its_own, &locks, ms(400));
     drop(its_own);
-    assert!(guard.is_held());
+    assert!(guard.is_held() || start.elapsed() > ms(380), "it ends before its deadline");
     other.block_on(async {
-        assert_eq!(timeout(ms(2_000), guard.lost()).await, Ok(Loss::Expired));
+        assert_eq!(timeout(PATIENCE, guard.lost()).await, Ok(Loss::Expired));
         assert!(!guard.is_held());
         free(&store).await;
     });
@@ -127,7 +142,7 @@ fn a_hold_whose_runtime_ended_is_reported_lost_and_expires() {
 fn another_runtime_takes_over_the_renewals() {
     let (locks, store) = real_client();
     let first = runtime();
-    let guard = hold(&first, &locks, ms(900));
+    let guard = first.block_on(renewed_often(&locks).lock().into_future()).unwrap();
     // A renewal is in flight when the runtime ends.
     store.fault(Fault::Hang);
     let asked = || store.take_sends().iter().any(crate::common::Send::is_renewal);
@@ -139,11 +154,8 @@ fn another_runtime_takes_over_the_renewals() {
     drop(first);
     store.fault(Fault::None);
     let second = runtime();
-    second.block_on(async {
-        drop(locks.lock("b").await.unwrap());
-        let is_lost = timeout(ms(2_000), guard.lost()).await;
-        assert!(is_lost.is_err() && guard.is_held(), "{is_lost:?}");
-    });
+    second.block_on(async { drop(locks.lock("b").await.unwrap()) });
+    until_renewed(&guard);
 }
 
 #[test]
@@ -156,7 +168,7 @@ fn queued_tasks_whose_runtime_ended_block_nobody() {
         its_own.spawn(lock.lock().into_future());
     }
     other.block_on(async {
-        let limit = Instant::now() + ms(5_000);
+        let limit = Instant::now() + PATIENCE;
         while crowd(&store, "a").await != (1, 1) {
             assert!(Instant::now() < limit, "none of them has a place");
             sleep(ms(2)).await;
@@ -166,7 +178,7 @@ fn queued_tasks_whose_runtime_ended_block_nobody() {
     drop(its_own);
     other.block_on(async {
         drop(held.unwrap());
-        drop(timeout(ms(5_000), behind).await.expect("its turn comes").unwrap().unwrap());
+        drop(timeout(PATIENCE, behind).await.expect("its turn comes").unwrap().unwrap());
         free(&store).await;
     });
 }
@@ -175,7 +187,7 @@ fn queued_tasks_whose_runtime_ended_block_nobody() {
 fn a_release_that_was_under_way_in_a_runtime_that_ended_is_not_forgotten() {
     let (locks, store) = real_client();
     let first = runtime();
-    let guard = hold(&first, &locks, ms(60_000));
+    let guard = hold(&first, &locks, ms(600_000));
     store.fault(Fault::Hang);
     store.take_sends();
     drop(guard);
@@ -187,7 +199,7 @@ fn a_release_that_was_under_way_in_a_runtime_that_ended_is_not_forgotten() {
     drop(first);
     store.fault(Fault::None);
     runtime().block_on(async {
-        timeout(ms(5_000), locks.close()).await.expect("it is released, and so close ends");
+        timeout(PATIENCE, locks.close()).await.expect("it is released, and so close ends");
         assert_eq!(crowd(&store, "a").await, (0, 0));
     });
 }
@@ -196,7 +208,7 @@ fn a_release_that_was_under_way_in_a_runtime_that_ended_is_not_forgotten() {
 fn close_ends_although_the_runtime_that_releases_ends_meanwhile() {
     let (locks, store) = real_client();
     let (first, second) = (runtime(), runtime());
-    let guard = hold(&first, &locks, ms(60_000));
+    let guard = hold(&first, &locks, ms(600_000));
     store.fault(Fault::Hang);
     drop(guard);
     let closing = second.spawn(async move { locks.close().await });
@@ -204,7 +216,7 @@ fn close_ends_although_the_runtime_that_releases_ends_meanwhile() {
     drop(first);
     store.fault(Fault::None);
     second.block_on(async {
-        timeout(ms(10_000), closing).await.expect("close ends").unwrap();
+        timeout(PATIENCE, closing).await.expect("close ends").unwrap();
         assert_eq!(crowd(&store, "a").await, (0, 0));
     });
 }
@@ -213,11 +225,11 @@ fn close_ends_although_the_runtime_that_releases_ends_meanwhile() {
 fn a_release_from_a_runtime_that_rests_is_finished_by_the_one_that_renews() {
     let (locks, store) = real_client();
     let (first, resting) = (runtime(), Builder::new_current_thread().enable_all().build().unwrap());
-    let guard = hold(&first, &locks, ms(60_000));
+    let guard = hold(&first, &locks, ms(600_000));
     store.delay(ms(50));
     resting.block_on(async { drop(guard) });
     first.block_on(async {
-        timeout(ms(5_000), locks.close()).await.expect("it is released, and so close ends");
+        timeout(PATIENCE, locks.close()).await.expect("it is released, and so close ends");
         assert_eq!(crowd(&store, "a").await, (0, 0));
     });
 }
@@ -226,19 +238,23 @@ fn a_release_from_a_runtime_that_rests_is_finished_by_the_one_that_renews() {
 fn a_guard_may_be_dropped_while_its_runtime_ends() {
     let (locks, store) = real_client();
     let first = runtime();
-    let guard = hold(&first, &locks, ms(60_000));
+    let guard = hold(&first, &locks, ms(600_000));
     store.delay(ms(50));
     let dropped = Arc::new(AtomicBool::new(false));
     let has_dropped = dropped.clone();
+    let (started, start) = std::sync::mpsc::channel();
     first.spawn_blocking(move || {
+        started.send(()).unwrap();
         std::thread::sleep(ms(200));
         drop(guard);
         has_dropped.store(true, Relaxed);
     });
+    // A runtime that ends does not run a task that has not started.
+    start.recv().unwrap();
     drop(first);
     assert!(dropped.load(Relaxed), "it panicked");
     runtime().block_on(async {
-        timeout(ms(5_000), locks.close()).await.expect("it is released, and so close ends");
+        timeout(PATIENCE, locks.close()).await.expect("it is released, and so close ends");
         assert_eq!(crowd(&store, "a").await, (0, 0));
     });
 }

@@ -51,7 +51,7 @@ async fn a_master_that_comes_back_after_two_failovers_has_no_vote_at_once() {
     let group = SentinelGroup::start();
     let first = group.master();
     group.nodes[(first + 2) % 3].command(&["CONFIG", "SET", "replica-priority", "0"]);
-    let store = within(tenure::store::Redis::connect(&group.url())).await.unwrap();
+    let store = within(tenure::store::Redis::connect(&testkit::patient(&group.url()))).await.unwrap();
     store.mark(true).await.unwrap();
     assert_eq!(store.capabilities().kept_since, 0);
     for is_back in [false, true] {
@@ -98,6 +98,6 @@ async fn a_new_quorum_grants_locks_once_it_was_initialised() {
 async fn a_quorum_is_open_as_soon_as_a_majority_has_answered() {
     let servers = durable(3);
     servers[0].pause();
-    within(tenure::open(&format!("{}&connect_timeout=600s&response_timeout=600s", url(&servers)))).await.unwrap();
+    within(tenure::open(&format!("{}&connect_timeout=600s&response_timeout=600s", hasty_url(&servers)))).await.unwrap();
     servers[0].resume();
 }

@@ -49,7 +49,7 @@ async fn the_options_of_the_first_release_mean_the_same_as_the_present_ones() {
 async fn a_client_with_another_prefix_at_one_node_is_refused() {
     let servers = plain(3);
     let url =
-        format!("redlock:?node_timeout=2s&node={}", servers.iter().map(Redis::url).collect::<Vec<_>>().join("&node="));
+        format!("redlock:?node_timeout=20s&node={}", servers.iter().map(Redis::url).collect::<Vec<_>>().join("&node="));
     client(&url).await;
     client(&format!("{url}%3Fprefix%3Dtenure")).await;
     let other = tenure::open(&format!("{url}%3Fprefix%3Dshop")).await.unwrap();
@@ -62,7 +62,7 @@ async fn info_and_list_ask_the_replicas_of_the_nodes_that_have_one() {
     let servers = plain(3);
     let mut replica = Redis::start_with(&["--replicaof", "127.0.0.1", &servers[0].port().to_string()]);
     servers[0].wait_for_replicas(1);
-    let quorum = Quorum::connect(&format!("{}&read=replica&node_timeout=3s", url(&servers))).await.unwrap();
+    let quorum = Quorum::connect(&format!("{}&read=replica", url(&servers))).await.unwrap();
     quorum.init().await.unwrap();
     assert!(quorum.capabilities().stale_reads);
     let locks = Client::builder(std::sync::Arc::new(quorum)).op_timeout(secs(20)).build().unwrap();
@@ -85,7 +85,8 @@ async fn a_wait_on_nodes_that_take_no_writes_ends_with_the_cause() {
     servers[..3]
         .iter()
         .for_each(|server| drop(server.command(&["REPLICAOF", "127.0.0.1", &servers[3].port().to_string()])));
-    let error = mutex(&locks, "a").lock().timeout(secs(1)).await.unwrap_err();
+    // The wait can only name the cause if a node has answered before its end.
+    let error = mutex(&locks, "a").lock().timeout(secs(5)).await.unwrap_err();
     servers[3].resume();
     assert!(error.to_string().contains("replica"), "{error}");
 }
@@ -96,7 +97,7 @@ async fn tls_options_and_a_password_file_reach_the_nodes() {
     let path = |name| server.certificates().path(name);
     std::fs::write(path("password"), "s3cret\n").unwrap();
     let options = format!(
-        "node_timeout=3s&password_file={}&cert={}&key={}",
+        "node_timeout=20s&connect_timeout=60s&response_timeout=60s&password_file={}&cert={}&key={}",
         path("password"),
         path("client.pem"),
         path("client.key")
