@@ -163,8 +163,8 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
 /// It fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // An earlier renewal would also show the holder that somebody waits.
-        let lock = |client: &Client| client.lock(&*name).keep_for(LONG).watchdog_interval(LONG);
+        // The client releases the lock by itself after two thirds of this time, which must be longer than `PATIENCE`.
+        let lock = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
         drop(lock(&ours).await?);
         lock(&theirs).await.map(drop)
     })

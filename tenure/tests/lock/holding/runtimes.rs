@@ -146,11 +146,7 @@ fn another_runtime_takes_over_the_renewals() {
     // A renewal is in flight when the runtime ends.
     store.fault(Fault::Hang);
     let asked = || store.take_sends().iter().any(crate::common::Send::is_renewal);
-    first.block_on(async {
-        while !asked() {
-            sleep(ms(1)).await;
-        }
-    });
+    testkit::eventually("a renewal is sent", asked);
     drop(first);
     store.fault(Fault::None);
     let second = runtime();
