@@ -1,31 +1,37 @@
 //! The spans and events of transactions and sagas.
 
-use tenure::{EventKind, Guard, internals};
-use tracing::{Span, debug_span, field::Empty};
+use tenure::internals::{self, Trace};
+use tenure::{EventKind, Guard};
+use tracing::{debug_span, field::Empty};
 
 use crate::TransactionId;
 
 /// The span of a two-phase transaction, from the call to its end.
-pub(crate) fn transaction_span(id: TransactionId, guard: &Guard, participants: usize) -> Span {
-    debug_span!(
-        target: "tenure", "tenure.transaction", otel.kind = "internal", tenure.tx.id = %id,
-        tenure.lock.name = guard.name(), tenure.lock.fence = guard.fence().get() as i64,
-        tenure.tx.participants = participants, tenure.tx.outcome = Empty, "error.type" = Empty,
-        otel.status_code = Empty,
-    )
+pub(crate) fn transaction_span(id: TransactionId, guard: &Guard, participants: usize) -> Trace {
+    Trace::begin(|| {
+        debug_span!(
+            target: "tenure", "tenure.transaction", otel.kind = "internal", tenure.tx.id = %id,
+            tenure.lock.name = guard.name(), tenure.lock.fence = guard.fence().get() as i64,
+            tenure.tx.participants = participants, tenure.tx.outcome = Empty, "error.type" = Empty,
+            otel.status_code = Empty,
+        )
+    })
 }
 
 /// The span of one run of a saga.
-pub(crate) fn saga_span(name: &str, id: &str, guard: &Guard) -> Span {
-    debug_span!(
-        target: "tenure", "tenure.saga", otel.kind = "internal", tenure.saga.name = name, tenure.saga.id = id,
-        tenure.lock.name = guard.name(), tenure.lock.fence = guard.fence().get() as i64, tenure.tx.outcome = Empty,
-        "error.type" = Empty, otel.status_code = Empty,
-    )
+pub(crate) fn saga_span(name: &str, id: &str, guard: &Guard) -> Trace {
+    Trace::begin(|| {
+        debug_span!(
+            target: "tenure", "tenure.saga", otel.kind = "internal", tenure.saga.name = name, tenure.saga.id = id,
+            tenure.lock.name = guard.name(), tenure.lock.fence = guard.fence().get() as i64, tenure.tx.outcome = Empty,
+            "error.type" = Empty, otel.status_code = Empty,
+        )
+    })
 }
 
 /// Records how a transaction or a saga ended, and the type of its error.
-pub(crate) fn end(span: &Span, outcome: &str, error: Option<&str>) {
+pub(crate) fn end(span: &Trace, outcome: &str, error: Option<&str>) {
+    let Some(span) = span.span() else { return };
     span.record("tenure.tx.outcome", outcome);
     if let Some(error) = error {
         span.record("error.type", error).record("otel.status_code", "ERROR");

@@ -106,7 +106,7 @@ pub use tenure_fence::Fence;
 #[cfg(feature = "internals")]
 pub mod internals {
     pub use crate::base::duration::parse as parse_duration;
-    pub use crate::base::env::{Env, Moment, spawn, spawn_thread};
+    pub use crate::base::env::{Env, Moment, Trace, spawn, spawn_thread};
     #[cfg(feature = "etcd")]
     pub use crate::store::builtin::etcd::inspect::EtcdHealth;
     #[cfg(feature = "kubernetes")]
@@ -151,7 +151,7 @@ pub mod internals {
 
     /// Reports an event of the guard's lock to its client.
     pub fn emit(guard: &Guard, kind: EventKind) {
-        guard.store().telemetry.send(guard.key(), &tracing::Span::none(), kind);
+        guard.store().telemetry.send(guard.key(), &Trace::default(), kind);
     }
 }
 

@@ -3,7 +3,6 @@ use std::fmt;
 
 use futures_util::future::{BoxFuture, join_all};
 use tenure::{Error, ErrorKind, Guard, Result};
-use tracing::Instrument;
 
 use super::record::TransactionRecord;
 use super::{Coordinator, TransactionOutcome, order};
@@ -57,7 +56,7 @@ impl<'a> TwoPhase<'a> {
     pub async fn commit(self) -> Result<TransactionOutcome> {
         self.check()?;
         let (guard, span) = (self.guard, report::transaction_span(self.id, self.guard, self.work.len()));
-        let outcome = self.run().instrument(span.clone()).await;
+        let outcome = span.clone().around(self.run()).await;
         let error = matches!(outcome, TransactionOutcome::Unknown { .. }).then_some("unknown");
         report::end(&span, outcome.state(), error);
         span.in_scope(|| outcome.report(Some(guard), ""));

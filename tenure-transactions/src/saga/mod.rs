@@ -80,7 +80,6 @@ use serde::Serialize;
 use serde_json::Value;
 use tenure::internals;
 use tenure::{Error, ErrorKind, Guard, Result};
-use tracing::Instrument;
 
 pub use self::definition::{Call, Failure, SagaBuilder};
 use self::definition::{Definition, ID_MAX};
@@ -254,7 +253,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
             }
             Ok(status)
         };
-        let ended: Result<SagaStatus> = guard.protect(run).instrument(span.clone()).await.flatten();
+        let ended: Result<SagaStatus> = span.clone().around(guard.protect(run)).await.flatten();
         match &ended {
             Ok(status) if status.state == SagaState::Stuck => report::end(&span, "stuck", Some("stuck")),
             Ok(status) => report::end(&span, &status.state.to_string(), None),

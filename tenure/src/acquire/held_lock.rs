@@ -9,10 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{Instrument, Span};
-
 use crate::acquire::ClientCore;
-use crate::base::env::NEVER;
+use crate::base::env::{NEVER, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::base::loss::Loss;
@@ -37,7 +35,7 @@ pub(crate) struct HeldLock {
     /// How the hold was lost before it was released.
     lost: Option<Loss>,
     /// The span of the hold, which ends when the store has answered the release.
-    span: Span,
+    span: Trace,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +48,7 @@ enum Stage {
 
 impl HeldLock {
     pub(crate) fn new(client: Arc<ClientCore>, owner: Option<Owner>, hold: Hold, task: Option<u64>) -> Self {
-        Self { client, owner, hold, task, stage: Stage::Held, lost: None, span: Span::none() }
+        Self { client, owner, hold, task, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
     /// A guard without a lock, as a fallback handler may choose: nothing is renewed or released.
@@ -83,7 +81,7 @@ impl HeldLock {
         let Some(op) = self.begin_release() else { return self.result() };
         let (store, terms) = (&self.client.store, &self.hold.shared.terms);
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
-        let reply = store.release(&terms.key, &op, terms.op_timeout).instrument(span).await;
+        let reply = span.around(store.release(&terms.key, &op, terms.op_timeout)).await;
         self.end_release(reply)
     }
 

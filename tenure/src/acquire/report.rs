@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use tracing::Span;
-
 use crate::acquire::request::Request;
-use crate::base::env::Moment;
+use crate::base::env::{Moment, Trace};
 use crate::base::error::ErrorKind;
 use crate::hold::hold::Hold;
 use crate::store::ClientStore;
@@ -28,7 +26,7 @@ impl<'a> Report<'a> {
         Self { store, request, begun, is_waiting: false, is_over: false, span }
     }
 
-    pub(crate) fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> Trace {
         self.span.span.clone()
     }
 

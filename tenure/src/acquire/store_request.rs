@@ -21,12 +21,11 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tenure_fence::Fence;
 use tokio::runtime;
-use tracing::Span;
 
 use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, Moment, NEVER};
+use crate::base::env::{self, Moment, NEVER, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::hold::holds::Holds;
@@ -55,7 +54,7 @@ pub(crate) struct StoreRequest {
     backoff: Backoff,
     notifications: Option<Watch>,
     /// The span that its release follows from.
-    span: Span,
+    span: Trace,
 }
 
 enum State {
@@ -92,7 +91,7 @@ pub(crate) enum Answer {
 }
 
 impl StoreRequest {
-    pub(crate) fn new(holds: Arc<Holds>, request: Arc<Request>, now: Moment, span: Span) -> Self {
+    pub(crate) fn new(holds: Arc<Holds>, request: Arc<Request>, now: Moment, span: Trace) -> Self {
         Self {
             id: RequestId::new(holds.store.env.bits()),
             holds,
@@ -202,7 +201,7 @@ impl StoreRequest {
     }
 
     /// Another task inherits it.
-    pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Span) {
+    pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Trace) {
         (self.request, self.span) = (request, span);
         if matches!(self.state, State::Sent { runtime, .. } if runtime != env::runtime_id()) {
             (self.state, self.is_ambiguous) = (State::Due, true);

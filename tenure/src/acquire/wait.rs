@@ -11,8 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::Instrument;
-
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::local_queue::{Next, Position};
@@ -38,8 +36,7 @@ pub(crate) async fn wait(
 ) -> Result<HeldLock> {
     client.check_open()?;
     let mut acquisition = Acquisition::new(client, request);
-    let span = acquisition.report.span();
-    let held = acquisition.wait(give_up_at, longest_outage).instrument(span).await;
+    let held = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
     held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))
 }
 
@@ -47,8 +44,7 @@ pub(crate) async fn wait(
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
     let mut acquisition = Acquisition::new(client, request);
-    let span = acquisition.report.span();
-    let held = acquisition.try_lock().instrument(span).await;
+    let held = acquisition.report.span().around(acquisition.try_lock()).await;
     if !matches!(held, Ok(Some(_))) {
         acquisition.report.not_acquired(held.as_ref().err().map(Error::kind));
     }

@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, reason = "this is where they are allowed")]
 
 mod thread;
+mod trace;
 
 use std::cell::RefCell;
 use std::fmt;
@@ -26,6 +27,8 @@ use tokio::time::Instant;
 #[cfg(any(feature = "kubernetes", feature = "postgres"))]
 pub(crate) use self::thread::with_result;
 pub(crate) use self::thread::{Executor, call_program, log, until_logged};
+pub use self::trace::Trace;
+pub(crate) use self::trace::has_subscriber;
 use super::process::{PerProcess, Process};
 use super::system;
 
@@ -222,9 +225,9 @@ fn fill_randomly(bytes: &mut [u8]) {
 const SIMULATED_EPOCH: Micros = 1_735_689_600_000_000;
 
 /// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither. Work that a hold
-/// depends on needs an `Executor` instead.
+/// depends on needs an `Executor` instead. The task logs to the caller's subscriber.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
-    Some(runtime()?.spawn(future))
+    Some(runtime()?.spawn(Trace::carry(future)))
 }
 
 /// The runtime on which [`spawn`] spawns.

@@ -1,7 +1,7 @@
 //! Mutexes, atomics and notifications for code that loom checks. With `--cfg loom` they are those of
 //! [loom](https://docs.rs/loom), which runs a test once for each order in which its threads may run and see each other's writes.
 //!
-//! `cargo xtask test` runs these tests on the real code. Channels of tokio are one step to loom. An `Arc` is always the one of
+//! `cargo xtask ci loom` runs these tests on the real code. Channels of tokio are one step to loom. An `Arc` is always the one of
 //! the standard library, because nothing here depends on its count.
 
 #[cfg(loom)]

@@ -8,9 +8,10 @@ use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{join_all, select_all};
-use tracing::{Instrument, Span};
+use tracing::Span;
 
 use crate::acquire::held_lock::HeldLock;
+use crate::base::env::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::loss::Loss;
@@ -184,7 +185,7 @@ impl Guard {
     ///
     /// Dropping the future drops the work.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let work = while_held(|| self.is_held(), work.instrument(self.span_for_work()));
+        let work = while_held(|| self.is_held(), self.span_for_work().around(work));
         tokio::select! {
             biased;
             loss = self.lost() => Err(self.held.lost_error(loss)),
@@ -290,12 +291,12 @@ impl Guard {
     }
 
     /// The span of the hold, `tenure.hold`, for your own work. It is disabled if nobody collects spans of the level `DEBUG`, and when
-    /// the hold is over.
+    /// the hold is over. Like any span, it must only be used and dropped under its own subscriber.
     pub fn span(&self) -> Span {
-        self.held.hold.shared.span()
+        self.held.hold.shared.span().span().cloned().unwrap_or_else(Span::none)
     }
 
-    pub(crate) fn span_for_work(&self) -> Span {
+    pub(crate) fn span_for_work(&self) -> Trace {
         self.held.hold.shared.span_for_work()
     }
 

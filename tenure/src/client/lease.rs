@@ -13,13 +13,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tenure_fence::Fence;
-use tracing::Span;
 
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
 use crate::base::duration::within;
-use crate::base::env::Moment;
+use crate::base::env::{Moment, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
@@ -192,7 +191,7 @@ impl Lease {
         let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder } || was_sent;
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
-        store.telemetry.report(&key, self.ticket.permits, &Span::none(), event);
+        store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
         if was_ours { Ok(()) } else { Err(self.lost()) }
     }
 

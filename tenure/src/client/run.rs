@@ -245,7 +245,7 @@ where
 }
 
 fn run_blocking<T, E: From<Error>>(guard: Guard, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<T, E> {
-    let work = || guard.check().map(|()| guard.span_for_work().in_scope(|| work(&guard)));
+    let work = || guard.check().map(|()| guard.span_for_work().in_span(|| work(&guard)));
     let ended = catch_unwind(AssertUnwindSafe(work));
     result(ended, block_on(release(guard)))
 }

@@ -117,8 +117,10 @@ impl Lock {
     pub(super) async fn apply(&self, op: Op) -> Reply {
         let (env, sent) = (Env::system(), Env::system().now());
         let mut reply = self.store.apply(&self.key, &op).await;
-        // A store that was held up may give no answer: etcd's lease has expired, or Redis has stopped waiting for replicas.
-        let was_held_up = |took: Duration| (10 * SHORT..PATIENCE).contains(&took);
+        // A store that was held up for longer than a request's short ttl may be unable to grant it, as etcd is without its lease.
+        let is_short = |ttl: Duration| !ttl.is_zero() && ttl < env.now() - sent;
+        let has_expired = || matches!(&op, Op::Acquire(op) if is_short(op.ttl) || is_short(op.queue_ttl));
+        let was_held_up = |took: Duration| (10 * SHORT..PATIENCE).contains(&took) && has_expired();
         while reply.as_ref().is_err_and(|error| error.is_transient() && was_held_up(env.now() - sent)) {
             env.sleep(SHORT).await;
             reply = self.store.apply(&self.key, &op).await;

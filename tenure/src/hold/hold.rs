@@ -4,9 +4,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tenure_fence::Fence;
-use tracing::Span;
 
-use crate::base::env::Moment;
+use crate::base::env::{Moment, Trace};
 use crate::base::health::Estimate;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
@@ -59,13 +58,13 @@ pub(crate) struct SharedHold {
 #[derive(Debug)]
 struct Locked {
     state: State,
-    span: Option<Box<HoldSpan>>,
+    span: HoldSpan,
 }
 
 impl Hold {
     /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `passing`.
     pub(crate) fn new(terms: Arc<Terms>, granted: Granted, estimate: Estimate, serial: u64, passing: Duration) -> Self {
-        let locked = Mutex::new(Locked { state: State::new(&granted, &terms, estimate), span: None });
+        let locked = Mutex::new(Locked { state: State::new(&granted, &terms, estimate), span: HoldSpan::default() });
         let (Granted { id, fence, now, ambiguous, .. }, changed) = (granted, Notify::new());
         let shared =
             SharedHold { terms, id, granted: fence, ambiguous, serial, pass_until: now + passing, locked, changed };
@@ -159,33 +158,31 @@ impl SharedHold {
     }
 
     /// Begins its span, unless it has one: several guards of one owner share it.
-    pub(crate) fn begin_span(&self, begin: impl FnOnce() -> Option<Box<HoldSpan>>) {
-        if span::is_on()
-            && self.lock().span.is_none()
-            && let Some(span) = begin()
-        {
-            self.lock().span.get_or_insert(span);
+    pub(crate) fn begin_span(&self, begin: impl FnOnce() -> HoldSpan) {
+        if span::is_on() && self.span().is_empty() {
+            // The subscriber is not called under the mutex.
+            let mut span = begin();
+            std::mem::swap(&mut self.lock().span, &mut span);
         }
     }
 
     /// Ends its span as soon as the returned one is dropped.
-    pub(super) fn end_span(&self) -> Span {
-        let span = span::is_on().then(|| self.lock().span.take());
-        span.flatten().map_or(Span::none(), |span| span.span)
+    pub(super) fn end_span(&self) -> Trace {
+        self.with_span(std::mem::take).span
     }
 
-    /// Its span; none once it has ended, and while no subscriber is interested.
-    pub(crate) fn span(&self) -> Span {
-        self.read_span(|span| span.span.clone())
+    /// Its span and its subscriber; empty once it has ended.
+    pub(crate) fn span(&self) -> Trace {
+        self.with_span(|span| span.clone()).span
     }
 
     /// The span in which work under it runs.
-    pub(crate) fn span_for_work(&self) -> Span {
-        self.read_span(HoldSpan::for_work)
+    pub(crate) fn span_for_work(&self) -> Trace {
+        self.with_span(|span| span.clone()).for_work()
     }
 
-    fn read_span(&self, read: impl FnOnce(&HoldSpan) -> Span) -> Span {
-        if span::is_on() { self.lock().span.as_deref().map_or(Span::none(), read) } else { Span::none() }
+    fn with_span(&self, get: impl FnOnce(&mut HoldSpan) -> HoldSpan) -> HoldSpan {
+        if span::is_on() { get(&mut self.lock().span) } else { HoldSpan::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Locked> {

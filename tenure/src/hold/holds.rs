@@ -25,12 +25,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
-use tracing::Span;
+use tokio::runtime::Handle;
 
 use self::first_attempts::FirstAttempts;
 use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
 use self::schedule::{Running, Schedule};
-use crate::base::env::{Executor, Moment, NEVER};
+use crate::base::env::{Executor, Moment, NEVER, Trace};
 use crate::base::loss::Loss;
 use crate::base::sync::{Mutex, MutexGuard, Notify};
 use crate::hold::hold::{Hold, SharedHold};
@@ -125,7 +125,7 @@ impl Holds {
         }
         match decision? {
             Decision::Lost(loss) => self.report_loss(hold, loss, now),
-            Decision::Unused => releasing::release_hold(self, &hold.current(), None, Span::none()),
+            Decision::Unused => releasing::release_hold(self, &hold.current(), None, Trace::default()),
             _ => return decision,
         }
         self.on_end.ended(hold, now);
@@ -137,7 +137,7 @@ impl Holds {
         self.report(hold, &hold.end_span(), EventKind::Lost { fence: lost.fence, loss, held: now - lost.since });
         // A guard without a lock has nothing to release.
         if loss == Loss::MaxHold && hold.serial > 0 {
-            releasing::release_hold(self, &lost, None, Span::none());
+            releasing::release_hold(self, &lost, None, Trace::default());
         }
     }
 
@@ -147,7 +147,7 @@ impl Holds {
     /// # Errors
     ///
     /// How the hold was lost, if it was lost before.
-    pub(crate) fn finish(self: &Arc<Self>, hold: &Hold) -> Result<Span, Loss> {
+    pub(crate) fn finish(self: &Arc<Self>, hold: &Hold) -> Result<Trace, Loss> {
         match self.handle(&hold.shared, Event::Finished) {
             Some(Decision::Release) => Ok(hold.shared.end_span()),
             _ => Err(hold.loss()),
@@ -225,7 +225,7 @@ impl Holds {
         self.wake.notify_one();
     }
 
-    pub(crate) fn report(&self, hold: &SharedHold, span: &Span, event: EventKind) {
+    pub(crate) fn report(&self, hold: &SharedHold, span: &Trace, event: EventKind) {
         self.store.telemetry.report(&hold.terms.key, hold.terms.permits, span, event);
     }
 
@@ -255,8 +255,9 @@ impl Holds {
         schedule.task.take().inspect(|task| task.handle.abort());
         schedule.resume(self.store.env.now());
         let executor = self.store.executor();
-        let started = executor.runtime().zip(executor.spawn(task::run(self.clone())));
-        schedule.task = started.map(|(runtime, handle)| Running { executor, runtime, handle });
+        // The task serves all callers, so it does not take over the subscriber of this one.
+        let start = |runtime: Handle| Running { executor, handle: runtime.spawn(task::run(self.clone())), runtime };
+        schedule.task = executor.runtime().map(start);
         false
     }
 

@@ -18,7 +18,7 @@ fn pending_release(world: &World) -> PendingRelease {
         expires: world.now() + world.request().terms.ttl,
         retry_until: world.now(),
         held: None,
-        after: tracing::Span::none(),
+        after: Default::default(),
         backoff: Backoff::default(),
         first_attempt: None,
     }

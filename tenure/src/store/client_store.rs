@@ -6,9 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tracing::Span;
-
-use crate::base::env::{Env, Executor, Moment};
+use crate::base::env::{Env, Executor, Moment, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
@@ -36,6 +34,8 @@ pub(crate) struct ClientStore {
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
     admission: Admission,
+    /// The subscriber for the events of nodes, which belong to no lock.
+    trace: Trace,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
     members: AtomicU64,
 }
@@ -53,6 +53,7 @@ impl ClientStore {
             health: Health::default(),
             note_watch: Arc::default(),
             admission: Admission::default(),
+            trace: Trace::detached(),
             members: AtomicU64::default(),
         }
     }
@@ -153,7 +154,7 @@ impl ClientStore {
             (NodeChange::Down, Some(error)) => EventKind::NodeDown { error: error.to_string() },
             _ => EventKind::NodeUp,
         };
-        self.telemetry.send(&node, &Span::none(), event);
+        self.telemetry.send(&node, &self.trace, event);
     }
 
     /// Reports a change of the store's members, which the store notices while it is used.
@@ -166,7 +167,7 @@ impl ClientStore {
         }
         let Ok(store) = Key::new(capabilities.kind) else { return };
         let members = self.inner.nodes().into_iter().map(|node| node.node).collect();
-        self.telemetry.send(&store, &Span::none(), EventKind::MembersChanged { members });
+        self.telemetry.send(&store, &self.trace, EventKind::MembersChanged { members });
     }
 
     /// A wait ends without the reply to what was sent then. Returns the error, unless a working store may take so long: a request

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tenure_fence::Fence;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::watch;
-use tracing::{Level, Span};
+use tracing::Level;
 
-use crate::base::env;
+use crate::base::env::{self, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::loss::Loss;
@@ -281,11 +281,13 @@ impl Listeners {
     pub(super) fn new(callback: Option<Callback>) -> Result<Self> {
         let start = |callback: Callback| {
             let (sender, events) = sync_channel::<Event>(QUEUE);
-            let (count, handled) = watch::channel(0);
+            let ((count, handled), trace) = (watch::channel(0), Trace::detached());
             let call_for_each = move || {
                 for event in events {
-                    if catch_unwind(AssertUnwindSafe(|| callback(&event))).is_err() {
-                        tracing::warn!(target: "tenure", "the on_event callback panicked at: {event}");
+                    if catch_unwind(AssertUnwindSafe(|| trace.in_scope(|| callback(&event)))).is_err() {
+                        trace.in_scope(
+                            || tracing::warn!(target: "tenure", "the on_event callback panicked at: {event}"),
+                        );
                     }
                     count.send_modify(|count| *count += 1);
                 }
@@ -305,9 +307,9 @@ impl Listeners {
     }
 
     /// Logs the event within `span`, or within the current one if that is none, and sends it. False if the callback misses it.
-    pub(super) fn send(&self, name: &Key, span: &Span, kind: EventKind) -> bool {
+    pub(super) fn send(&self, name: &Key, span: &Trace, kind: EventKind) -> bool {
         let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
-        let is_logged = tracing::enabled!(target: "tenure", Level::WARN);
+        let is_logged = !span.is_empty() || env::has_subscriber();
         if readers.is_none() && !is_logged && self.callback.is_none() {
             return true;
         }

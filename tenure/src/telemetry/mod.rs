@@ -13,8 +13,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tracing::Span;
-
+use crate::base::env::Trace;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::record::Permits;
@@ -82,7 +81,7 @@ impl Telemetry {
     }
 
     /// Reports what happened to a lock. `span` is the one of the step that ended; it may be none.
-    pub(crate) fn report(&self, name: &Key, permits: Permits, span: &Span, event: EventKind) {
+    pub(crate) fn report(&self, name: &Key, permits: Permits, span: &Trace, event: EventKind) {
         for measurement in metrics::measure(&event).into_iter().flatten() {
             self.record(name, permits, measurement);
         }
@@ -91,7 +90,7 @@ impl Telemetry {
     }
 
     /// Reports what no metric counts: what happened to a node, or to a transaction of another crate.
-    pub(crate) fn send(&self, name: &Key, span: &Span, event: EventKind) {
+    pub(crate) fn send(&self, name: &Key, span: &Trace, event: EventKind) {
         if !self.listeners.send(name, span, event) && self.has_metrics {
             self.lock_metrics().events_dropped += 1;
             #[cfg(feature = "metrics")]

@@ -11,7 +11,7 @@
 //!   tenure.release          the same for guards that were dropped and attempts that were cancelled
 //! ```
 //!
-//! They have the level `DEBUG` and the target `tenure`. While no subscriber is interested, a span costs one comparison. The
+//! They have the level `DEBUG` and the target `tenure`. A span that the global subscriber ignores allocates nothing. The
 //! names of their fields follow OpenTelemetry's rules; `docs/monitoring.md` lists them.
 
 use std::time::Duration;
@@ -19,8 +19,9 @@ use std::time::Duration;
 use tenure_fence::Fence;
 use tracing::level_filters::LevelFilter;
 use tracing::span::Id;
-use tracing::{Level, Span, debug_span, field::Empty};
+use tracing::{Span, debug_span, field::Empty};
 
+use crate::base::env::Trace;
 use crate::base::error::ErrorKind;
 use crate::base::key::Key;
 use crate::record::Permits;
@@ -31,41 +32,41 @@ use crate::telemetry::{KINDS, kind};
 #[derive(Debug)]
 pub(crate) struct LockSpan {
     /// The span in which the lock was asked for.
-    caller: Span,
-    pub(crate) span: Span,
+    caller: Trace,
+    pub(crate) span: Trace,
 }
 
 impl LockSpan {
     pub(crate) fn begin(name: &Key, permits: Permits, store: &'static str) -> Self {
-        let span = debug_span!(
-            target: "tenure", "tenure.lock", otel.kind = "client", tenure.store = store,
-            tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)],
-            tenure.lock.outcome = Empty, tenure.lock.fence = Empty, tenure.lock.wait = Empty,
-            "error.type" = Empty, otel.status_code = Empty,
-        );
-        let caller = if span.is_disabled() { Span::none() } else { Span::current() };
-        Self { caller, span }
+        let span = Trace::begin(|| {
+            debug_span!(
+                target: "tenure", "tenure.lock", otel.kind = "client", tenure.store = store,
+                tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)],
+                tenure.lock.outcome = Empty, tenure.lock.fence = Empty, tenure.lock.wait = Empty,
+                "error.type" = Empty, otel.status_code = Empty,
+            )
+        });
+        Self { caller: span.span().map_or_else(Trace::default, |_| Trace::begin(Span::current)), span }
     }
 
-    /// Begins the span of the hold that was granted; `None` while no subscriber is interested.
-    pub(crate) fn hold(&self, name: &Key, permits: Permits, fence: Fence) -> Option<Box<HoldSpan>> {
-        if self.span.is_disabled() {
-            return None;
-        }
-        let span = debug_span!(
-            target: "tenure", parent: &self.caller, "tenure.hold", otel.kind = "internal",
-            tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)],
-            tenure.lock.fence = number(fence), tenure.lock.loss = Empty, "error.type" = Empty, otel.status_code = Empty,
-        );
-        span.follows_from(&self.span);
-        Some(Box::new(HoldSpan { span, caller: self.caller.id() }))
+    /// Begins the span of the hold that was granted. A subscriber that wants no spans still gets the hold's warnings.
+    pub(crate) fn hold(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
+        let caller = id(&self.caller);
+        let Some(lock) = self.span.span() else { return HoldSpan { span: self.span.clone(), caller } };
+        let span = self.span.then(|| debug_span!(
+                target: "tenure", parent: caller.clone(), "tenure.hold", otel.kind = "internal",
+                tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)], tenure.lock.fence = number(fence),
+                tenure.lock.loss = Empty, "error.type" = Empty, otel.status_code = Empty,
+            ));
+        span.span().inspect(|span| _ = span.follows_from(lock));
+        HoldSpan { span, caller }
     }
 }
 
 /// The span of a hold.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct HoldSpan {
-    pub(crate) span: Span,
+    pub(crate) span: Trace,
     /// The span in which the lock was asked for.
     caller: Option<Id>,
 }
@@ -73,59 +74,67 @@ pub(crate) struct HoldSpan {
 impl HoldSpan {
     /// The span in which work under the hold runs. Work that is called from where the lock was asked for runs in the span of
     /// the hold. Other work stays in the span of its caller.
-    pub(crate) fn for_work(&self) -> Span {
-        let current = Span::current();
-        if current.id() == self.caller { self.span.clone() } else { current }
+    pub(crate) fn for_work(self) -> Trace {
+        if self.span.span().is_some() && Span::current().id() == self.caller { self.span } else { Trace::default() }
     }
 }
 
-/// Whether a subscriber may be interested in spans.
+/// Whether any thread may have a subscriber.
 pub(crate) fn is_on() -> bool {
-    LevelFilter::current() >= Level::DEBUG
+    LevelFilter::current() > LevelFilter::OFF
 }
 
 /// The span of a release that its caller awaits, within the hold's.
-pub(crate) fn release(hold: &Span, name: &Key, fence: Fence, held: impl Fn() -> Duration) -> Span {
-    debug_span!(
-        target: "tenure", parent: hold.id(), "tenure.release", otel.kind = "client",
-        tenure.lock.name = name.as_str(), tenure.lock.fence = number(fence), tenure.lock.held = held().as_secs_f64(),
-    )
+pub(crate) fn release(hold: &Trace, name: &Key, fence: Fence, held: impl Fn() -> Duration) -> Trace {
+    hold.then(|| debug_span!(
+            target: "tenure", parent: id(hold), "tenure.release", otel.kind = "client",
+            tenure.lock.name = name.as_str(), tenure.lock.fence = number(fence), tenure.lock.held = held().as_secs_f64(),
+        ))
 }
 
 /// The span of one request that renews these holds.
-pub(crate) fn renewals(holds: impl ExactSizeIterator<Item = Span>) -> Span {
-    let span =
-        debug_span!(target: "tenure", parent: None, "tenure.renew", otel.kind = "client", tenure.batch = holds.len());
-    follow(span, holds)
-}
-
-/// The span of one request that releases in the background what these spans were for.
-pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Span>) -> Span {
-    let span =
-        debug_span!(target: "tenure", parent: None, "tenure.release", otel.kind = "client", tenure.batch = ended.len());
-    follow(span, ended)
-}
-
-fn follow(span: Span, others: impl Iterator<Item = Span>) -> Span {
-    if !span.is_disabled() {
-        others.for_each(|other| _ = span.follows_from(other));
-    }
-    span
-}
-
-/// The span of a fenced commit.
-pub(crate) fn commit(txid: &dyn std::fmt::Display, locks: usize, steps: usize) -> Span {
-    debug_span!(
-        target: "tenure", "tenure.commit", otel.kind = "client", tenure.tx.id = %txid, tenure.tx.locks = locks,
-        tenure.tx.steps = steps, tenure.tx.outcome = Empty, "error.type" = Empty, otel.status_code = Empty,
+pub(crate) fn renewals(holds: impl ExactSizeIterator<Item = Trace>) -> Trace {
+    batch(
+        holds,
+        |n| debug_span!(target: "tenure", parent: None, "tenure.renew", otel.kind = "client", tenure.batch = n),
     )
 }
 
-/// Writes how a step ended into the fields of its span. A lock that was busy, and a cancelled wait, are no errors.
-pub(super) fn record(span: &Span, event: &EventKind) {
-    if span.is_disabled() {
-        return;
+/// The span of one request that releases in the background what these spans were for.
+pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Trace>) -> Trace {
+    batch(
+        ended,
+        |n| debug_span!(target: "tenure", parent: None, "tenure.release", otel.kind = "client", tenure.batch = n),
+    )
+}
+
+/// The span of a batch belongs to the subscriber of its first member, and follows only from that subscriber's spans.
+fn batch(members: impl ExactSizeIterator<Item = Trace>, begin: fn(usize) -> Span) -> Trace {
+    let (size, mut members) = (members.len(), members.peekable());
+    let batch = members.peek().map(|first| first.then(|| begin(size))).unwrap_or_default();
+    if batch.span().is_some() {
+        members.for_each(|member| batch.follows_from(&member));
     }
+    batch
+}
+
+/// The span of a fenced commit.
+pub(crate) fn commit(txid: &dyn std::fmt::Display, locks: usize, steps: usize) -> Trace {
+    Trace::begin(|| {
+        debug_span!(
+            target: "tenure", "tenure.commit", otel.kind = "client", tenure.tx.id = %txid, tenure.tx.locks = locks,
+            tenure.tx.steps = steps, tenure.tx.outcome = Empty, "error.type" = Empty, otel.status_code = Empty,
+        )
+    })
+}
+
+fn id(trace: &Trace) -> Option<Id> {
+    trace.span()?.id()
+}
+
+/// Writes how a step ended into the fields of its span. A lock that was busy, and a cancelled wait, are no errors.
+pub(super) fn record(span: &Trace, event: &EventKind) {
+    let Some(span) = span.span() else { return };
     let attempt = |outcome: &str, waited: &Duration| {
         span.record("tenure.lock.outcome", outcome).record("tenure.lock.wait", waited.as_secs_f64());
     };

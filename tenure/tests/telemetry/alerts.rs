@@ -1,4 +1,6 @@
 //! The shipped alerts on the metrics of a program. Those of `tenure exporter` are tested with the command.
+//!
+//! Tier: ci.
 
 use std::sync::Arc;
 

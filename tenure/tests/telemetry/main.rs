@@ -10,6 +10,8 @@ mod otel;
 #[cfg(feature = "metrics")]
 mod prometheus;
 mod spans;
+#[cfg(feature = "redis")]
+mod subscribers;
 
 use tracing::Subscriber;
 use tracing::subscriber::{DefaultGuard, set_default, set_global_default};

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Span};
 
-use super::spawn_thread;
+use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
@@ -50,12 +50,9 @@ impl Executor {
         }
     }
 
-    /// Spawns a task. `None` without a [runtime](Self::runtime).
+    /// Spawns a task, which logs to the caller's subscriber. `None` without a [runtime](Self::runtime).
     pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
-        match self {
-            Self::Thread => Some(runtime().ok()?.spawn(future)),
-            Self::Caller => super::spawn(future),
-        }
+        Some(self.runtime()?.spawn(Trace::carry(future)))
     }
 
     /// Lets the caller poll a future that a task of this executor may have to finish. Its timers then belong to the
@@ -83,7 +80,7 @@ impl Executor {
         if self == Self::Caller || IS_OWN.get() {
             return work.await;
         }
-        let (task, result) = with_result(work);
+        let (task, result) = with_result(Trace::carry(work));
         runtime()?.spawn(task);
         result.await
     }
@@ -114,7 +111,7 @@ pub(crate) async fn call_program<T: Send + 'static>(
     if !IS_OWN.get() {
         return work.await;
     }
-    let (task, result) = with_result(work);
+    let (task, result) = with_result(Trace::carry(work));
     super::blocking().spawn_blocking(|| Handle::current().block_on(task));
     result.await
 }
@@ -170,7 +167,7 @@ pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
         let write_all = || lines.into_iter().for_each(|write| _ = catch_unwind(AssertUnwindSafe(write)));
         spawn_thread("tenure-log", write_all).ok().map(|()| queue)
     };
-    let span = Span::current();
+    let span = Trace::begin(Span::current);
     match LOG.get().get_or_init(start) {
         Some(queue) => _ = queue.try_send(Box::new(move || span.in_scope(write))),
         None => write(),

@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tracing::Instrument;
 
 use self::report::Report;
 use crate::acquire::ClientCore;
@@ -188,7 +187,7 @@ impl Transaction {
     pub async fn commit(mut self) -> Result<()> {
         let guards = Guards(std::mem::take(&mut self.guards));
         let (mut report, txid) = (Report::begin(&self), self.txid.clone());
-        let verdict = self.settle().instrument(report.span.clone()).await;
+        let verdict = report.span.clone().around(self.settle()).await;
         report.verdict = Some(verdict.clone());
         drop(report);
         // The outcome stands. A release that fails goes on in the background.

@@ -1,9 +1,7 @@
 use std::sync::Arc;
 
-use tracing::Span;
-
 use super::{Transaction, is_uncertain};
-use crate::base::env::Moment;
+use crate::base::env::{Moment, Trace};
 use crate::base::error::{ErrorKind, Result};
 use crate::record::{Permits, Txid};
 use crate::store::ClientStore;
@@ -17,7 +15,7 @@ pub(super) struct Report {
     txid: Txid,
     permits: Permits,
     since: Moment,
-    pub(super) span: Span,
+    pub(super) span: Trace,
     /// `None`: the future of the commit was dropped.
     pub(super) verdict: Option<Result<Verdict>>,
 }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tracing::Span;
 
 use crate::acquire::held_lock::HeldLock;
+use crate::base::env::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::lock::Lock;
@@ -56,7 +56,7 @@ pub(crate) fn fall_back<'a>(
         let report = |locked: bool| {
             let (telemetry, terms) = (&lock.client.store.telemetry, &lock.request.terms);
             let event = EventKind::Degraded { locked, error: error.to_string() };
-            telemetry.report(&terms.key, terms.permits, &Span::none(), event);
+            telemetry.report(&terms.key, terms.permits, &Trace::default(), event);
         };
         let other = match ask(lock, error).await? {
             Fallback::Unlocked => {

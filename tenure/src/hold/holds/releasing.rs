@@ -5,12 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{Instrument, Span};
-
 use super::first_attempts::FirstAttempt;
 use super::{Holds, WINDOW};
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, Moment};
+use crate::base::env::{self, Moment, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::hold::Hold;
 use crate::hold::terms::Terms;
@@ -31,14 +29,14 @@ pub(crate) struct PendingRelease {
     /// For how long the lock was held, if the release is to be reported.
     pub(crate) held: Option<Duration>,
     /// The span that it follows from.
-    pub(crate) after: Span,
+    pub(crate) after: Trace,
     pub(crate) backoff: Backoff,
     /// While this is set, the client's requests for the same lock wait for the release.
     pub(crate) first_attempt: Option<FirstAttempt>,
 }
 
 /// Releases a hold that has ended. With `held`, the release is reported.
-pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held: Option<Duration>, after: Span) {
+pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held: Option<Duration>, after: Trace) {
     let (terms, op, now) = (hold.shared.terms.clone(), hold.release_op(), holds.store.env.now());
     let (deadline, may_be_renewed) = hold.shared.read(|state| (state.deadline(), state.may_be_renewed()));
     // A renewal that got no reply may have been carried out. The deadline has a margin, and ends with `max_hold`.
@@ -77,7 +75,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
         let due = schedule.next_due();
         holds.wake_at(schedule, due);
     };
-    env::start(sending.instrument(span));
+    env::start(span.around(sending));
 }
 
 /// Waits until everything that was dropped is released, or has expired.

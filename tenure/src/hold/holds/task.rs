@@ -18,7 +18,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tracing::Instrument;
 
 use super::schedule::{Kind, Work};
 use super::{BATCH, Holds, WINDOW, releasing, renewing};
@@ -49,14 +48,14 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
             for batch in renewing::batches(renewals, estimate, store.env.now()) {
                 let slot = Slot { holds, node, kind: Kind::Renewals, size: batch.len() };
                 let span = span::renewals(batch.iter().map(|hold| hold.span()));
-                let renewal = renewing::send(holds, batch, estimate).instrument(span);
+                let renewal = span.around(renewing::send(holds, batch, estimate));
                 under_way.push(Box::pin(slot.run(renewal, estimate.silence)));
             }
             while !releases.is_empty() {
                 let batch: Vec<_> = releases.drain(..releases.len().min(BATCH)).collect();
                 let slot = Slot { holds, node, kind: Kind::Releases, size: batch.len() };
                 let span = span::releases(batch.iter().map(|release| release.after.clone()));
-                under_way.push(Box::pin(slot.run(releasing::send(holds, batch).instrument(span), estimate.silence)));
+                under_way.push(Box::pin(slot.run(span.around(releasing::send(holds, batch)), estimate.silence)));
             }
         }
         let Some(wakes_at) = holds.schedule().plan_sleep(under_way.is_empty(), store.env.now()) else { return };

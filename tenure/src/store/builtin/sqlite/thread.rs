@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 
-use crate::base::env::spawn_thread;
+use crate::base::env::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
@@ -40,7 +40,8 @@ impl FileThread {
 
     /// Runs a job after all earlier ones.
     pub(super) fn send(&self, job: impl FnOnce() + Send + 'static) {
+        let trace = Trace::detached();
         // The thread lives for as long as this sender.
-        let _ = self.0.send(Box::new(job));
+        let _ = self.0.send(Box::new(move || trace.in_scope(job)));
     }
 }
