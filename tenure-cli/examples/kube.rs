@@ -1,12 +1,12 @@
 //! A program that has a `kube::Client`, and elects its leader over that client.
 //!
-//! Your program needs tenure's feature `kubernetes`, and no `cfg`. This repository only compiles kube on request:
+//! Your program only needs tenure's feature `kubernetes`. This repository only compiles kube on request:
 //!
 //! ```sh
-//! RUSTFLAGS='--cfg tenure_kubeconfig' cargo run --example kube
+//! cargo run --features kubeconfig --example kube
 //! ```
 
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let kube = kube::Client::try_default().await?;
@@ -31,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-#[cfg(not(tenure_kubeconfig))]
+#[cfg(not(any(feature = "kubeconfig", tenure_kubeconfig)))]
 fn main() -> Result<(), &'static str> {
-    Err("this example needs kube: build it with RUSTFLAGS='--cfg tenure_kubeconfig'")
+    Err("this example needs kube: build it with `--features kubeconfig`")
 }

@@ -27,7 +27,7 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
     let chosen = all.iter().filter(|name| names.is_empty() || names.contains(&name.as_str()));
     // With both packages each time, their dependencies have the same features, and are built once.
     let each: Vec<String> = chosen
-        .map(|name| format!("bench --package tenure --package tenure-cli --all-features --bench {name}"))
+        .map(|name| format!("bench --package tenure --package tenure-cli --features etcd,metrics,sqlx --bench {name}"))
         .collect();
     for bench in &each {
         run(&mut cargo(&format!("{bench} --no-run")))?;

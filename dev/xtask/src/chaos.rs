@@ -2,14 +2,15 @@
 
 use std::time::Instant;
 
-use crate::run::{cargo, run};
+use crate::run::run;
+use crate::workspace::cargo_test;
 use crate::{Outcome, servers};
 
-const TEST: &str = "test --quiet --workspace --all-features --test chaos";
+const TEST: &str = "--quiet --test chaos";
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
     servers::ensure(true)?;
-    let mut command = cargo(TEST);
+    let mut command = cargo_test(TEST);
     command.args(["--", "chaos"]).args(args);
     if args.contains(&"--list") || args.contains(&"--json") {
         // The output must contain nothing else.

@@ -1,98 +1,160 @@
-//! `cargo xtask ci`: the checks that a change must pass, the fast ones first.
+//! `cargo xtask ci` runs the checks that a change must pass, and `cargo xtask release` also those that a release must pass.
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::Child;
 use std::time::Instant;
 
-use crate::run::{cargo, command, output, read, run, target_folder};
-use crate::toolchain::Toolchain;
-use crate::{Outcome, compat, layers, package, peers, servers, simulate, subcommands, systems, test, tree, versions};
+use crate::run::{command, output, read, run, target_folder};
+use crate::test::{self, Tier};
+use crate::{
+    NOT_RUN, Outcome, compat, kubernetes, layers, lint, package, peers, servers, simulate, subcommands, systems, tree,
+    versions,
+};
 
+/// A step returns a remark about what it checked, or could not check.
 type Step = (&'static str, fn() -> Outcome);
 
-/// Each step returns a remark about what it checked, or could not check.
-const STEPS: &[Step] = &[
+const OF_A_CHANGE: &[Step] = &[
     ("tree", tree::main),
-    ("layers", || subcommands::main().and_then(|_| layers::main(&["tenure", "tenure-cli"]))),
-    ("fmt", fmt),
+    ("layers", || subcommands::main().and_then(|_| layers::main(&["tenure", "tenure-cli", "dev/xtask"]))),
+    ("fmt", lint::fmt),
     ("python", peers::lint),
-    ("clippy", clippy),
-    ("extras", test::build_the_rest),
-    ("features", features),
-    ("docs", docs),
-    ("systems", systems::check),
-    ("deny", deny),
+    ("deny", lint::deny),
+    ("advisories", lint::advisories),
+    ("test", || test::tier(Tier::Quick)),
     ("build", test::build),
-    ("test", || test::main(&[])),
+    ("clippy", lint::clippy),
+    ("features", lint::features),
+    ("docs", lint::docs),
+    ("systems", systems::check),
+    ("loom", test::loom),
+    ("slow", || test::tier(Tier::Ci)),
+    ("kubernetes", || test::tier(Tier::Kubernetes)),
     ("page", page),
+    ("examples", test::examples),
+    ("kubeconfig", kubernetes::kubeconfig),
 ];
 
-/// The tests mostly wait. So when all steps run, these steps use the idle processors during the tests.
-/// Each group has a process of its own. Steps that share cargo's folder would only wait for each other, so they are one group.
-const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "extras", "features", "docs"], &["systems"]];
-
-/// The steps that only run if they are named: before a release, and after a change of what they check.
-const NAMED_STEPS: &[Step] = &[
-    ("long", long),
-    ("msrv", msrv),
-    ("crates", crates),
+const OF_A_RELEASE: &[Step] = &[
+    ("long", || test::tier(Tier::Long)),
+    ("msrv", lint::msrv),
+    ("cfg", kubernetes::kubeconfig_by_cfg),
+    ("crates", lint::crates),
     ("servers", versions::main),
-    ("deb", package::check),
-    ("simulate", || simulate::main(&["--seeds", "5000"])),
     ("compat", || compat::main(&[])),
+    ("semver", compat::semver),
     ("wine", systems::wine),
-    ("kubernetes", crate::kubernetes::main),
+    ("simulate", || simulate::main(&["--seeds", "5000"])),
+    ("bugs", || simulate::main(&["--bugs"])),
+    ("deb", package::check),
+    ("package", package::main),
 ];
 
-/// The libraries that are published. The command is published, too.
-pub(crate) const LIBRARIES: [&str; 3] = ["tenure-fence", "tenure", "tenure-transactions"];
+/// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each group in one process.
+const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "features", "docs"], &["systems", "loom"]];
 
-/// Runs the steps of each change, or those named, until one fails.
-pub(crate) fn main(names: &[&str]) -> Outcome {
-    let all = || STEPS.iter().chain(NAMED_STEPS);
-    if let Some(other) = names.iter().find(|name| all().all(|(step, _)| step != *name)) {
-        let steps: Vec<_> = all().map(|(name, _)| *name).collect();
-        return Err(format!("there is no step {other}; there are {}", steps.join(", ")));
+/// Runs the steps of a change, or those named.
+pub(crate) fn main(args: &[&str]) -> Outcome {
+    let (named, skipped) = names(args)?;
+    servers::ensure_protoc()?;
+    let mut table = Table { skipped, ..Table::default() };
+    if !named.is_empty() {
+        steps().filter(|step| named.contains(&step.0)).for_each(|step| table.run(step));
+        return table.outcome();
+    }
+    let mut beside = Vec::new();
+    for step in OF_A_CHANGE {
+        match BESIDE_TESTS.into_iter().find(|group| group.contains(&step.0)) {
+            Some(group) if group[0] == step.0 => beside.push((group, Instant::now(), start_beside_tests(group, args))),
+            Some(_) => {}
+            None => table.run(step),
+        }
+    }
+    for (group, since, child) in beside {
+        table.add(&group.join(", "), since, child.and_then(|child| finish_beside_tests(group, child)));
+    }
+    table.outcome()
+}
+
+/// Runs all steps. One that cannot run on this machine fails, unless it is skipped by name.
+pub(crate) fn release(args: &[&str]) -> Outcome {
+    let (named, skipped) = names(args)?;
+    if let [name, ..] = named[..] {
+        return Err(format!("a release runs all steps. Use `cargo xtask ci {name}`, or `--skip {name}`"));
     }
     servers::ensure_protoc()?;
-    let (mut summary, mut outcome, mut beside) = (String::new(), Ok(String::new()), Vec::new());
-    let steps: Vec<&Step> = match names {
-        [] => STEPS.iter().filter(|(name, _)| !BESIDE_TESTS.concat().contains(name)).collect(),
-        names => all().filter(|(name, _)| names.contains(name)).collect(),
-    };
-    for (name, step) in steps {
-        if names.is_empty() && *name == "test" {
-            beside.extend(BESIDE_TESTS.map(|group| (group, start_beside_tests(group))));
+    let mut table = Table { skipped, is_release: true, ..Table::default() };
+    steps().for_each(|step| table.run(step));
+    table.outcome()
+}
+
+fn steps() -> impl Iterator<Item = &'static Step> {
+    OF_A_CHANGE.iter().chain(OF_A_RELEASE)
+}
+
+/// The steps before `--skip`, and those after it.
+fn names<'a>(args: &[&'a str]) -> Result<(Vec<&'a str>, Vec<&'a str>), String> {
+    let known: Vec<_> = steps().map(|step| step.0).collect();
+    if let Some(other) = args.iter().find(|arg| **arg != "--skip" && !known.contains(arg)) {
+        return Err(format!("there is no step {other}; there are {}", known.join(", ")));
+    }
+    if args.last() == Some(&"--skip") {
+        return Err(format!("--skip needs the names of steps; there are {}", known.join(", ")));
+    }
+    let mut parts = args.split(|arg| *arg == "--skip");
+    Ok((parts.next().unwrap_or_default().to_vec(), parts.flatten().copied().collect()))
+}
+
+/// The results of the steps. A failure does not keep the later steps from running.
+#[derive(Default)]
+struct Table<'a> {
+    skipped: Vec<&'a str>,
+    is_release: bool,
+    rows: String,
+    /// They are repeated at the end, so that a log whose start was cut off still has them.
+    errors: String,
+}
+
+impl Table<'_> {
+    fn run(&mut self, (name, step): &Step) {
+        if self.skipped.contains(name) {
+            self.rows += &format!("\n{name:24}skipped");
+            return;
         }
         println!("\n== {name}");
-        let start = Instant::now();
-        outcome = step().map_err(|error| format!("{name}: {error}"));
-        let seconds = start.elapsed().as_secs_f64();
-        let remark = outcome.as_deref().unwrap_or("FAILED");
-        println!("== {name}: {seconds:.1} s");
-        summary += &format!("{name:8}{seconds:8.1} s  {remark}\n");
-        if outcome.is_err() {
-            break;
-        }
+        let since = Instant::now();
+        self.add(name, since, step().inspect_err(|error| println!("{error}")));
     }
-    for (group, child) in beside {
-        outcome = child.and_then(|child| finish_beside_tests(group, child)).and(outcome);
+
+    fn add(&mut self, name: &str, since: Instant, outcome: Outcome) {
+        let (verdict, remark) = match outcome {
+            Ok(remark) if !remark.contains(NOT_RUN) => ("ok", remark.replace('\n', "; ")),
+            Ok(remark) if !self.is_release => ("", remark),
+            Ok(remark) => return self.add(name, since, Err(format!("{remark}. Mend that, or give `--skip {name}`"))),
+            Err(error) => {
+                self.errors += &format!("\n== {name} failed: {error}\n");
+                ("FAILED", error.lines().last().unwrap_or_default().to_owned())
+            }
+        };
+        self.rows += &format!("\n{name:24}{verdict:7}{:6} s  {remark}", since.elapsed().as_secs());
     }
-    println!("\n{summary}");
-    outcome
+
+    fn outcome(self) -> Outcome {
+        if self.errors.is_empty() { Ok(self.rows) } else { Err(self.errors + &self.rows) }
+    }
 }
 
 /// Starts this program for a group of [`BESIDE_TESTS`], with a priority that lets it use only idle processors. Its output goes to a file, so that
 /// it does not mix with that of the tests.
-fn start_beside_tests(group: &[&str]) -> Result<Child, String> {
+fn start_beside_tests(group: &[&str], args: &[&str]) -> Result<Child, String> {
     let start = || {
         let idle = ["chrt", "--idle", "0"];
         let prefix =
             if output(command(idle[0]).args(&idle[1..]).arg("true")).is_some() { idle } else { ["nice", "-n", "19"] };
         let log = File::create(log_of(group))?;
         let mut steps = command(prefix[0]);
-        steps.args(&prefix[1..]).arg(std::env::current_exe()?).arg("ci").args(group);
+        steps.args(&prefix[1..]).arg(std::env::current_exe()?).arg("ci").args(group).args(args);
         steps.stdout(log.try_clone()?).stderr(log).spawn()
     };
     start().map_err(|error| format!("{} did not start: {error}", group.join(", ")))
@@ -102,95 +164,12 @@ fn log_of(group: &[&str]) -> PathBuf {
     target_folder().join(format!("beside-tests-{}.log", group[0]))
 }
 
-fn finish_beside_tests(group: &[&str], mut child: Child) -> Result<(), String> {
+fn finish_beside_tests(group: &[&str], mut child: Child) -> Outcome {
     let has_passed = child.wait().is_ok_and(|status| status.success());
-    println!("{}", read(&log_of(group).to_string_lossy())?);
-    if has_passed { Ok(()) } else { Err(format!("one of {} failed: see above", group.join(", "))) }
-}
-
-fn fmt() -> Outcome {
-    run(&mut cargo("fmt --all --check"))?;
-    Ok(String::new())
-}
-
-fn clippy() -> Outcome {
-    run(&mut cargo("clippy --workspace --all-targets --all-features -- -D warnings"))?;
-    Ok(String::new())
-}
-
-/// Checks each library without features, and with each feature alone: all other steps turn on all of them. It is compiled as in a
-/// release, because the compiler finds some errors only then.
-fn features() -> Outcome {
-    let mut count = 0;
-    for library in LIBRARIES {
-        let manifest = read(&format!("{library}/Cargo.toml"))?;
-        for feature in [""].into_iter().chain(features_in(&manifest)) {
-            let mut clippy = cargo("clippy --quiet --lib --no-default-features");
-            clippy
-                .env("CARGO_INCREMENTAL", "0")
-                .args(["--config", &format!("profile.dev.package.{library}.opt-level=3")]);
-            run(clippy.args(["--package", library, "--features", feature, "--", "-D", "warnings"]))?;
-            count += 1;
-        }
-    }
-    Ok(format!("{count} builds"))
-}
-
-pub(crate) fn features_in(manifest: &str) -> impl Iterator<Item = &str> {
-    let section = manifest.lines().skip_while(|line| *line != "[features]").skip(1);
-    let lines = section.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#'));
-    lines.filter_map(|line| Some(line.split_once(" = ")?.0)).filter(|name| *name != "default")
-}
-
-/// The advisories need a git host, the other checks do not.
-fn deny() -> Outcome {
-    let mut prebuilt = None;
-    if output(&mut cargo("deny --version")).is_none() {
-        println!("cargo-deny is missing: installing it from conda-forge if there is micromamba, or else with cargo");
-        prebuilt = versions::install("cargo-deny").ok().map(|folder| folder.join("bin/cargo-deny"));
-        prebuilt = prebuilt.filter(|program| program.exists());
-        if prebuilt.is_none() {
-            // An optimised build would take minutes longer and save a second.
-            run(&mut cargo("install --quiet --locked --debug cargo-deny"))?;
-        }
-    }
-    let deny = |args: &str| {
-        let mut deny = prebuilt.as_ref().map_or_else(|| cargo("deny"), command);
-        deny.args(args.split(' '));
-        deny
-    };
-    run(&mut deny("check bans licenses sources"))?;
-    if run(deny("fetch db").env("GIT_TERMINAL_PROMPT", "0")).is_err() {
-        return Ok("advisories NOT checked: their database cannot be fetched from here".to_owned());
-    }
-    run(&mut deny("check --disable-fetch advisories"))?;
-    Ok(String::new())
-}
-
-/// Builds the documentation with the features that docs.rs shows: all but the internals.
-fn docs() -> Outcome {
-    // Libraries in one call share their dependencies. The last one turns the internals of `tenure` on, so it needs its own.
-    for libraries in [&LIBRARIES[..2], &LIBRARIES[2..]] {
-        run(cargo("doc --lib --no-deps").args(without("internals", libraries)?).env("RUSTDOCFLAGS", "-D warnings"))?;
-    }
-    Ok(String::new())
-}
-
-/// The arguments that select the libraries with all features but one.
-pub(crate) fn without(feature: &str, libraries: &[&str]) -> Result<Vec<String>, String> {
-    let mut args = Vec::new();
-    for library in libraries {
-        let manifest = read(&format!("{library}/Cargo.toml"))?;
-        // Not `library/feature`: a library is its own dev-dependency, and cargo would take that for the dependency's feature.
-        let features = features_in(&manifest).filter(|name| *name != feature);
-        // But cargo refuses these two names if `tenure-transactions` is selected, which has optional dependencies of the same names.
-        let features = features.map(|name| match name {
-            "rusqlite" | "tokio-postgres" if libraries.contains(&"tenure-transactions") => format!("tenure/{name}"),
-            name => name.to_owned(),
-        });
-        args.extend([format!("--package={library}"), format!("--features={}", features.collect::<Vec<_>>().join(","))]);
-    }
-    Ok(args)
+    let log = read(&log_of(group).to_string_lossy())?;
+    println!("{log}");
+    let not_run = log.lines().filter_map(|line| Some(&line[line.find(NOT_RUN)?..]));
+    if has_passed { Ok(not_run.collect::<Vec<_>>().join("; ")) } else { Err("see their output above".to_owned()) }
 }
 
 /// Lints and type-checks the script of `tenure ui`, and tests the page in Chromium. Only this step needs Node.
@@ -199,48 +178,25 @@ fn page() -> Outcome {
     for args in ["ci --ignore-scripts --no-audit --no-fund", "run check"] {
         run(command("npm").args(args.split(' ')).current_dir("tenure-cli/page"))?;
     }
-    run(&mut cargo("test --workspace --all-features --test cli -- --ignored the_page_works_in_chromium"))?;
-    Ok(String::new())
-}
-
-/// The tests that take too long for each change: above all, each promise on each store after each incident.
-fn long() -> Outcome {
-    servers::ensure(true)?;
-    // A test with 10,000 holders needs a processor of its own. The promises choose their number of threads themselves.
-    let mut tests =
-        cargo("test --workspace --all-features --no-fail-fast --tests -- --ignored long_ --skip kubernetes");
-    run(tests.env("RUST_TEST_THREADS", "1"))?;
-    Ok(String::new())
-}
-
-/// Checks the libraries with the oldest compiler that `Cargo.toml` promises, if it can be installed.
-fn msrv() -> Outcome {
-    let manifest = read("Cargo.toml")?;
-    let version = manifest.lines().find_map(|line| line.strip_prefix("rust-version = \"")?.strip_suffix('"'));
-    let version = version.ok_or("Cargo.toml has no rust-version")?;
-    let Some(toolchain) = Toolchain::of_version(version) else {
-        return Ok(format!("NOT checked: neither rustup nor micromamba can install Rust {version} here"));
-    };
-    // sqlx 0.9 needs a newer compiler.
-    let packages = without("sqlx-09", &LIBRARIES)?;
-    run(toolchain.cargo("check --lib").args(packages))?;
-    Ok(format!("with Rust {version}"))
-}
-
-/// Packs the published crates. `cargo package` also builds each from its package, which takes minutes: do that before publishing.
-fn crates() -> Outcome {
-    let packages = LIBRARIES.iter().chain(&["tenure-cli"]).flat_map(|name| ["--package", name]);
-    run(cargo("package --quiet --allow-dirty --no-verify").args(packages))?;
-    Ok(String::new())
+    test::tier(Tier::Page)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::features_in;
+    use super::{NOT_RUN, Step, Table, names};
 
     #[test]
-    fn all_features_but_the_default_are_found() {
-        let manifest = "[lib]\nname = \"x\"\n[features]\ndefault = [\"a\"]\n## a = b\na = [\n]\n\nb = []\n[dependencies]\nc = \"1\"";
-        assert_eq!(features_in(manifest).collect::<Vec<_>>(), ["a", "b"]);
+    fn a_release_fails_for_a_step_that_did_not_run_unless_it_is_skipped_by_name() {
+        let steps: [Step; 2] = [("wine", || Ok(format!("{NOT_RUN}: no tool"))), ("fmt", || Ok("later".to_owned()))];
+        let run = |is_release, args| {
+            let mut table = Table { skipped: names(args).unwrap().1, is_release, ..Table::default() };
+            steps.iter().for_each(|step| table.run(step));
+            table.outcome()
+        };
+        let error = run(true, &[]).unwrap_err();
+        assert!(error.contains("`--skip wine`") && error.ends_with("later"), "{error}");
+        assert!(run(true, &["--skip", "wine"]).unwrap().contains("skipped"));
+        assert!(run(false, &[]).unwrap().contains(NOT_RUN));
+        assert!(names(&["--skip"]).is_err() && names(&["--skip", "beer"]).is_err());
     }
 }

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf, absolute};
 
-use crate::ci::{LIBRARIES, features_in};
-use crate::run::{cargo, command, output, read, run};
+use crate::run::{cargo, command, output, read, run, run_some_tests};
 use crate::simulate::copy_tree;
-use crate::{Outcome, servers};
+use crate::workspace::{LIBRARIES, cargo_test, features_in};
+use crate::{NOT_RUN, Outcome, kubernetes, servers};
 
 const THIRD: &str = "5b34e3f";
 const FOURTH: &str = "982d7cc";
@@ -23,7 +23,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     let run_part = |part: &&str| match *part {
         "api" => api(),
         "fixtures" => {
-            test("--test compat")?;
+            test("--test compat -- --include-ignored --skip fleet:: --skip record_fixtures")?;
             test("--test cli -- compat::").map(|()| "the fixtures of all releases pass".to_owned())
         }
         "fleet" => {
@@ -44,7 +44,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
 
 fn test(args: &str) -> Result<(), String> {
     let folder = absolute(FOLDER).map_err(failed)?;
-    run(cargo(&format!("test --workspace --all-features {args}")).env("TENURE_RELEASES", folder))
+    run_some_tests(cargo_test(args).env("TENURE_RELEASES", folder).env("KUBERNETES_BIN", kubernetes::programs()?))
 }
 
 /// The folder with the sources of a release.
@@ -86,7 +86,6 @@ fn build(release: &str) -> Result<(), String> {
 }
 
 fn api() -> Outcome {
-    let has_semver_checks = output(&mut cargo("semver-checks --version")).is_some();
     for (release, library) in RELEASES.into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library))) {
         // The first release has only one library.
         let Ok(old) = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")) else { continue };
@@ -94,17 +93,25 @@ fn api() -> Outcome {
         if let Some(gone) = features_in(&old).find(|old| features_in(&new).all(|new| new != *old)) {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
-        if has_semver_checks && [FOURTH, LATEST].contains(&release) {
-            let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);
-            let mut check = cargo("semver-checks --release-type minor --only-explicit-features");
-            run(check.args(["--package", library, "--baseline-rev", release]).args(public))?;
-        }
     }
-    let remark = if has_semver_checks { "agrees" } else { "is not installed" };
     let count = old_programs(THIRD)? + old_programs(FOURTH)? + old_programs(LATEST)?;
-    Ok(format!(
-        "{count} examples and test programs of {THIRD}, {FOURTH} and {LATEST} compile; cargo-semver-checks {remark}"
-    ))
+    Ok(format!("{count} examples and test programs of {THIRD}, {FOURTH} and {LATEST} compile"))
+}
+
+/// Lets cargo-semver-checks compare the public API with that of the last two releases.
+pub(crate) fn semver() -> Outcome {
+    if output(&mut cargo("semver-checks --version")).is_none() {
+        return Ok(format!("{NOT_RUN}: it needs `cargo install cargo-semver-checks`"));
+    }
+    for (release, library) in
+        [FOURTH, LATEST].into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library)))
+    {
+        let old = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")).map_err(failed)?;
+        let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);
+        let mut check = cargo("semver-checks --release-type minor --only-explicit-features");
+        run(check.args(["--package", library, "--baseline-rev", release]).args(public))?;
+    }
+    Ok(String::new())
 }
 
 /// Compiles the examples and tests of a release in a copy of this tree, and returns their number.

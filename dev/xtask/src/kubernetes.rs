@@ -1,23 +1,34 @@
-//! `cargo xtask ci kubernetes`: the tests that need a kube-apiserver.
+//! The API server for the tests, and the build of the command that reads a kubeconfig.
 
 use std::path::PathBuf;
 
-use crate::run::{cargo, run};
-use crate::{Outcome, kubeconfig, servers, versions};
-
-pub(crate) fn main() -> Outcome {
-    servers::ensure(true)?;
-    let mut tests = cargo("test --workspace --all-features --no-fail-fast --tests -- --ignored kubernetes");
-    let programs = programs()?;
-    run(tests.env("KUBERNETES_BIN", &programs))?;
-    kubeconfig::check(&programs)?;
-    Ok(String::new())
-}
+use crate::run::{cargo, run, run_some_tests, target_folder};
+use crate::{Outcome, servers, versions};
 
 /// The folder with the programs of Kubernetes. Installs them, unless `KUBERNETES_BIN` names it.
 pub(crate) fn programs() -> Result<PathBuf, String> {
-    match std::env::var_os("KUBERNETES_BIN") {
-        Some(folder) => Ok(folder.into()),
-        None => Ok(versions::install("kubernetes-server kubernetes-client")?.join("bin")),
+    if let Some(folder) = std::env::var_os("KUBERNETES_BIN") {
+        return Ok(folder.into());
     }
+    versions::install("kubernetes-server kubernetes-client").map(|folder| folder.join("bin")).map_err(|error| {
+        format!("{error}. Install micromamba, or set KUBERNETES_BIN to a folder with kube-apiserver, kube-scheduler and kubectl")
+    })
+}
+
+/// Tests the command with the feature `kubeconfig`, and the example that needs it.
+pub(crate) fn kubeconfig() -> Outcome {
+    servers::ensure(true)?;
+    let programs = programs()?;
+    run(&mut cargo("build --workspace --all-features --example kube"))?;
+    for tests in ["--bin tenure -- kubernetes::", "--test kubernetes_cli -- --include-ignored kubeconfig::"] {
+        run_some_tests(cargo(&format!("test --workspace --all-features {tests}")).env("KUBERNETES_BIN", &programs))?;
+    }
+    Ok(String::new())
+}
+
+/// Checks that `--cfg tenure_kubeconfig` still compiles that code without the feature.
+pub(crate) fn kubeconfig_by_cfg() -> Outcome {
+    let mut check = cargo("check --quiet --package tenure-cli");
+    check.env("RUSTFLAGS", "--cfg tenure_kubeconfig").env("CARGO_TARGET_DIR", target_folder().join("cfg"));
+    run(&mut check).map(|()| String::new())
 }

@@ -2,15 +2,15 @@
 //!
 //! | file | command |
 //! | --- | --- |
-//! | `test.rs` | `test`; `servers.rs` and `install.sh` install the servers that it needs |
-//! | `ci.rs` | `ci`, whose steps are here, in `tree.rs`, in `subcommands.rs` and in `systems.rs` |
+//! | `test/` | `test`; `servers.rs` and `install.sh` install the servers that it needs |
+//! | `ci.rs` | `ci` and `release`, with steps in `lint.rs`, `tree.rs`, `subcommands.rs`, `systems.rs` and `kubernetes.rs` |
 //! | `layers.rs` | `layers`; `imports.rs` reads the imports |
 //! | `simulate.rs`, `chaos.rs`, `compat.rs`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `peers.rs` | `bench --peers`, `interop` |
 //! | `versions.rs` | `servers` |
 //! | `package.rs` | `package` |
 //!
-//! `run.rs` runs other programs, and `toolchain.rs` finds other compilers.
+//! `run.rs` runs other programs, `workspace.rs` knows the crates, and `toolchain.rs` finds other compilers.
 
 #![allow(clippy::disallowed_methods, reason = "this program runs in real time")]
 
@@ -19,9 +19,9 @@ mod chaos;
 mod ci;
 mod compat;
 mod imports;
-mod kubeconfig;
 mod kubernetes;
 mod layers;
+mod lint;
 mod package;
 mod peers;
 mod run;
@@ -34,18 +34,23 @@ mod toolchain;
 mod tree;
 mod tx_soak;
 mod versions;
+mod workspace;
 
 use std::process::ExitCode;
 
 const HELP: &str = "\
 cargo xtask: tests, checks and benchmarks of tenure
 
-  cargo xtask test [--no-install] [-- FILTER…]
-      Runs all tests, or those whose name contains a FILTER. Installs missing servers as Debian packages (as root, or
-      with sudo) without starting their services; with --no-install it only says what is missing.
-  cargo xtask ci [STEP…]
-      Runs all checks that a change must pass, or only some steps. These run only if they are named, before a release:
-      long msrv crates servers deb simulate compat wine kubernetes.
+  cargo xtask test [--no-install] [--list] [--tier quick|ci|kubernetes|long]… [-- FILTER…]
+      Runs the quick tests. With FILTERs it runs the tests of the tiers quick and ci whose name contains one. --list only names
+      the tests with their tiers. Options after `--`, such as --nocapture, make it a plain `cargo test`. Installs missing servers
+      as Debian packages (as root, or with sudo) without starting their services; with --no-install it only says what is missing.
+  cargo xtask ci [STEP…] [--skip STEP…]
+      Runs all checks that a change must pass, or the named steps, which may also be those of a release. A change has:
+      tree layers fmt python deny advisories test build clippy features docs systems loom slow kubernetes page examples kubeconfig.
+  cargo xtask release [--skip STEP…]
+      Also runs long msrv cfg crates servers compat semver wine simulate bugs deb package, and ends with one table. A step that
+      cannot run on this machine fails, unless it is skipped.
   cargo xtask compat [api] [fixtures] [fleet] [--record]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
@@ -87,6 +92,9 @@ Examples:
 /// The last line that a command prints, on stdout or as its error.
 type Outcome = Result<String, String>;
 
+/// Marks the remark of a step that lacks a tool on this machine.
+const NOT_RUN: &str = "NOT checked";
+
 fn main() -> ExitCode {
     std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
         .expect("the workspace is where it was built");
@@ -96,6 +104,7 @@ fn main() -> ExitCode {
         [.., "-h" | "--help"] | ["help", ..] => Ok(HELP.trim_end().to_owned()),
         ["test", rest @ ..] => test::main(rest),
         ["ci", steps @ ..] => ci::main(steps),
+        ["release", rest @ ..] => ci::release(rest),
         ["compat", parts @ ..] => compat::main(parts),
         ["layers", crates @ ..] => layers::main(crates),
         ["simulate", rest @ ..] => simulate::main(rest),
@@ -108,7 +117,7 @@ fn main() -> ExitCode {
         ["bench", names @ ..] => bench::main(names),
         [] => Err(HELP.trim_end().to_owned()),
         [other, ..] => Err(format!(
-            "there is no `cargo xtask {other}`; there are test, ci, compat, layers, simulate, chaos, tx-soak, package, servers, interop and bench: see --help"
+            "there is no `cargo xtask {other}`; there are test, ci, release, compat, layers, simulate, chaos, tx-soak, package, servers, interop and bench: see --help"
         )),
     };
     match outcome {

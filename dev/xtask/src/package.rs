@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::kubeconfig::cargo_with_kube;
 use crate::run::{cargo, command, output, read, run, target_folder};
-use crate::{Outcome, servers, toolchain};
+use crate::workspace::cargo_test;
+use crate::{NOT_RUN, Outcome, servers, toolchain};
 
 const SUMMARY: &str = "runs a command under a distributed lock, and shows who holds which lock";
 /// The systemd units in [`FILES`]. The package enables none of them.
@@ -17,19 +17,19 @@ pub(crate) fn main() -> Outcome {
     servers::ensure_musl()?;
     servers::ensure_protoc()?;
     toolchain::add_target(&target)?;
-    run(&mut cargo_with_kube(&format!("build --release --package tenure-cli --features etcd --target {target}")))?;
+    run(&mut cargo(&format!("build --release --package tenure-cli --features etcd,kubeconfig --target {target}")))?;
     package(&target_folder().join(target).join("release/tenure"))
 }
 
 /// Packs and installs the binary that the tests have built: a static one takes minutes.
 pub(crate) fn check() -> Outcome {
-    run(&mut cargo("test --workspace --all-features --no-run --test cli"))?;
+    run(&mut cargo_test("--no-run --test cli"))?;
     package(&target_folder().join("debug/tenure"))
 }
 
 fn package(binary: &Path) -> Outcome {
     let Some(architecture) = output(command("dpkg").arg("--print-architecture")) else {
-        return Ok(format!("{}; no Debian package: dpkg is missing", binary.display()));
+        return Ok(format!("{NOT_RUN}: dpkg is missing, so there is only {}", binary.display()));
     };
     let folder = target_folder().join("package");
     let package = pack(binary, &folder, architecture.trim())?;

@@ -4,8 +4,8 @@
 
 use std::path::{Path, PathBuf, absolute};
 
-use crate::Outcome;
 use crate::run::{command, output, run};
+use crate::{NOT_RUN, Outcome};
 
 const FOLDER: &str = "dev/benchmarks/peers";
 
@@ -19,7 +19,7 @@ pub(crate) fn main(program: &str, args: &[&str]) -> Outcome {
 /// Runs ruff and mypy on the files that were written for them.
 pub(crate) fn lint() -> Outcome {
     if !has_venv() {
-        return Ok("NOT checked: Python 3 with its module venv is missing".to_owned());
+        return Ok(format!("{NOT_RUN}: Python 3 with its module venv is missing"));
     }
     let (_, python) = environment(&["ruff==0.17.8", "mypy==2.5.0"])?;
     let mypy = "mypy --cache-dir /dev/null --disallow-untyped-defs --follow-imports silent instructions.py";

@@ -53,6 +53,13 @@ pub(crate) fn watch(command: &mut Command, mut look: impl FnMut(&str)) -> Result
     ended(&shown, child.wait())
 }
 
+/// Runs `cargo test` with a filter. It fails if the filter selects nothing, as after a test was renamed.
+pub(crate) fn run_some_tests(command: &mut Command) -> Result<(), String> {
+    let mut has_run = false;
+    watch(command, |line| has_run |= line.starts_with("test result: ") && !line.contains(" 0 passed"))?;
+    if has_run { Ok(()) } else { Err("that command has run no test: correct its filter".to_owned()) }
+}
+
 /// The output of a command, errors included, if it succeeds. Prints nothing.
 pub(crate) fn output(command: &mut Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).output().ok().filter(|output| output.status.success())?;

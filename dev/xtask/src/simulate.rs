@@ -20,9 +20,9 @@ use std::time::Instant;
 
 use crate::Outcome;
 use crate::run::{cargo, read, run};
+use crate::workspace::cargo_test;
 
 const HERE: &str = "tenure/tests/simulate/bugs";
-const TEST: &str = "test --workspace --all-features --test simulate";
 /// Each bug needs a build of the library, so that build leaves out the real stores, which the simulation does not use.
 const TEST_WITH_BUG: &str = "test --package tenure --no-default-features --test simulate";
 const PROMISES: &str = "every_promise_is_kept_in_every_weather";
@@ -41,7 +41,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
         *target = value.ok_or_else(|| format!("{arg} needs a number"))?;
     }
     let start = Instant::now();
-    run(&mut play(cargo(TEST), seeds, seed))?;
+    run(&mut play(cargo_test("--test simulate"), seeds, seed))?;
     Ok(format!("{seeds} seeds in {:.1} s with the build", start.elapsed().as_secs_f64()))
 }
 

@@ -3,10 +3,10 @@
 use std::path::absolute;
 use std::process::Command;
 
-use crate::ci::{LIBRARIES, without};
 use crate::run::{cargo, errors, run, target_folder};
 use crate::toolchain::{Toolchain, add_target};
-use crate::{Outcome, servers};
+use crate::workspace::{LIBRARIES, without};
+use crate::{NOT_RUN, Outcome, servers};
 
 const WINDOWS: &str = "x86_64-pc-windows-msvc";
 const MACOS: &str = "aarch64-apple-darwin";
@@ -22,7 +22,7 @@ const REFUSED: [(&str, &str); 2] = [
 /// Runs clippy for both systems. Each further set of features would compile many dependencies again, so there are few.
 pub(crate) fn check() -> Outcome {
     let Some(toolchain) = Toolchain::with_targets(&[WINDOWS, MACOS]) else {
-        return Ok("NOT checked: neither rustup nor micromamba can install Rust for Windows and macOS here".to_owned());
+        return Ok(format!("{NOT_RUN}: neither rustup nor micromamba can install Rust for Windows and macOS here"));
     };
     let no_cc = absolute("dev/xtask/src/no-cc.sh").map_err(|error| error.to_string())?;
     let clippy = |target: &str, args: &str| {
@@ -55,7 +55,7 @@ fn is_only_error(printed: &str, sentence: &str) -> bool {
 /// Builds the tests of `dev/wine` for Windows, and runs them under Wine.
 pub(crate) fn wine() -> Outcome {
     if add_target(MINGW).is_err() {
-        return Ok(format!("NOT checked: rustup cannot install {MINGW} here"));
+        return Ok(format!("{NOT_RUN}: rustup cannot install {MINGW} here"));
     }
     servers::ensure(true)?;
     servers::ensure_wine()?;

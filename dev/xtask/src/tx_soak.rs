@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
-use crate::run::{cargo, run};
+use crate::run::run;
+use crate::workspace::cargo_test;
 use crate::{Outcome, servers};
 
 /// Sixteen processes and their servers share the machine, so the library is optimized.
-const TEST: &str = "test --quiet --config profile.dev.opt-level=2 --workspace --all-features --test twophase";
+const TEST: &str = "--quiet --config profile.dev.opt-level=2 --test twophase";
 const WAYS: [&str; 4] = ["redis", "postgres", "both", "saga"];
 
 /// `[--on redis|postgres|both|saga] [--transfers N] [--processes P] [--kills K]`
@@ -28,7 +29,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     servers::ensure(true)?;
     let start = Instant::now();
     for way in ways {
-        let mut command = cargo(TEST);
+        let mut command = cargo_test(TEST);
         command.args(["--", "soak", way]).args([transfers, processes, kills].map(|number| number.to_string()));
         run(&mut command)?;
     }

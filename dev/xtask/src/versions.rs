@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf, absolute};
 
-use crate::Outcome;
-use crate::run::{cargo, command, output, run};
+use crate::run::{command, output, run, run_some_tests};
+use crate::workspace::cargo_test;
+use crate::{NOT_RUN, Outcome};
 
 /// Where a server comes from.
 enum Origin {
@@ -30,7 +31,7 @@ const FAULTS: &[&str] = &["store::faults::", "store::joined::", "store::refusals
 
 pub(crate) fn main() -> Outcome {
     if output(command("micromamba").arg("--version")).is_none() {
-        return Ok("NOT checked: micromamba is missing, which installs other versions".to_owned());
+        return Ok(format!("{NOT_RUN}: micromamba is missing, which installs other versions"));
     }
     let mut tested = Vec::new();
     for (origin, program, stores, faults) in SERVERS {
@@ -44,9 +45,9 @@ pub(crate) fn main() -> Outcome {
         // Versions differ in what `INFO` and `CONFIG GET` answer.
         let doctor = (!program.is_empty()).then_some(("cli", &"doctor::servers::persistence"));
         for (target, test) in tests.chain(doctor) {
-            run(cargo("test --quiet --workspace --all-features --test")
-                .args([target, "--", test])
-                .env(variable, &path))?;
+            run_some_tests(
+                cargo_test("--quiet --test").args([target, "--", "--include-ignored", test]).env(variable, &path),
+            )?;
         }
         let program = if path.is_dir() { path.join("postgres") } else { path };
         let version = output(command(program).arg("--version"));

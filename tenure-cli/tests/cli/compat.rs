@@ -1,6 +1,8 @@
 //! The command still has the flags, exit codes, JSON fields, variables and metrics of each release.
 //!
 //! `dev/compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the latest release for them.
+//!
+//! Tier: ci.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -77,7 +79,7 @@ fn the_command_does_what_scripts_for_each_release_expect() {
 }
 
 #[test]
-#[ignore = "`cargo xtask compat --record` runs it"]
+#[ignore = "record: `cargo xtask compat --record` runs it"]
 fn record_fixtures() {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
     let program = Path::new(&folder).join(LATEST).join("bin/tenure");

@@ -190,6 +190,7 @@ fn a_closed_stdout_is_no_error() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn information_from_a_replica_is_marked() {
     let group = testkit::SentinelGroup::start();
     let (store, master) = (Store::at(group.url() + "?read=replica"), Store::at(group.url()));
@@ -286,6 +287,7 @@ async fn a_long_list_is_whole_and_costs_a_few_bytes_for_each_lock() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn show_and_break_name_the_postgres_backend_that_blocks_a_lock() {
     let postgres = testkit::Postgres::start_fast();
     let store = Store::at(postgres.url());

@@ -13,6 +13,8 @@
 //! it has seen, in reading as well as in writing, each under a file lock of its own. No update may get lost.
 //!
 //! Everything is judged by the log of the workers, which they append to line by line, with a clock that all of them share.
+//!
+//! Tier: ci, weight 8.
 
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 

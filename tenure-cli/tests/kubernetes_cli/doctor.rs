@@ -10,7 +10,7 @@ use crate::support::Store;
 use crate::{SERVER, ends_with, has, tenure};
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_each_missing_right_comes_with_its_rule() {
     let store = Store::at(SERVER.account("healthy").url());
     let said = ends_with(0, &mut tenure(&store, "doctor"));

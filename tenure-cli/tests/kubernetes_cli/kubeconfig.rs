@@ -35,7 +35,7 @@ fn use_plugin(store: &Store, account: &Account, script: &str) {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn the_files_and_the_namespace_are_found_as_by_kubectl() {
     let (store, account) = home("found");
     let place = format!("using kubernetes://found in the context test at https://127.0.0.1:{}", account.port);
@@ -55,7 +55,7 @@ fn the_files_and_the_namespace_are_found_as_by_kubectl() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn errors_show_no_secret() {
     let (store, account) = home("secrets");
     let fails = |code, why: &str| {
@@ -87,7 +87,7 @@ fn errors_show_no_secret() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn a_plugin_leaves_stdin_to_the_command() {
     let (store, account) = home("input");
     use_plugin(&store, &account, "cat > /dev/null");
@@ -99,7 +99,7 @@ fn a_plugin_leaves_stdin_to_the_command() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn cron_keeps_its_context_and_its_login() {
     let (store, account) = home("daemon");
     use_plugin(&store, &account, "test -z \"$PROFILE\" || exit 1");
@@ -121,7 +121,7 @@ fn cron_keeps_its_context_and_its_login() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn the_watchdog_releases_in_the_same_cluster() {
     let (store, _) = home("killed");
     store.script("work", "sleep 1; touch began; exec sleep 60");
@@ -132,7 +132,7 @@ fn the_watchdog_releases_in_the_same_cluster() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn a_refused_token_is_read_again() {
     let (store, account) = home("rotated");
     let token = |args: &[&str]| SERVER.kubectl(&[&["-n", "rotated", "create", "token", "shop"], args].concat());
@@ -156,7 +156,7 @@ fn a_refused_token_is_read_again() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver, and `cargo build --example kube`"]
+#[ignore = "kubernetes: it also needs `cargo build --example kube`"]
 fn the_example_leads_until_it_gets_term() {
     let (store, account) = home("example");
     let mut example = Command::new(Path::new(env!("CARGO_BIN_EXE_tenure")).with_file_name("examples/kube"));
@@ -170,7 +170,7 @@ fn the_example_leads_until_it_gets_term() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn a_nested_command_stays_in_the_namespace_and_says_so() {
     let (store, _) = home("nested");
     let inner = format!("'{}' run -n deploy -- true", env!("CARGO_BIN_EXE_tenure"));
@@ -186,7 +186,7 @@ fn a_nested_command_stays_in_the_namespace_and_says_so() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn the_settings_mean_what_they_mean_to_kubectl() {
     let (store, account) = home("default");
     let (token, original) = (read_to_string(&account.token_file).unwrap(), read(&store, ".kube/config"));
@@ -257,7 +257,7 @@ fn requests_that_nobody_waits_for_are_closed() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn a_token_file_is_read_again_although_its_old_token_is_valid() {
     let (store, account) = home("reread");
     let token = format!("token: '{}'", read_to_string(&account.token_file).unwrap());

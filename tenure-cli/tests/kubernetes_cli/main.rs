@@ -1,10 +1,12 @@
 //! The command on Kubernetes. `cargo xtask ci kubernetes` runs the tests that need an API server. They are not in `tests/cli`,
-//! because that step compiles them a second time, with kube.
+//! because the step `kubeconfig` compiles them a second time, with kube.
+//!
+//! Tier: ci, weight 2.
 
 #![allow(clippy::disallowed_methods, reason = "tests run in real time")]
 
 mod doctor;
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 mod kubeconfig;
 mod subcommands;
 #[path = "../cli/support/mod.rs"]

@@ -9,14 +9,14 @@ use crate::support::{Running, Store, eventually, number_in, text, with_mounts};
 use crate::{SERVER, ends_with, has, read, tenure};
 
 #[test]
-#[cfg(not(tenure_kubeconfig))]
+#[cfg_attr(any(feature = "kubeconfig", tenure_kubeconfig), ignore = "ci: this build reads a kubeconfig")]
 fn outside_a_pod_a_build_without_kube_names_the_ways_out() {
     let store = Store::at("kubernetes://shop".to_owned());
-    has(&ends_with(64, &mut tenure(&store, "ls")), &["--cfg tenure_kubeconfig", "kubectl proxy"]);
+    has(&ends_with(64, &mut tenure(&store, "ls")), &["--features kubeconfig", "kubectl proxy"]);
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_a_held_lock_is_busy_and_each_view_shows_it() {
     let store = Store::at(SERVER.account("views").url());
     let holder = store.hold(&["deploy"]);
@@ -49,7 +49,7 @@ fn page(store: &Store, subcommand: &str, path: &str, expected: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_a_waiter_has_the_queue_ttl_of_the_store() {
     let account = SERVER.account("queue");
     let store = Store::at(account.url());
@@ -66,7 +66,7 @@ fn on_kubernetes_a_waiter_has_the_queue_ttl_of_the_store() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_a_standby_leads_with_a_higher_fence() {
     let store = Store::at(SERVER.account("leaders").url());
     store.script("mailer", "echo $TENURE_FENCE > $1; exec sleep 60");
@@ -80,7 +80,7 @@ fn on_kubernetes_a_standby_leads_with_a_higher_fence() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_a_ticket_is_extended_and_released() {
     let store = Store::at(SERVER.account("tickets").url());
     ends_with(0, &mut tenure(&store, "acquire deploy --for 10m --ticket-file ticket"));
@@ -93,7 +93,7 @@ fn on_kubernetes_a_ticket_is_extended_and_released() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn in_a_kubernetes_pod_the_variables_of_a_crontab_only_reach_its_commands() {
     let account = SERVER.account("cron");
     // The URL names the namespace and both files, so only the server's address is from the "pod".
@@ -118,7 +118,7 @@ fn in_a_kubernetes_pod_the_variables_of_a_crontab_only_reach_its_commands() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn in_a_kubernetes_pod_the_url_needs_no_setting() {
     let testkit::Account { ca, token_file, port, .. } = SERVER.account("pod");
     // The new file system hides any account that this machine has.
@@ -146,7 +146,7 @@ fn a_token_in_place_of_its_file_is_not_shown() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_a_leader_that_loses_a_right_names_it_and_does_not_stand_by_for_itself() {
     let store = Store::at(SERVER.account("demoted").url() + "&skew=10s");
     let log = std::fs::File::create(store.path("log")).unwrap();

@@ -3,6 +3,8 @@
 //! These bugs were planted one at a time, and found. In the statement: no `WHERE`; `>` instead of `>=`; the fence is
 //! not stored; the condition in a sub-select, which does not wait for the row. In the code: no check for a transaction;
 //! the transaction is usable after a refusal; `NONE` is accepted.
+//!
+//! Tier: ci.
 
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 

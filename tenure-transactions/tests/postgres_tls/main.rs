@@ -1,4 +1,6 @@
 //! Journals and participants on a Postgres that requires TLS: which certificates they trust, and their error messages.
+//!
+//! Tier: ci.
 
 #![cfg(feature = "postgres")]
 

@@ -3,6 +3,8 @@
 //!
 //! The points at which a process can be killed are numbered. The first round kills it at point 0, the next one at point
 //! 1, and so on until there is no such point.
+//!
+//! Tier: ci.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};

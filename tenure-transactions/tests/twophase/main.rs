@@ -5,6 +5,8 @@
 //! * `crash.rs` kills a process at each point. Then two others recover at the same time.
 //! * `late.rs` delays each message until after recovery, and breaks the lock at each point.
 //! * `soak/` makes many transfers in many processes that are killed at random. `cargo xtask tx-soak` makes even more.
+//!
+//! Tier: ci.
 
 #![allow(missing_docs, unreachable_pub, reason = "a test")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

@@ -16,6 +16,8 @@
 //! * `worker.rs` is a process of clients, `candidate.rs` one that wants to lead, `crowd.rs` all of them, `resource.rs` what they protect;
 //! * `history.rs` is what they tell, `checker.rs` what must be so of it, `planted.rs` where it is not;
 //! * `run.rs` does one run and reports.
+//!
+//! Tier: ci, weight 5.
 
 #![allow(missing_docs, reason = "a test")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

@@ -45,7 +45,7 @@ macro_rules! tests {
         mod $test {
             $(
                 #[test]
-                #[ignore = "`cargo xtask compat` runs it"]
+                #[ignore = "compat: it needs the built releases"]
                 fn $name() {
                     super::$start(super::$release, &super::$test);
                 }
@@ -87,7 +87,7 @@ fn shares_with_the_second_release(url: &str) {
 }
 
 #[test]
-#[ignore = "`cargo xtask compat` runs it"]
+#[ignore = "compat: it needs the built releases"]
 fn postgres_is_shared_before_and_after_a_migration() {
     [THIRD, FOURTH, LATEST].into_iter().for_each(share_through_migrations);
 }
@@ -125,7 +125,7 @@ fn share_through_migrations(release: &'static str) {
 
 /// Clients of the second release apply the rule themselves, which a migration ends.
 #[test]
-#[ignore = "`cargo xtask compat` runs it"]
+#[ignore = "compat: it needs the built releases"]
 fn postgres_refuses_the_second_release_after_a_migration() {
     for migrators in [&[SECOND][..], &[SECOND, THIRD]] {
         let server = testkit::Postgres::start_fast();

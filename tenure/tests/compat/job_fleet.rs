@@ -13,7 +13,7 @@ use testkit::eventually;
 use crate::version::{Daemon, FOURTH, LATEST, THIRD, program, tenure};
 
 #[test]
-#[ignore = "`cargo xtask compat` runs it"]
+#[ignore = "compat: it needs the built releases"]
 fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
     let server = testkit::Redis::start();
     let url = &server.url();
@@ -45,13 +45,13 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
 }
 
 #[test]
-#[ignore = "`cargo xtask compat` runs it"]
+#[ignore = "compat: it needs the built releases"]
 fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
     runs_beside_ours(LATEST);
 }
 
 #[test]
-#[ignore = "`cargo xtask compat` runs it"]
+#[ignore = "compat: it needs the built releases"]
 fn a_scheduler_of_the_fourth_release_runs_beside_ours_and_no_slot_starts_twice() {
     runs_beside_ours(FOURTH);
 }

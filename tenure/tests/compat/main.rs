@@ -6,6 +6,8 @@
 //! * `parsers.rs` gives random input to the parsers of tickets and records.
 //! * `fleet.rs` shares locks with running releases, which `cargo xtask compat` builds.
 //! * `job_fleet.rs` shares a job with the commands of the releases.
+//!
+//! Tier: ci.
 
 #![allow(missing_docs, clippy::disallowed_methods, reason = "tests live in real time")]
 #![cfg(all(feature = "etcd", feature = "postgres", feature = "redis", feature = "sqlite"))]

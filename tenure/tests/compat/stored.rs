@@ -247,7 +247,7 @@ fn etcd(server: &Etcd) -> etcd_client::Client {
 
 #[test]
 #[cfg(feature = "kubernetes")]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn the_kubernetes_leases_of_each_release_open() {
     let (fixture, server) = (Fixture::read(LATEST, "kubernetes"), Kubernetes::shared());
     let account = server.account("restored");
@@ -277,7 +277,7 @@ fn record_kubernetes(release: &'static str) {
 }
 
 #[test]
-#[ignore = "`cargo xtask compat --record` runs it"]
+#[ignore = "record: `cargo xtask compat --record` runs it"]
 fn record_fixtures() {
     fs::create_dir_all(path(LATEST, "redis").parent().unwrap()).unwrap();
     record_redis(LATEST);

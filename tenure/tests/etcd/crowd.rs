@@ -90,7 +90,7 @@ async fn a_lock_takes_a_thousand_holders_and_refuses_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_a_thousand_holders_and_an_unrelated_one_keep_their_locks() {
     let server = testkit::Etcd::start();
     let client = tenure::Client::new(connect(server.port()).await);

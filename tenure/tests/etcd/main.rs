@@ -1,4 +1,6 @@
 //! Locks in a real etcd: members that fail, clocks that differ, many waiters, logins, and what is left behind.
+//!
+//! Tier: ci, weight 2.
 
 #![cfg(feature = "etcd")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

@@ -8,7 +8,7 @@ use testkit::{Account, eventually};
 use crate::{assert_fails, client, server};
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_missing_right_is_named_with_its_rule() -> Result<()> {
     let all = ["get", "create", "update", "list", "delete"];
     for missing in all {
@@ -32,7 +32,7 @@ async fn on_kubernetes_a_missing_right_is_named_with_its_rule() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_role_for_one_name_serves_that_lock_up_to_its_limit() -> Result<()> {
     let account = server().account_with("named", "watch");
     let kubectl = |args: &str| server().kubectl(&args.split(' ').collect::<Vec<_>>());
@@ -52,7 +52,7 @@ async fn on_kubernetes_a_role_for_one_name_serves_that_lock_up_to_its_limit() ->
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_misspelt_namespace_does_not_pass_for_an_empty_one() -> Result<()> {
     let kubectl = |args: &str| server().kubectl(&args.split(' ').collect::<Vec<_>>());
     kubectl("create clusterrolebinding operator --clusterrole=cluster-admin --serviceaccount=operator:shop");
@@ -71,7 +71,7 @@ async fn on_kubernetes_a_misspelt_namespace_does_not_pass_for_an_empty_one() -> 
 }
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 fn on_kubernetes_a_hold_outlasts_its_token() -> Result<()> {
     let account = server().account("rotation");
     let guard = block_on(block_on(client(&account.url())).lock("a"))?;

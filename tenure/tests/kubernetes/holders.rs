@@ -33,7 +33,7 @@ async fn far() -> (Client, Arc<AtomicUsize>, Gateway) {
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_renewal_passes_the_requests_for_its_lock() -> Result<()> {
     let ((client, requests, _gateway), key) = (far().await, Key::new("crowd")?);
     let guard = client.lock("crowd").await?;
@@ -49,7 +49,7 @@ async fn on_kubernetes_a_renewal_passes_the_requests_for_its_lock() -> Result<()
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_renewal_passes_the_reads_of_many_locks() -> Result<()> {
     let (client, requests, _gateway) = far().await;
     let guard = client.lock("beside").await?;
@@ -69,7 +69,7 @@ async fn on_kubernetes_a_renewal_passes_the_reads_of_many_locks() -> Result<()> 
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_release_that_is_refused_after_its_write_ends_the_lease() -> Result<()> {
     let (near, mut wrong) = (client(&url(API.port)).await, Vec::new());
     // The token expires before the write is repeated, or before the read after the conflict.
@@ -103,7 +103,7 @@ async fn on_kubernetes_a_release_that_is_refused_after_its_write_ends_the_lease(
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_renewal_leaves_a_connection_that_refuses() -> Result<()> {
     for code in [401, 429] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -148,7 +148,7 @@ fn keep_alive(mut stream: &TcpStream, answer: impl Fn(&str) -> Option<String>) -
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_lease_that_another_library_has_taken_over_is_not_deleted() -> Result<()> {
     let account = server().account("heir");
     let proxy = server().proxy(&account);

@@ -1,4 +1,6 @@
 //! The store on a real kube-apiserver. `cargo xtask ci kubernetes` installs that, and runs these tests.
+//!
+//! Tier: kubernetes, weight 2.
 
 #![cfg(feature = "kubernetes")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

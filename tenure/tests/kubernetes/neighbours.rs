@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::{LONG, assert_fails, client, server};
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_client_go_and_tenure_exclude_each_other_in_both_directions() -> Result<()> {
     let (client, ttl) = (client(&(server().account("go").url() + "&skew=0s")).await, Duration::from_secs(8));
     let guard = client.lock("a").ttl(ttl).await?;
@@ -42,7 +42,7 @@ async fn on_kubernetes_client_go_and_tenure_exclude_each_other_in_both_direction
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_the_clock_of_another_holder_does_not_count() -> Result<()> {
     let client = client(&(server().account("clocks").url() + "&skew=0s")).await;
     for (name, year, seconds) in [("behind", 2001, 600), ("ahead", 2201, 1)] {
@@ -55,7 +55,7 @@ async fn on_kubernetes_the_clock_of_another_holder_does_not_count() -> Result<()
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_only_our_own_unused_leases_are_deleted_and_other_fields_are_kept() -> Result<()> {
     let account = server().account("guest");
     server().apply("guest", &lease("name: theirs, labels: {team: red}, annotations: {note: blue}", ""));
@@ -76,7 +76,7 @@ async fn on_kubernetes_only_our_own_unused_leases_are_deleted_and_other_fields_a
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_lease_that_was_created_empty_is_watched_and_is_released_as_by_client_go() -> Result<()> {
     let client = client(&(server().account("empty").url() + "&skew=0s")).await;
     server().apply("empty", &lease("name: a", ""));
@@ -92,7 +92,7 @@ async fn on_kubernetes_a_lease_that_was_created_empty_is_watched_and_is_released
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_unused_leases_that_fill_the_quota_are_deleted() -> Result<()> {
     let account = server().account("quota");
     let proxy = server().proxy(&account);
@@ -111,7 +111,7 @@ async fn on_kubernetes_unused_leases_that_fill_the_quota_are_deleted() -> Result
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_other_libraries_stay_out_for_the_ttl_and_the_skew() -> Result<()> {
     let store = Kubernetes::connect(&server().account("skew").url()).await?;
     assert_fails(store.clone().with_skew(Duration::from_secs(601)), ErrorKind::Invalid, "skew");

@@ -26,7 +26,7 @@ fn acquire(id: u128) -> Op {
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_write_whose_reply_is_lost_is_ambiguous_and_can_be_repeated() -> Result<()> {
     let lose = |request: &str| {
         API.send(request);
@@ -41,7 +41,7 @@ async fn on_kubernetes_a_write_whose_reply_is_lost_is_ambiguous_and_can_be_repea
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_late_write_changes_nothing() -> Result<()> {
     static LATE: Mutex<String> = Mutex::new(String::new());
     let keep = |request: &str| {
@@ -68,7 +68,7 @@ async fn on_kubernetes_a_late_write_changes_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_repeated_write_counts_once() -> Result<()> {
     let repeat = |request: &str| {
         API.send(request);
@@ -82,7 +82,7 @@ async fn on_kubernetes_a_repeated_write_counts_once() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_release_whose_repetition_is_refused_ends_the_lease() -> Result<()> {
     for code in [401, 403] {
         let repeat = move |request: &str| {
@@ -99,7 +99,7 @@ async fn on_kubernetes_a_release_whose_repetition_is_refused_ends_the_lease() ->
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_nothing_is_sent_before_the_end_of_retry_after() -> Result<()> {
     let times = Arc::new(Mutex::new(Vec::new()));
     let seen = times.clone();
@@ -116,7 +116,7 @@ async fn on_kubernetes_nothing_is_sent_before_the_end_of_retry_after() -> Result
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_reply_without_a_date_or_from_another_server_grants_nothing() {
     let (client, _gateway) = behind("/leases", |request| API.send(request).replace("\nDate:", "\nOther:")).await;
     assert_fails(client.lock("odd").await, ErrorKind::Unsupported, "Date header");
@@ -125,7 +125,7 @@ async fn on_kubernetes_a_reply_without_a_date_or_from_another_server_grants_noth
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_a_server_that_refuses_everything_while_it_starts_is_an_outage() {
     static STARTS: AtomicBool = AtomicBool::new(false);
     let refuse = |request: &str| {
@@ -137,7 +137,7 @@ async fn on_kubernetes_a_server_that_refuses_everything_while_it_starts_is_an_ou
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_clocks_within_the_skew_give_one_holder_and_rising_fences() -> Result<()> {
     let (slow, _slow) = behind("", |request| API.send(request)).await;
     let (fast, _fast) = behind("", |request| Gateway::shift_date(&API.send(request), 5)).await;
@@ -151,7 +151,7 @@ async fn on_kubernetes_clocks_within_the_skew_give_one_holder_and_rising_fences(
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_conflicts_on_a_lease_that_nobody_changes_end_with_their_reason() -> Result<()> {
     let refuse = |_: &str| "HTTP/1.0 409 Conflict\r\n\r\n{\"message\": \"frozen\"}".to_owned();
     let ((writer, _writer), (remover, _remover)) = (behind("PUT", refuse).await, behind("DELETE", refuse).await);
@@ -165,7 +165,7 @@ async fn on_kubernetes_conflicts_on_a_lease_that_nobody_changes_end_with_their_r
 }
 
 #[tokio::test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "kubernetes"]
 async fn on_kubernetes_the_question_for_the_namespace_is_rare_and_may_fail() -> Result<()> {
     let proxy = Arc::new(server().proxy(&server().account("rarely")));
     for code in [200, 403, 500] {

@@ -2,6 +2,8 @@
 //! `NAMES=1000000 cargo test --release` uses a million.
 //!
 //! The test measures the memory of its process, so it runs in a process of its own.
+//!
+//! Tier: ci.
 
 use std::future::IntoFuture;
 use std::time::Duration;

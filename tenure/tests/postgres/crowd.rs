@@ -205,7 +205,7 @@ async fn a_crowd_on_one_lock_does_not_delay_another_lock_of_the_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_ten_thousand_holders_get_keep_and_release_their_permits() {
     let server = server();
     let (client, ttl) = (client(&server).await, secs(60));

@@ -1,4 +1,6 @@
 //! Locks in a real Postgres: transactions that verify a lock, notifications, PgBouncer, migration and upkeep.
+//!
+//! Tier: ci, weight 2.
 
 #![cfg(feature = "postgres")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

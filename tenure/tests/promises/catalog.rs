@@ -16,6 +16,8 @@ pub(crate) struct Promise {
     pub(crate) text: &'static str,
     pub(crate) check: fn(&World) -> LocalBoxFuture<'_, tenure::Result<()>>,
     pub(crate) runs: Runs,
+    /// How much of the machine the check needs, in eighths of a processor. It is 1 unless `(weight N)` follows the name.
+    pub(crate) weight: u32,
     pub(crate) exceptions: &'static [&'static Exception],
 }
 
@@ -45,8 +47,8 @@ pub(crate) enum Effect {
     Unsupported,
     /// The check is not run.
     NotKept,
-    /// The promise depends on the speed of a server, so the check has to pass in one of a few attempts.
-    Usually,
+    /// The check allows a request to overtake the waiters if it took at least this long.
+    OvertakesAfter(Duration),
     /// The check allows for a hold to expire so much later.
     Late(Duration),
     /// The check renews a broken hold, because no notification comes.
@@ -86,7 +88,7 @@ const COPIES_IN_ETCD: &Exception = &Exception {
 const QUORUM_ORDER: &Exception = &Exception {
     stores: &[RedisQuorum, PostgresQuorum],
     during: None,
-    effect: Effect::Usually,
+    effect: Effect::OvertakesAfter(Duration::from_millis(5)),
     text: "A quorum keeps its queue on one server. If that server takes more than 5 ms to answer, a new request can overtake the waiters.",
 };
 const NO_NETWORK: &Exception = &Exception {
@@ -203,14 +205,17 @@ pub(crate) fn promises() -> impl Iterator<Item = &'static Promise> {
 }
 
 macro_rules! promises {
+    (@weight) => { 1 };
+    (@weight $weight:literal) => { $weight };
     (@runs) => { Runs::Always };
     (@runs $runs:ident) => { Runs::$runs };
-    ($($([$runs:ident])? $module:ident::$name:ident: $text:literal $(, except $exception:ident)*;)*) => {
+    ($($([$runs:ident])? $module:ident::$name:ident $((weight $weight:literal))?: $text:literal $(, except $exception:ident)*;)*) => {
         &[$(Promise {
             name: stringify!($name),
             text: $text,
             check: |world| Box::pin($module::$name(world)),
             runs: promises!(@runs $($runs)?),
+            weight: promises!(@weight $($weight)?),
             exceptions: &[$($exception),*],
         }),*]
     };
@@ -224,7 +229,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A lock has one holder at a time, and each grant has a higher fence.";
             running::run_returns_the_result_of_the_work_and_always_releases_the_lock:
                 "`run` returns the result of its work, stops the work if the lock is lost, and releases the lock.", except NO_NOTIFICATIONS;
-            locks::each_of_a_crowd_of_processes_gets_its_turn:
+            locks::each_of_a_crowd_of_processes_gets_its_turn (weight 8):
                 "Every contending process gets its turn, and readers never block each other.";
             locks::any_text_is_the_name_of_a_lock_of_its_own:
                 "Any text of up to 256 bytes can name a lock.";
@@ -278,7 +283,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A task that drops its guard can take the lock again at once, with a higher fence.";
             holds::a_dropped_guard_frees_its_lock_while_the_task_computes:
                 "A dropped guard frees its lock even if the task then blocks its thread, except over your own connection.";
-            holds::hundreds_of_holders_of_one_semaphore_keep_their_permits:
+            holds::hundreds_of_holders_of_one_semaphore_keep_their_permits (weight 8):
                 "Hundreds of holders of one semaphore keep their permits, and do not disturb other locks.", except NO_CROWDS, except SEMAPHORE_NEEDS_VOTES;
         },
     ),
@@ -342,11 +347,11 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "One candidate leads at a time. At a shutdown its work ends first, and then the next one leads.";
             leaders::observers_see_the_leader_and_its_successor:
                 "Observers see the leader, and its successor after `step_down`.", except QUORUM_ORDER;
-            jobs::each_slot_of_a_job_is_run_by_one_machine:
+            jobs::each_slot_of_a_job_is_run_by_one_machine (weight 4):
                 "Each slot of a job is run by one machine.";
             leaders::one_client_serves_a_lock_a_job_and_a_leader_together:
                 "One client with the default options serves a lock, a job and a leader together.";
-            leaders::a_started_job_and_leader_go_on_after_a_panic_until_they_are_stopped:
+            leaders::a_started_job_and_leader_go_on_after_a_panic_until_they_are_stopped (weight 4):
                 "After `start`, a job and a leader go on after a panic of their work, and `stop` releases their locks.";
             jobs::a_slot_is_started_as_often_as_its_attempts_allow:
                 "A slot that fails is started as often as `attempts` allows, and the failure is recorded.";
@@ -379,9 +384,9 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "After `fork`, a new client works in the child. An inherited client fails at once, and leaves the parent's locks alone.";
             [Once] program::clients_share_their_threads_which_let_the_process_end:
                 "All clients of a process share their threads, which do not keep the process from ending.";
-            [Once] load::a_crowd_of_releases_starves_no_renewal:
+            [Once] load::a_crowd_of_releases_starves_no_renewal (weight 8):
                 "Thousands of releases at once, 40 ms from the store, cost no other lock its hold.", except NO_CROWDS;
-            [Once] load::a_crowd_of_tasks_on_free_locks_gets_no_error:
+            [Once] load::a_crowd_of_tasks_on_free_locks_gets_no_error (weight 8):
                 "A large load makes a healthy store slower: thousands of tasks, 40 ms from the store, get no error and lose no hold.", except NO_CROWDS;
         },
     ),

@@ -116,6 +116,11 @@ impl World {
         }
     }
 
+    /// Whether a request that began at `asked`, and is answered now, was slow enough to overtake the waiters on this store.
+    pub(crate) fn may_overtake(&self, asked: Instant) -> bool {
+        matches!(self.effect, Some(Effect::OvertakesAfter(slow)) if asked.elapsed() >= slow)
+    }
+
     pub(crate) fn gone_at(&self, end: Instant) -> Instant {
         match self.effect {
             Some(Effect::Late(delay)) => end + delay + CLOCK_ERROR,

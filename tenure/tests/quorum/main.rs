@@ -1,7 +1,9 @@
 //! A quorum and a ring under a paused clock, in a network that fails as the test says. `redlock/` has real servers.
 //!
-//! Some tests run with many seeds. A failure prints its seed: `TENURE_SEED=7 cargo test --workspace --all-features --test quorum
+//! Some tests run with many seeds. A failure prints its seed: `TENURE_SEED=7 cargo xtask test --
 //! name_of_the_test` repeats it.
+//!
+//! Tier: quick, weight 2.
 
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]
 
@@ -138,7 +140,7 @@ impl Drop for Seed {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let name = std::thread::current().name().unwrap_or_default().to_owned();
-            eprintln!("again: TENURE_SEED={} cargo test --workspace --all-features --test quorum {name}", self.0);
+            eprintln!("again: TENURE_SEED={} cargo xtask test -- {name}", self.0);
         }
     }
 }

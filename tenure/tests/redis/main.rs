@@ -1,4 +1,6 @@
 //! Locks on real Redis servers: one, with a replica, behind Sentinels, and in a cluster.
+//!
+//! Tier: ci, weight 2.
 
 #![cfg(feature = "redis")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

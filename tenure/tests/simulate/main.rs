@@ -40,6 +40,8 @@
 //! scenario, the last lines of its history, and the command to repeat it.
 //!
 //! `bugs/` has bugs that the simulation must find. `cargo xtask simulate --bugs` plants one after the other.
+//!
+//! Tier: quick, weight 2.
 
 #![allow(missing_docs, reason = "a test")]
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]

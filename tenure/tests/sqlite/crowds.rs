@@ -8,7 +8,7 @@ use crate::place;
 mod full_lock;
 
 #[tokio::test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_a_full_lock_keeps_its_holders() {
     let (_folder, path) = place();
     let one_more = full_lock::keeps_its_holders(&format!("sqlite:{}", path.display()), 1, 10_000).await;
@@ -16,7 +16,7 @@ async fn long_a_full_lock_keeps_its_holders() {
 }
 
 #[tokio::test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_a_full_lock_keeps_its_waiters() {
     let (_folder, path) = place();
     full_lock::keeps_its_waiters(&format!("sqlite:{}", path.display())).await;
@@ -25,7 +25,7 @@ async fn long_a_full_lock_keeps_its_waiters() {
 /// Only an optimised build is tested at the limit. Another one needs several times as long for each entry, and gets a tenth of
 /// the work.
 #[tokio::test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_a_lock_of_many_clients_keeps_its_holders() {
     let sizes = if cfg!(debug_assertions) { [(300, 300), (10, 10_000)] } else { [(1_000, 1_000), (100, 10_000)] };
     for (clients, holders) in sizes {

@@ -1,4 +1,6 @@
 //! Locks in a SQLite file: its clock, its processes, its upkeep.
+//!
+//! Tier: ci.
 
 #![cfg(feature = "sqlite")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]

@@ -418,6 +418,15 @@ fn exclusion_trial(way: &'static str) -> Trial {
     })
 }
 
+/// The quick tier has each store once. The program's own connections and waiting for replicas are further ways to the same stores.
+fn tier(store: &str) -> &'static str {
+    match store.split_once('_') {
+        Some(("redis" | "postgres" | "sentinel", _)) => "ci",
+        _ if store == "kubernetes" => "kubernetes",
+        _ => "quick",
+    }
+}
+
 fn main() -> ExitCode {
     let mut trials = Vec::new();
     #[cfg(all(feature = "redis", feature = "sqlx"))]
@@ -432,12 +441,14 @@ fn main() -> ExitCode {
         trials.extend(["redis_manager", "redis_bb8", "postgres_sqlx", "postgres_client"].map(exclusion_trial));
         #[cfg(feature = "etcd")]
         trials.push(exclusion_trial("etcd"));
+        trials = trials.into_iter().map(|trial| trial.with_kind("ci, weight 4")).collect();
     }
     for (store, setting) in stores() {
         trials.extend(PROMISES.iter().map(|promise| {
             let setting = setting.clone();
             let name = format!("{store}::{}", promise.name());
             Trial::ignorable_test(name, move || Ok(try_it(*promise, store, &setting)))
+                .with_kind(tier(store))
                 .with_ignored_flag(store == "kubernetes")
         }));
     }

@@ -1,4 +1,6 @@
 //! The life of `tenure cron`: several machines, reloads, outages and its end.
+//!
+//! Tier: ci.
 
 use std::collections::HashSet;
 use std::fs;

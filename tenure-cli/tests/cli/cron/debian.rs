@@ -1,4 +1,6 @@
 //! Starts Debian's cron, for a test and for the benchmark.
+//!
+//! Tier: ci.
 
 use std::io::{Write, stderr};
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! Sentinels and clusters: whether they agree, whether all is served, and whether somebody could take over.
+//!
+//! Tier: ci.
 
 use testkit::{Cluster, Redis, SentinelGroup};
 

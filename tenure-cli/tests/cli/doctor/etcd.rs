@@ -1,4 +1,6 @@
 //! `tenure doctor` on etcd.
+//!
+//! Tier: ci.
 
 use crate::support::{Store, code, text};
 

@@ -1,4 +1,6 @@
 //! Quorums and rings: how many nodes, whether they are apart, and whether they can decide.
+//!
+//! Tier: ci.
 
 use testkit::Redis;
 

@@ -1,4 +1,6 @@
 //! One server: reaching it, its version, its settings, its rights, its clock, its replicas.
+//!
+//! Tier: ci.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,6 @@
 //! Stores that answer, and refuse to write.
+//!
+//! Tier: ci.
 
 use tenure::store::Postgres;
 use testkit::Redis;

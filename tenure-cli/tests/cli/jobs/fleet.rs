@@ -1,4 +1,6 @@
 //! Many machines with different clocks start one job on real servers.
+//!
+//! Tier: ci.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -97,7 +99,7 @@ fn on_each_store(test: impl Fn(Store)) {
 }
 
 #[test]
-#[ignore = "takes twelve minutes"]
+#[ignore = "long, weight 8: it takes twelve minutes"]
 fn twenty_machines_run_each_of_sixty_slots_once() {
     on_each_store(|mut store| {
         let starts = play(&mut store, "", "true", |_, _| ());
@@ -106,7 +108,7 @@ fn twenty_machines_run_each_of_sixty_slots_once() {
 }
 
 #[test]
-#[ignore = "takes twelve minutes"]
+#[ignore = "long, weight 8: it takes twelve minutes"]
 fn twenty_machines_with_kills_and_outages_never_overlap_or_exceed_the_attempts() {
     on_each_store(|mut store| {
         // Of five starts, three in a row are killed.

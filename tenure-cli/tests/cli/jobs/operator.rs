@@ -1,4 +1,6 @@
 //! `tenure jobs history`, `trigger`, `retry`, `pause`, `resume` and `--check`, and the options of `run` that serve an operator.
+//!
+//! Tier: ci.
 
 use serde_json::Value;
 

@@ -1,4 +1,6 @@
 //! `--keep-output` stands between the command and its output, and must neither hide a failure nor hang.
+//!
+//! Tier: ci.
 
 use std::fs::File;
 use std::io::pipe;

@@ -1,4 +1,6 @@
 //! Leaders whose process, network or store fails. [`term`] checks that no two programs overlap.
+//!
+//! Tier: ci.
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -125,14 +127,14 @@ fn hands_over_after(url: String, fault: impl FnOnce()) {
 
 #[cfg(feature = "etcd")]
 #[test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 fn long_leaders_hand_over_after_a_restart_of_etcd() {
     let mut etcd = testkit::Etcd::start();
     hands_over_after(etcd.url(), || etcd.restart());
 }
 
 #[test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 fn long_leaders_hand_over_after_a_failover_by_sentinel() {
     let mut group = testkit::SentinelGroup::start();
     hands_over_after(group.url(), || {
@@ -143,7 +145,7 @@ fn long_leaders_hand_over_after_a_failover_by_sentinel() {
 }
 
 #[test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 fn long_leaders_hand_over_after_a_failover_in_a_cluster() {
     let cluster = testkit::Cluster::start_with_timeout(10_000);
     hands_over_after(cluster.url(), || {

@@ -1,4 +1,6 @@
 //! The messages that explain a blocked pipeline in its log.
+//!
+//! Tier: ci.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};

@@ -1,4 +1,6 @@
 //! The scripts of the page on pipelines, as they stand there, under dash and bash.
+//!
+//! Tier: ci.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! The shipped alerts on the metrics of `tenure exporter`. Those of a program are tested with the library.
+//!
+//! Tier: ci.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

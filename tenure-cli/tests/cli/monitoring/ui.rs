@@ -266,7 +266,7 @@ fn the_page_finds_a_failure_among_more_jobs_than_one_sample_reads_the_runs_of() 
 }
 
 #[test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 fn long_the_page_finds_a_failure_among_ten_thousand_jobs() {
     finds_one_failure_among(10_000);
 }
@@ -357,7 +357,7 @@ fn a_given_token_is_required_and_never_printed() {
 }
 
 #[test]
-#[ignore = "needs Node and Chromium: `cargo xtask ci page` runs it"]
+#[ignore = "page: it needs Node and Chromium"]
 fn the_page_works_in_chromium() {
     let redis = testkit::Redis::start();
     let _election = election(&redis);

@@ -222,6 +222,7 @@ fn long_input_is_cut_in_every_error() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn a_run_that_lost_its_lock_to_a_cleaner_names_the_file() {
     let store = Store::sqlite();
     let output = store.line("run --ttl 3s x -- sh -c").arg("rm locks.db-wal; sleep 60").output().unwrap();

@@ -1,4 +1,6 @@
 //! The store grants a lock, and fails before its reply arrives.
+//!
+//! Tier: ci.
 
 use std::process::Stdio;
 use std::thread;

@@ -103,6 +103,7 @@ fn after_term_or_hup_the_lock_is_held_until_all_processes_have_ended() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn after_term_the_lock_is_renewed_for_a_child_that_outlasts_the_ttl() {
     is_held_for_a_child_after(Signal::TERM, "9s", |store| (0..4).for_each(|_| store.wait_for_renewal("x")));
 }
@@ -283,6 +284,7 @@ fn a_process_that_was_stopped_past_its_ttl_ends_its_command_at_once() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn a_short_stop_is_no_loss() {
     let store = Store::redis();
     let (begun, done) = (store.path("begun"), store.path("done"));

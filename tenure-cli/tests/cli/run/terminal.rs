@@ -1,4 +1,6 @@
 //! The terminal: foreground processes, Ctrl-C, Ctrl-Z and output.
+//!
+//! Tier: ci.
 
 use std::path::Path;
 use std::process::Command;

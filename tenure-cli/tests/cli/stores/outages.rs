@@ -1,4 +1,6 @@
 //! A store that does not answer, does not exist, or cannot be used.
+//!
+//! Tier: ci.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;

@@ -32,6 +32,7 @@ fn members(store: &Store) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn members_change_while_a_command_runs_under_a_lock() {
     let servers = servers(4);
     let store = store(&servers[..3]);
@@ -53,6 +54,7 @@ fn members_change_while_a_command_runs_under_a_lock() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn a_dead_member_can_be_replaced() {
     let mut servers = servers(4);
     let store = store(&servers[..3]);

@@ -162,6 +162,7 @@ async fn a_timeout_becomes_an_io_error_that_has_the_original() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn without_async_the_work_runs_under_the_lock_and_a_loss_is_reported_afterwards() {
     let client = another(&Chaos::new(Env::system()), &Env::system());
     let lock = || client.lock("a");

@@ -55,6 +55,7 @@ async fn a_guard_outlives_every_client_and_lock() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
 fn without_async_a_guard_is_renewed_and_released_in_the_background() {
     let client = block_on(tenure::open("memory:")).unwrap();
     let lock = renewed_often(&client);

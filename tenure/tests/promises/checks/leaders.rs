@@ -2,6 +2,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
 use tenure::leader::{Leadership, Term};
@@ -95,18 +97,29 @@ pub(crate) async fn observers_see_the_leader_and_its_successor(world: &World) ->
             break leader.address.unwrap();
         }
     };
-    let lead = |election: tenure::leader::Election| async move {
-        let work = async |term: Term| {
-            term.ending().await;
-            Ok(())
+    let lead = |election: tenure::leader::Election, begun: Arc<Notify>| async move {
+        let work = |term: Term| {
+            begun.notify_one();
+            async move {
+                term.ending().await;
+                Ok(())
+            }
         };
         election.run(work).await
     };
-    let election = first.leader(&*name).address("first");
-    tokio::spawn(lead(election.clone()));
+    let (election, begun) = (first.leader(&*name).address("first"), Arc::new(Notify::new()));
+    let candidate = tokio::spawn(lead(election.clone(), begun.clone()));
+    soon("the first term begins", begun.notified()).await;
     assert_eq!(next_leader().await, "first");
-    let _standby = queued(&second, lead(second.leader(&*name).address("second"))).await;
+    let _standby = queued(&second, lead(second.leader(&*name).address("second"), Arc::default())).await;
+    let asked = Instant::now();
     election.step_down();
-    assert_eq!(next_leader().await, "second");
+    tokio::select! {
+        next = next_leader() => if next == "second" { return Ok(()) },
+        () = begun.notified() => {}
+    }
+    assert!(world.may_overtake(asked), "the leader that stepped down has overtaken the standby");
+    candidate.abort();
+    while next_leader().await != "second" {}
     Ok(())
 }

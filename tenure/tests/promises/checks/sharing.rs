@@ -1,12 +1,13 @@
 //! Readers, writers and semaphores.
 
 use std::cell::Cell;
+use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
-use tenure::{Client, ErrorKind, Result};
+use tenure::{Client, ErrorKind, EventKind, Result};
 use tokio::time::sleep;
 
-use crate::world::{World, ended, is_free, kind_of, ms, queued};
+use crate::world::{World, ended, is_free, kind_of, ms, queued, soon};
 
 pub(crate) async fn readers_share_a_lock_and_exclude_writers(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
@@ -25,13 +26,21 @@ pub(crate) async fn new_readers_do_not_overtake_a_waiting_writer(world: &World) 
     let (ours, theirs, name) = world.pair().await;
     let (late, reader) = (world.client().await, ours.read(&*name).await?);
     let writer = queued(&theirs, theirs.write(&*name)).await;
-    assert!(late.read(&*name).try_lock().await?.is_none());
-    let late_reader = queued(&late, late.read(&*name)).await;
+    let asked = Instant::now();
+    if let Some(overtaker) = late.read(&*name).try_lock().await? {
+        assert!(world.may_overtake(asked), "a reader that does not wait has overtaken the writer");
+        overtaker.release().await?;
+    }
+    let (asked, mut events) = (Instant::now(), late.events());
+    let late_reader = tokio::spawn(late.read(&*name).into_future());
+    let waits = matches!(soon("it is answered", events.recv()).await.unwrap().kind, EventKind::Waiting { .. });
+    assert!(waits || world.may_overtake(asked), "a reader has overtaken the writer");
     reader.release().await?;
-    let writer = ended("the writer gets the lock", writer).await?;
-    assert!(!late_reader.is_finished());
-    writer.release().await?;
-    ended("the reader gets the lock", late_reader).await.map(drop)
+    let (first, second) = if waits { (writer, late_reader) } else { (late_reader, writer) };
+    let first = ended("the first one gets the lock", first).await?;
+    assert!(!second.is_finished(), "a reader and a writer hold the lock");
+    first.release().await?;
+    ended("the second one gets the lock", second).await.map(drop)
 }
 
 pub(crate) async fn a_far_reader_is_not_refused_beside_near_ones(world: &World) -> Result<()> {

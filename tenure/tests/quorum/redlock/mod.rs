@@ -1,4 +1,6 @@
 //! A quorum of real servers that stop, die, forget and refuse.
+//!
+//! Tier: ci.
 
 mod beginning;
 mod urls;

@@ -108,3 +108,24 @@ async fn a_holder_that_asks_again_at_once_does_not_overtake_the_only_waiter() {
     assert!(holder.lock("a").lock().timeout(ms(1_000)).await.is_err_and(|error| error.is_timeout()));
     assert!(waiting.await.unwrap().unwrap().is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_reader_does_not_overtake_a_waiting_writer_while_each_node_answers_within_5_ms() {
+    for slowest in 0..3 {
+        let nodes = nodes(3);
+        let [reader, writer, late] = [1, 2, 3].map(|seed| Peer::of(&nodes, seed));
+        for peer in [&reader, &writer, &late] {
+            warm_up(peer).await;
+        }
+        late.links[slowest].delay(ms(2));
+        let guard = reader.locks.read("a").ttl(secs(10)).await.unwrap();
+        let writing = tokio::spawn(writer.locks.write("a").ttl(secs(10)).into_future());
+        sleep(ms(200)).await;
+        assert!(late.locks.read("a").ttl(secs(10)).try_lock().await.unwrap().is_none());
+        let reading = tokio::spawn(late.locks.read("a").ttl(secs(10)).into_future());
+        sleep(ms(200)).await;
+        guard.release().await.unwrap();
+        sleep(ms(200)).await;
+        assert!(writing.is_finished() && !reading.is_finished());
+    }
+}

@@ -74,7 +74,7 @@ async fn a_full_lock_refuses_new_requests_and_serves_those_that_it_has() {
 }
 
 #[tokio::test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_a_full_lock_keeps_its_holders() {
     let server = testkit::Redis::start();
     let one_more = full_lock::keeps_its_holders(&server.url(), 100, Record::MAX_REQUESTS).await;
@@ -82,7 +82,7 @@ async fn long_a_full_lock_keeps_its_holders() {
 }
 
 #[tokio::test]
-#[ignore = "long: cargo xtask ci long"]
+#[ignore = "long, weight 16"]
 async fn long_a_full_lock_keeps_its_waiters() {
     let server = testkit::Redis::start();
     full_lock::keeps_its_waiters(&server.url()).await;

@@ -5,6 +5,8 @@
 //! of an earlier release carries out some of the operations.
 //!
 //! `TENURE_SEED` selects other operations, and `TENURE_OPS` is their number.
+//!
+//! Tier: ci, weight 4.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

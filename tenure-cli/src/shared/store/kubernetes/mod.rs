@@ -1,11 +1,11 @@
 //! Opens `kubernetes://`. The library connects in a pod, and to a server that the URL names. Otherwise `kubeconfig.rs` chooses the
-//! cluster, and `connection.rs` reaches it with kube. Only a build with `--cfg tenure_kubeconfig` has the other files of this folder.
+//! cluster, and `connection.rs` reaches it with kube. Only a build with the feature `kubeconfig` has the other files of this folder.
 
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 mod as_kubectl;
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 mod connection;
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 mod kubeconfig;
 
 use std::sync::OnceLock;
@@ -15,7 +15,7 @@ use tenure::Result;
 use tenure::internals::{KubernetesUrl, without_secrets};
 use tenure::store::Kubernetes;
 
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 use self::connection::open as open_by_kubeconfig;
 use crate::shared::output::Output;
 
@@ -31,7 +31,10 @@ pub(crate) async fn open(url: &str) -> Result<Kubernetes> {
 
 /// The cluster that a kubeconfig has chosen.
 #[derive(Clone, Debug, Serialize)]
-#[cfg_attr(not(tenure_kubeconfig), allow(dead_code, reason = "this build reads no kubeconfig"))]
+#[cfg_attr(
+    not(any(feature = "kubeconfig", tenure_kubeconfig)),
+    allow(dead_code, reason = "this build reads no kubeconfig")
+)]
 pub(super) struct Cluster {
     pub(super) context: String,
     pub(super) server: String,
@@ -46,7 +49,7 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
     let complete = |namespace: String| {
         format!("kubernetes://{}?{options}", parsed.namespace().unwrap_or(namespace)).trim_end_matches('?').to_owned()
     };
-    #[cfg(tenure_kubeconfig)]
+    #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
     if parsed.needs_kubeconfig()
         && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context()
     {
@@ -56,7 +59,7 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
 }
 
 /// Warns if [`VARIABLE`] overrules the kubeconfig. Only the script's author knows which of the two is meant.
-#[cfg(tenure_kubeconfig)]
+#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 pub(crate) fn warn_if_overruled(url: &str, out: Output) {
     let parsed = KubernetesUrl::parse(url).ok().filter(KubernetesUrl::needs_kubeconfig);
     if let Some(message) = parsed.and_then(|parsed| kubeconfig::overruled(parsed.namespace().as_deref())) {
@@ -64,7 +67,7 @@ pub(crate) fn warn_if_overruled(url: &str, out: Output) {
     }
 }
 
-#[cfg(not(tenure_kubeconfig))]
+#[cfg(not(any(feature = "kubeconfig", tenure_kubeconfig)))]
 pub(crate) fn warn_if_overruled(_url: &str, _out: Output) {}
 
 /// The variable with which another `tenure` uses our cluster and namespace, in any folder, and also after
@@ -73,12 +76,12 @@ pub(crate) fn context_variable() -> Option<(&'static str, &'static str)> {
     Some((VARIABLE, CONTEXT.get()?))
 }
 
-#[cfg(not(tenure_kubeconfig))]
+#[cfg(not(any(feature = "kubeconfig", tenure_kubeconfig)))]
 async fn open_by_kubeconfig(_url: &KubernetesUrl) -> Result<Kubernetes> {
     Err(tenure::Error::new(
         tenure::ErrorKind::Invalid,
         "kubernetes:// finds no API server, because this is no pod, and this build of tenure reads no kubeconfig. Use the \
-         packaged command, or build it with RUSTFLAGS='--cfg tenure_kubeconfig'. Or run `kubectl proxy`, and use \
+         packaged command, or build it with `--features kubeconfig`. Or run `kubectl proxy`, and use \
          kubernetes://NAMESPACE?server=http://127.0.0.1:8001",
     ))
 }

@@ -1,0 +1,101 @@
+//! The checks of the crates that run no test.
+
+use std::process::Command;
+
+use crate::run::{cargo, command, output, read, run, target_folder};
+use crate::toolchain::Toolchain;
+use crate::workspace::{LIBRARIES, features_in, without};
+use crate::{NOT_RUN, Outcome, versions};
+
+/// cargo locks its folder, so the checks that run beside the tests have their own.
+fn apart(args: &str) -> Command {
+    let mut cargo = cargo(args);
+    cargo.env("CARGO_TARGET_DIR", target_folder().join("lint"));
+    cargo
+}
+
+pub(crate) fn fmt() -> Outcome {
+    run(&mut cargo("fmt --all --check"))?;
+    Ok(String::new())
+}
+
+pub(crate) fn clippy() -> Outcome {
+    run(&mut apart("clippy --workspace --all-targets --all-features -- -D warnings"))?;
+    Ok(String::new())
+}
+
+/// Checks each library without features, and with each feature alone: all other steps turn on all of them. It is compiled as in a
+/// release, because the compiler finds some errors only then.
+pub(crate) fn features() -> Outcome {
+    let mut count = 0;
+    for library in LIBRARIES {
+        let manifest = read(&format!("{library}/Cargo.toml"))?;
+        for feature in [""].into_iter().chain(features_in(&manifest)) {
+            let mut clippy = apart("clippy --quiet --lib --no-default-features");
+            clippy
+                .env("CARGO_INCREMENTAL", "0")
+                .args(["--config", &format!("profile.dev.package.{library}.opt-level=3")]);
+            run(clippy.args(["--package", library, "--features", feature, "--", "-D", "warnings"]))?;
+            count += 1;
+        }
+    }
+    Ok(format!("{count} builds"))
+}
+
+pub(crate) fn deny() -> Outcome {
+    run(&mut cargo_deny("check bans licenses sources")?).map(|()| String::new())
+}
+
+/// Unlike the other checks of cargo-deny, this one needs a git host.
+pub(crate) fn advisories() -> Outcome {
+    if run(cargo_deny("fetch db")?.env("GIT_TERMINAL_PROMPT", "0")).is_err() {
+        return Ok(format!("{NOT_RUN}: their database cannot be fetched from here"));
+    }
+    run(&mut cargo_deny("check --disable-fetch advisories")?).map(|()| String::new())
+}
+
+fn cargo_deny(args: &str) -> Result<Command, String> {
+    let mut prebuilt = None;
+    if output(&mut cargo("deny --version")).is_none() {
+        println!("cargo-deny is missing: installing it from conda-forge if there is micromamba, or else with cargo");
+        prebuilt = versions::install("cargo-deny").ok().map(|folder| folder.join("bin/cargo-deny"));
+        prebuilt = prebuilt.filter(|program| program.exists());
+        if prebuilt.is_none() {
+            // An optimised build would take minutes longer and save a second.
+            run(&mut cargo("install --quiet --locked --debug cargo-deny"))?;
+        }
+    }
+    let mut deny = prebuilt.map_or_else(|| cargo("deny"), command);
+    deny.args(args.split(' '));
+    Ok(deny)
+}
+
+/// Builds the documentation with the features that docs.rs shows: all but the internals.
+pub(crate) fn docs() -> Outcome {
+    // Libraries in one call share their dependencies. The last one turns the internals of `tenure` on, so it needs its own.
+    for libraries in [&LIBRARIES[..2], &LIBRARIES[2..]] {
+        run(apart("doc --lib --no-deps").args(without("internals", libraries)?).env("RUSTDOCFLAGS", "-D warnings"))?;
+    }
+    Ok(String::new())
+}
+
+/// Checks the libraries with the oldest compiler that `Cargo.toml` promises, if it can be installed.
+pub(crate) fn msrv() -> Outcome {
+    let manifest = read("Cargo.toml")?;
+    let version = manifest.lines().find_map(|line| line.strip_prefix("rust-version = \"")?.strip_suffix('"'));
+    let version = version.ok_or("Cargo.toml has no rust-version")?;
+    let Some(toolchain) = Toolchain::of_version(version) else {
+        return Ok(format!("{NOT_RUN}: neither rustup nor micromamba can install Rust {version} here"));
+    };
+    // sqlx 0.9 needs a newer compiler.
+    let packages = without("sqlx-09", &LIBRARIES)?;
+    run(toolchain.cargo("check --lib").args(packages))?;
+    Ok(format!("with Rust {version}"))
+}
+
+/// Packs the published crates. `cargo package` also builds each from its package, which takes minutes: do that before publishing.
+pub(crate) fn crates() -> Outcome {
+    let packages = LIBRARIES.iter().chain(&["tenure-cli"]).flat_map(|name| ["--package", name]);
+    run(cargo("package --quiet --allow-dirty --no-verify").args(packages))?;
+    Ok(String::new())
+}

@@ -1,0 +1,125 @@
+//! `cargo xtask test`, and the steps of `ci` that run the later tiers.
+//!
+//! `programs.rs` builds and lists the tests, `tier.rs` reads what they declare, `processes.rs` runs them, and `total.rs` counts.
+
+mod processes;
+mod programs;
+mod tier;
+mod total;
+
+use self::programs::{Program, Test};
+use self::tier::TIERS;
+pub(crate) use self::tier::Tier;
+use crate::run::{cargo, run, run_some_tests, target_folder};
+use crate::workspace::cargo_test;
+use crate::{Outcome, kubernetes, servers};
+
+pub(crate) fn main(args: &[&str]) -> Outcome {
+    let at = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
+    let (mut options, filters) = (args[..at].iter(), args.get(at + 1..).unwrap_or_default());
+    let (mut installs, mut lists, mut tiers) = (true, false, Vec::new());
+    while let Some(option) = options.next() {
+        match *option {
+            "--no-install" => installs = false,
+            "--list" => lists = true,
+            "--tier" => tiers.push(match Tier::named(options.next().unwrap_or(&"")) {
+                Ok(tier @ (Tier::Quick | Tier::Ci | Tier::Kubernetes | Tier::Long)) => tier,
+                _ => return Err("--tier needs one of quick, ci, kubernetes and long".to_owned()),
+            }),
+            other => return Err(format!("`cargo xtask test` does not know {other}: write filters after `--`")),
+        }
+    }
+    servers::ensure(installs)?;
+    if filters.iter().any(|filter| filter.starts_with('-')) {
+        if lists || !tiers.is_empty() {
+            return Err(
+                "options after `--` go to `cargo test`, which knows no tiers. Leave out --tier and --list".to_owned()
+            );
+        }
+        return run(cargo_test("--no-fail-fast --tests --").args(filters)).map(|()| String::new());
+    }
+    if tiers.is_empty() {
+        tiers = match filters {
+            _ if lists => TIERS.map(|tier| tier.0).into(),
+            [] => vec![Tier::Quick],
+            _ => vec![Tier::Quick, Tier::Ci],
+        };
+    }
+    let matches = |test: &Test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter));
+    let is_wanted = |test: &Test| tiers.contains(&test.needs.tier) && matches(test);
+    let (programs, unbuilt) = programs::build(tiers.iter().copied().fold(Tier::Quick, Tier::max))?;
+    if lists {
+        return Ok(list(&programs, is_wanted));
+    }
+    let rest = left_out(&programs, &unbuilt, |test| matches(test) && !is_wanted(test));
+    run_tests(&programs, is_wanted).map(|sum| format!("\n{sum}\n{rest}")).map_err(|sum| format!("{sum}\n{rest}"))
+}
+
+/// Runs all tests of one tier.
+pub(crate) fn tier(tier: Tier) -> Outcome {
+    servers::ensure(true)?;
+    run_tests(&programs::build(tier)?.0, |test| test.needs.tier == tier)
+}
+
+fn run_tests(programs: &[Program], is_wanted: impl Fn(&Test) -> bool) -> Outcome {
+    let mut variables = Vec::new();
+    if tests(programs).any(|test| is_wanted(test) && test.needs.tier == Tier::Kubernetes) {
+        variables.push(("KUBERNETES_BIN", kubernetes::programs()?));
+    }
+    match processes::batches(programs, is_wanted) {
+        batches if batches.is_empty() => Err("no test was selected. `cargo xtask test --list` names all".to_owned()),
+        batches => processes::run(batches, &variables).outcome(),
+    }
+}
+
+fn tests(programs: &[Program]) -> impl Iterator<Item = &Test> {
+    programs.iter().flat_map(|program| &program.tests)
+}
+
+fn list(programs: &[Program], is_wanted: impl Fn(&Test) -> bool) -> String {
+    let mut lines = Vec::new();
+    for program in programs {
+        let wanted = program.tests.iter().filter(|test| is_wanted(test));
+        lines.extend(wanted.map(|test| format!("{} {} {}", program.name, test.name, test.needs.tier.name())));
+    }
+    lines.sort();
+    lines.join("\n")
+}
+
+/// Says what has not run, and how to run it.
+fn left_out(programs: &[Program], unbuilt: &[String], is_left_out: impl Fn(&Test) -> bool) -> String {
+    let mut text = "\nLeft out:\n".to_owned();
+    for (tier, name, command) in TIERS {
+        let count = tests(programs).filter(|test| test.needs.tier == tier && is_left_out(test)).count();
+        if let Some(command) = command.filter(|_| count > 0) {
+            text += &format!("  {count} of the built tests, in the tier {name}: `{command}`\n");
+        }
+    }
+    if !unbuilt.is_empty() {
+        text += &format!("  the test programs {}\n", unbuilt.join(", "));
+    }
+    text + "  the doctests and examples, the loom models and the kubeconfig: `cargo xtask ci examples loom kubeconfig`\n\
+            `.ci/run` runs all but the tiers long and compat. `cargo xtask release` runs everything."
+}
+
+/// Builds all test programs of the workspace.
+pub(crate) fn build() -> Outcome {
+    run(&mut cargo_test("--no-run")).map(|()| String::new())
+}
+
+/// Runs the examples of the documentation, and the programs of `examples/`. Those are outside of the workspace, whose lock file cannot
+/// have both `sqlx` and `rusqlite`. With the workspace's profile, they share the dependencies that have the same features.
+pub(crate) fn examples() -> Outcome {
+    servers::ensure(true)?;
+    run(&mut cargo_test("--quiet --doc"))?;
+    let mut programs = cargo("test --quiet --manifest-path examples/Cargo.toml --config profile.dev.debug=false");
+    run(programs.arg("--target-dir").arg(target_folder())).map(|()| String::new())
+}
+
+/// Runs the models that try every order of threads. They need a build of their own, in which the library's other tests do not work.
+pub(crate) fn loom() -> Outcome {
+    let mut models = cargo("test --package tenure --lib --no-default-features -- model::model_");
+    let flags = std::env::var("RUSTFLAGS").unwrap_or_default() + " --cfg loom";
+    models.env("CARGO_TARGET_DIR", target_folder().join("loom")).env("RUSTFLAGS", flags.trim_start());
+    run_some_tests(&mut models).map(|()| String::new())
+}
