@@ -210,7 +210,7 @@ impl<'a> Acquisition<'a> {
     async fn take(&mut self, hold: Hold) -> HeldLock {
         let held = self.acquired(hold, false);
         // The store's later grants must have later fences, so its clock has to pass this one.
-        let ready_at = held.hold.shared.fence_is_passed_at();
+        let ready_at = held.hold.shared.fence_usable_at();
         self.client.store.env.sleep_until(ready_at).await;
         held
     }

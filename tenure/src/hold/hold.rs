@@ -144,8 +144,8 @@ impl SharedHold {
     }
 
     /// When the store's clock is certainly later than the fence.
-    pub(crate) fn fence_is_passed_at(&self) -> Moment {
-        self.read(State::fence_is_passed_at)
+    pub(crate) fn fence_usable_at(&self) -> Moment {
+        self.read(State::fence_usable_at)
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {

@@ -317,7 +317,7 @@ impl State {
     /// * others want the lock;
     /// * it ends by `max_hold`, and less than half of its time is left to renew it for the next task;
     /// * the next fence would be far ahead of the store's clock. The store's later grants must have later fences, so
-    ///   the next task gets the hold at [`fence_is_passed_at`](Self::fence_is_passed_at).
+    ///   the next task gets the hold at [`fence_usable_at`](Self::fence_usable_at).
     fn pass_on(&mut self, next: User, terms: &Terms, now: Moment) -> Option<Decision> {
         let is_held = self.failures == 0 && now < self.deadline;
         let is_free = terms.renewal != Renewal::Off && self.commits == 0 && !self.is_wanted;
@@ -449,7 +449,7 @@ impl State {
     }
 
     /// When the store's clock is certainly later than the fence.
-    pub(super) fn fence_is_passed_at(&self) -> Moment {
+    pub(super) fn fence_usable_at(&self) -> Moment {
         let ahead = |clock: ClockReading| Duration::from_micros((self.fence.get() + 1_000).saturating_sub(clock.now));
         self.store_clock.map_or(NEVER, |clock| clock.at + ahead(clock).mul_f64(1.02))
     }

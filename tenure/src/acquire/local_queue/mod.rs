@@ -47,6 +47,13 @@ struct Queues {
     last_task: Task,
 }
 
+/// Which of a lock's two queues is meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Mutex,
+    Others,
+}
+
 /// A queue, and what its tasks know in common.
 #[derive(Debug)]
 struct LockQueue {
@@ -56,8 +63,8 @@ struct LockQueue {
     /// The store has queued a request, and no grant has found the store's queue empty since.
     was_busy: bool,
     outage: Outage,
-    /// Since when its tasks have had the lock without waiting for the store.
-    held_since: Moment,
+    /// Since this time, its tasks have had the lock one after the other, without waiting for the store.
+    streak_began: Moment,
 }
 
 #[derive(Debug)]
@@ -79,7 +86,7 @@ pub(crate) enum Next {
 #[derive(Debug)]
 pub(crate) struct Position {
     task: Task,
-    is_mutex: bool,
+    kind: Kind,
     stage: Stage,
 }
 
@@ -89,15 +96,15 @@ enum Stage {
     /// `ahead` does not count the tasks at the front.
     Waiting { next: oneshot::Receiver<Next>, ahead: u32 },
     /// The task has not accepted the hold yet.
-    Holding(Hold),
-    /// The task may ask the store from that time on.
-    Asking(Moment),
+    Offered(Hold),
+    /// The task has accepted its step. Unless it has taken a hold, it may ask the store from that time on.
+    AtFront { asks_from: Moment },
 }
 
 impl Position {
     /// From when on the task may ask the store; `None` while it has to wait for other tasks.
     pub(crate) fn asks_from(&self) -> Option<Moment> {
-        if let Stage::Asking(from) = self.stage { Some(from) } else { None }
+        if let Stage::AtFront { asks_from } = self.stage { Some(asks_from) } else { None }
     }
 
     /// How many tasks waited before this one when it joined; `None` at the front.
@@ -107,12 +114,12 @@ impl Position {
 
     /// Whether [`LocalQueue::next`] has a hold for the task.
     pub(crate) fn is_offered_a_hold(&self) -> bool {
-        matches!(self.stage, Stage::Holding(_))
+        matches!(self.stage, Stage::Offered(_))
     }
 
     /// Whether another task of this process has the whole lock or waits for it.
     pub(crate) fn is_excluded(&self) -> bool {
-        self.is_mutex && self.asks_from().is_none()
+        self.kind == Kind::Mutex && self.asks_from().is_none()
     }
 }
 
@@ -140,11 +147,11 @@ impl LocalQueue {
     ) -> Option<Next> {
         let mut next = match &mut position.stage {
             Stage::Waiting { next, .. } => next.await.unwrap_or(Next::Ask(None)),
-            Stage::Holding(hold) => Next::Take(hold.clone()),
-            Stage::Asking(_) => return None,
+            Stage::Offered(hold) => Next::Take(hold.clone()),
+            Stage::AtFront { .. } => return None,
         };
         if let Next::Take(hold) = &next {
-            position.stage = Stage::Holding(hold.clone());
+            position.stage = Stage::Offered(hold.clone());
             passing::restore_ttl(holds, hold).await;
         }
         let (now, task) = (holds.store.env.now(), position.task);
@@ -157,7 +164,7 @@ impl LocalQueue {
             }
         };
         match is_in_time {
-            true => position.stage = Stage::Asking(queues.pause_end(request.key(), position.is_mutex)),
+            true => position.stage = Stage::AtFront { asks_from: queues.pause_end(request.key(), position.kind) },
             false => *position = queues.join(request, task, now),
         }
         drop(queues);
@@ -185,19 +192,19 @@ impl LocalQueue {
         unused: &mut Option<Box<StoreRequest>>,
         now: Moment,
     ) -> Option<u64> {
-        let Position { task, is_mutex, stage } = position;
+        let Position { task, kind, stage } = position;
         let _dropped_after_unlocking;
         let mut queues = self.lock();
         if let Some(Next::Ask(Some(inherited))) = queues.stop_waiting(task, stage) {
             _dropped_after_unlocking = unused.replace(inherited);
         }
-        let room = (!is_mutex && !hold.shared.is_wanted()).then(|| room_for(request));
-        queues.change(hold.key(), is_mutex, now, unused, |lock| {
+        let room = (kind == Kind::Others && !hold.shared.is_wanted()).then(|| room_for(request));
+        queues.change(hold.key(), kind, now, unused, |lock| {
             lock.outage = Outage::default();
             lock.was_busy &= room.is_none() || !lock.queue.is_at_front(task);
             Some(Event::Granted { task, hold: hold.shared.clone(), room })
         });
-        is_mutex.then_some(task)
+        (kind == Kind::Mutex).then_some(task)
     }
 
     /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
@@ -208,7 +215,7 @@ impl LocalQueue {
     pub(crate) fn release(&self, holds: &Arc<Holds>, task: u64, hold: &Hold) -> bool {
         let (mut queues, now) = (self.lock(), holds.store.env.now());
         let (mut stays, mut shared_since) = (false, None);
-        queues.change(hold.key(), true, now, &mut None, |lock| {
+        queues.change(hold.key(), Kind::Mutex, now, &mut None, |lock| {
             if !lock.queue.is_at_front(task) {
                 return None;
             }
@@ -218,7 +225,7 @@ impl LocalQueue {
             };
             // The pause lets other libraries find the lock free. It is only needed if several tasks follow each other,
             // because a task that is alone releases the lock in the store each time.
-            shared_since = (lock.queue.waiting() > 0 || hold.passes() > 0).then_some(lock.held_since);
+            shared_since = (lock.queue.waiting() > 0 || hold.passes() > 0).then_some(lock.streak_began);
             Some(if stays { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) })
         });
         if let Some(since) = shared_since.filter(|_| !stays && holds.store.inner.capabilities().polled) {
@@ -235,7 +242,7 @@ impl LocalQueue {
         position: Position,
         unused: &mut Option<Box<StoreRequest>>,
     ) {
-        let Position { task, is_mutex, stage } = position;
+        let Position { task, kind, stage } = position;
         let _dropped_after_unlocking;
         let mut queues = self.lock();
         match queues.stop_waiting(task, stage) {
@@ -249,7 +256,7 @@ impl LocalQueue {
             Some(Next::Ask(Some(inherited))) => _dropped_after_unlocking = unused.replace(inherited),
             Some(Next::Ask(None)) | None => {}
         }
-        queues.change(key, is_mutex, holds.store.env.now(), unused, |_| Some(Event::Left(task)));
+        queues.change(key, kind, holds.store.env.now(), unused, |_| Some(Event::Left(task)));
     }
 
     /// Removes the tasks from the front that nobody seems to poll, or whose hold has expired.
@@ -262,17 +269,17 @@ impl LocalQueue {
     pub(crate) fn is_held(&self, key: &Key, now: Moment) -> Option<bool> {
         let queues = self.lock();
         let queue = &queues.mutexes.get(key)?.queue;
-        queue.hold()?.current().is_held(now).then_some(!queue.is_kept())
+        queue.hold()?.current().is_held(now).then_some(!queue.is_idle())
     }
 
     /// Whether a task waits for another holder, and not only for the store's answers to the tasks before it.
     pub(crate) fn is_busy(&self, key: &Key, position: &Position) -> bool {
-        self.lock().of(position.is_mutex).get(key).is_some_and(|lock| lock.was_busy || lock.queue.hold().is_some())
+        self.lock().of(position.kind).get(key).is_some_and(|lock| lock.was_busy || lock.queue.hold().is_some())
     }
 
     /// The outage that the tasks at the front have met.
     pub(crate) fn outage(&self, key: &Key, position: &Position) -> Outage {
-        self.lock().of(position.is_mutex).get(key).map(|lock| lock.outage.clone()).unwrap_or_default()
+        self.lock().of(position.kind).get(key).map(|lock| lock.outage.clone()).unwrap_or_default()
     }
 
     fn lock(&self) -> MutexGuard<'_, Queues> {
@@ -282,15 +289,15 @@ impl LocalQueue {
 
 impl OnEnd for LocalQueue {
     fn ended(&self, hold: &SharedHold, now: Moment) {
-        self.lock().change(&hold.terms.key, true, now, &mut None, |lock| {
+        self.lock().change(&hold.terms.key, Kind::Mutex, now, &mut None, |lock| {
             lock.queue.hold().is_some_and(|held| std::ptr::eq(&**held, hold)).then_some(Event::HoldEnded)
         });
     }
 }
 
 impl Queues {
-    fn of(&mut self, is_mutex: bool) -> &mut HashMap<Key, LockQueue> {
-        if is_mutex { &mut self.mutexes } else { &mut self.others }
+    fn of(&mut self, kind: Kind) -> &mut HashMap<Key, LockQueue> {
+        if kind == Kind::Mutex { &mut self.mutexes } else { &mut self.others }
     }
 
     fn join(&mut self, request: &Arc<Request>, task: Task, now: Moment) -> Position {
@@ -298,27 +305,28 @@ impl Queues {
         self.expire(key, now);
         let is_like = |lock: &LockQueue| lock.request.is_like(request);
         let is_mutex = request.may_pass_on && self.mutexes.get(key).is_none_or(is_like);
-        let pause_end = self.pause_end(key, is_mutex);
+        let kind = if is_mutex { Kind::Mutex } else { Kind::Others };
+        let pause_end = self.pause_end(key, kind);
         let start = now.max(pause_end);
-        let lock = self.of(is_mutex).entry(key.clone()).or_insert_with(|| LockQueue {
+        let lock = self.of(kind).entry(key.clone()).or_insert_with(|| LockQueue {
             queue: Queue::new(is_mutex),
             request: request.clone(),
             was_busy: false,
             outage: Outage::default(),
-            held_since: start,
+            streak_began: start,
         });
         let ahead = lock.queue.waiting() as u32;
         let joined = Event::Joined { task, accepts_within: request.queue_ttl, until: request.asks_until(start) };
         let stage = match lock.queue.handle(joined, now).pop() {
-            Some(Action::Ask(_)) => Stage::Asking(pause_end),
-            Some(Action::Take(_, hold)) => Stage::Holding(hold.current()),
+            Some(Action::Ask(_)) => Stage::AtFront { asks_from: pause_end },
+            Some(Action::Take(_, hold)) => Stage::Offered(hold.current()),
             None => {
                 let (sender, next) = oneshot::channel();
                 self.waiters.insert(task, Waiter { request: request.clone(), next: sender });
                 Stage::Waiting { next, ahead }
             }
         };
-        Position { task, is_mutex, stage }
+        Position { task, kind, stage }
     }
 
     /// Has a queue handle the event that `decide` gives, and wakes the tasks that reach its front. The first one that
@@ -326,16 +334,16 @@ impl Queues {
     fn change(
         &mut self,
         key: &Key,
-        is_mutex: bool,
+        kind: Kind,
         now: Moment,
         unused: &mut Option<Box<StoreRequest>>,
         decide: impl FnOnce(&mut LockQueue) -> Option<Event>,
     ) {
-        let Some(lock) = self.of(is_mutex).get_mut(key) else { return };
+        let Some(lock) = self.of(kind).get_mut(key) else { return };
         let Some(event) = decide(lock) else { return };
         let actions = lock.queue.handle(event, now);
         if lock.queue.is_empty() {
-            self.of(is_mutex).remove(key);
+            self.of(kind).remove(key);
         }
         for action in actions {
             let (Action::Ask(task) | Action::Take(task, _)) = action;
@@ -356,31 +364,31 @@ impl Queues {
                 self.waiters.remove(&task);
                 next.try_recv().ok()
             }
-            Stage::Holding(hold) => Some(Next::Take(hold)),
-            Stage::Asking(_) => None,
+            Stage::Offered(hold) => Some(Next::Take(hold)),
+            Stage::AtFront { .. } => None,
         }
     }
 
     /// Handles an event of a task that asks the store at `then`. `None` if the task has lost its position at the front.
     fn asks_at(&mut self, key: &Key, position: &Position, then: Moment, event: Event) -> Option<&mut LockQueue> {
-        let lock = self.of(position.is_mutex).get_mut(key).filter(|lock| lock.queue.is_at_front(position.task))?;
+        let lock = self.of(position.kind).get_mut(key).filter(|lock| lock.queue.is_at_front(position.task))?;
         // The task stays at the front, so no other one gets there.
         lock.queue.handle(event, then);
-        lock.held_since = then;
+        lock.streak_began = then;
         Some(lock)
     }
 
     fn expire(&mut self, key: &Key, now: Moment) {
         // The renewal task reports the end of a hold, but its runtime may have ended.
-        self.change(key, true, now, &mut None, |lock| match lock.queue.hold() {
+        self.change(key, Kind::Mutex, now, &mut None, |lock| match lock.queue.hold() {
             Some(hold) => (hold.deadline() <= now).then_some(Event::HoldEnded),
             None => Some(Event::TimePassed),
         });
-        self.change(key, false, now, &mut None, |_| Some(Event::TimePassed));
+        self.change(key, Kind::Others, now, &mut None, |_| Some(Event::TimePassed));
     }
 
-    fn pause_end(&self, key: &Key, is_mutex: bool) -> Moment {
-        if is_mutex { self.pauses.end(key) } else { Moment::default() }
+    fn pause_end(&self, key: &Key, kind: Kind) -> Moment {
+        if kind == Kind::Mutex { self.pauses.end(key) } else { Moment::default() }
     }
 }
 

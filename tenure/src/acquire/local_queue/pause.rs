@@ -18,10 +18,10 @@ const PAUSE: Duration = Duration::from_millis(350);
 pub(super) struct Pauses(HashMap<Key, Moment>);
 
 impl Pauses {
-    /// Begins a pause if it is due. Several tasks have had the lock one after the other since `held_since`, and now
+    /// Begins a pause if it is due. Several tasks have had the lock one after the other since `streak_began`, and now
     /// release it.
-    pub(super) fn begin_if_due(&mut self, key: &Key, held_since: Moment, now: Moment) {
-        if now - held_since < LONGEST_PASSING {
+    pub(super) fn begin_if_due(&mut self, key: &Key, streak_began: Moment, now: Moment) {
+        if now - streak_began < LONGEST_PASSING {
             return;
         }
         if self.0.len() == self.0.capacity() {

@@ -2,7 +2,7 @@
 //! clock.
 //!
 //! A *mutex* is an exclusive lock without an owner and without a policy for retries. Only its hold can be passed on,
-//! and each hold that is passed on goes through the state *kept*, if only for a moment.
+//! and each hold that is passed on goes through the state *idle*: for a moment, or with `keep_for` until a task comes.
 //!
 //! The *front* is the few tasks that deal with the store. All other tasks wait behind them, in the order in which they
 //! came.
@@ -11,16 +11,16 @@
 //!               Joined, and the front has room
 //!      ┌───────────────────────────────────────────────┐
 //!      │       ┌─────────┐   the front has room    ┌────▼───┐   Granted    ┌─────────┐   PassedOn    ┌──────┐
-//!   ───┴──────▶│ waiting │────────────────────────▶│ asking │─────────────▶│ holding │──────────────▶│ kept │
+//!   ───┴──────▶│ waiting │────────────────────────▶│ asking │─────────────▶│ holding │──────────────▶│ idle │
 //!    Joined    └────┬────┘      Action::Ask        └────────┘  (a mutex)   └────▲────┘               └──┬───┘
 //!                   │                                                           │     Action::Take      │
 //!                   └───────────────────────────────────────────────────────────┴───────────────────────┘
-//!                                                                    the first task that waits or joins takes a kept hold
+//!                                                                    the first task that waits or joins takes an idle hold
 //!
 //!   waiting  ends with Left
 //!   asking   ends with Left, with Granted if the lock is no mutex, and with TimePassed if the task was silent for too long
 //!   holding  ends with Left and HoldEnded
-//!   kept     ends with HoldEnded
+//!   idle     ends with HoldEnded
 //! ```
 
 use std::collections::BTreeMap;
@@ -63,7 +63,7 @@ enum Width {
 enum Front<H> {
     Asking { task: Task, until: Moment },
     Holding { task: Task, hold: H },
-    Kept(H),
+    Idle(H),
 }
 
 /// `until` is the time by which a task has to be heard of again, because its future might never be polled again.
@@ -134,7 +134,7 @@ impl<H: Clone> Queue<H> {
                 self.width = room.filter(|_| self.is_at_front(task)).map_or(self.width, Width::Open);
                 self.remove(task);
             }
-            Event::PassedOn(hold) => self.front = smallvec![Front::Kept(hold)],
+            Event::PassedOn(hold) => self.front = smallvec![Front::Idle(hold)],
             Event::Left(task) => self.remove(task),
             Event::HoldEnded => self.front.retain(|front| front.hold().is_none()),
             Event::TimePassed => {
@@ -146,7 +146,7 @@ impl<H: Clone> Queue<H> {
 
     /// Moves the next tasks to the front.
     fn advance(&mut self, now: Moment) -> SmallVec<[Action<H>; 1]> {
-        if let [Front::Kept(hold)] = &self.front[..]
+        if let [Front::Idle(hold)] = &self.front[..]
             && let Some((task, _)) = self.waiting.pop_first()
         {
             let hold = hold.clone();
@@ -186,8 +186,8 @@ impl<H: Clone> Queue<H> {
         self.front.first()?.hold()
     }
 
-    pub(super) fn is_kept(&self) -> bool {
-        matches!(self.front[..], [Front::Kept(_)])
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.front[..], [Front::Idle(_)])
     }
 
     fn has_room(&self) -> bool {
@@ -220,7 +220,7 @@ impl<H> Front<H> {
     fn hold(&self) -> Option<&H> {
         match self {
             Self::Asking { .. } => None,
-            Self::Holding { hold, .. } | Self::Kept(hold) => Some(hold),
+            Self::Holding { hold, .. } | Self::Idle(hold) => Some(hold),
         }
     }
 }

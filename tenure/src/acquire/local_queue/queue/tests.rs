@@ -1,7 +1,7 @@
 //! Each row is an event, the actions that it causes, and the queue afterwards.
 //!
 //! The picture of a queue has the front before the bar. `1?` is task 1 asking, `1h` is task 1 with the hold `h`, and
-//! `h` is a kept hold.
+//! `h` is an idle hold.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn picture(queue: &Queue<char>) -> String {
     let front = queue.front.iter().map(|front| match front {
         Front::Asking { task, .. } => format!("{task}?"),
         Front::Holding { task, hold } => format!("{task}{hold}"),
-        Front::Kept(hold) => hold.to_string(),
+        Front::Idle(hold) => hold.to_string(),
     });
     front.chain(["|".to_owned()]).chain(queue.waiting.keys().map(Task::to_string)).collect::<Vec<_>>().join(" ")
 }
