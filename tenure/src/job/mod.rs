@@ -312,7 +312,7 @@ impl Job {
                 outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up) => outcome,
                 never = scheduler.watch(&slot, GapReason::Busy, |notice| log(&lock, notice)) => match never {},
             };
-            match outcome {
+            match outcome.inspect(|_| scheduler.was_served()) {
                 Ok(Outcome::Succeeded) => scheduler.skipped(&slot, Skip::Done),
                 Ok(Outcome::Skipped(skip)) => scheduler.skipped(&slot, skip),
                 Err(error) if !scheduler.may_pass(&error) => return Err(error),

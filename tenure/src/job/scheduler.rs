@@ -107,7 +107,7 @@ impl<'a> Scheduler<'a> {
             self.sleeper.sleep(&self.plan.client, &self.plan.key, std::mem::take(&mut self.pause)).await;
             match self.step(&mut notify).await {
                 Ok(Some(due)) => return Ok(due),
-                Ok(None) => self.backoff = Backoff::default(),
+                Ok(None) => self.was_served(),
                 Err(error) => self.wait_out(error, &mut notify)?,
             }
         }
@@ -127,7 +127,7 @@ impl<'a> Scheduler<'a> {
         let Plan { client, key, .. } = self.plan;
         loop {
             let slot = self.due(&mut notify).await?;
-            match client.info(key.as_str()).await {
+            match client.info(key.as_str()).await.inspect(|_| self.was_served()) {
                 Ok(lock) if !lock.is_locked() => return Ok(slot),
                 Ok(_) => self.busy(&slot),
                 Err(error) => self.wait_out(error, &mut notify)?,
@@ -257,8 +257,8 @@ impl<'a> Scheduler<'a> {
 
     /// Reports that another machine has the job's lock, or has taken the attempt.
     pub fn busy(&mut self, slot: &Slot<'_>) {
-        (self.pause, self.backoff) = (slot.until_next().min(lock_poll(slot)), Backoff::default());
-        self.obstacle = GapReason::Busy;
+        (self.pause, self.obstacle) = (slot.until_next().min(lock_poll(slot)), GapReason::Busy);
+        self.was_served();
     }
 
     /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the pause.
@@ -268,6 +268,12 @@ impl<'a> Scheduler<'a> {
         }
         // The next read finds a trigger that has come together with the slot.
         (self.pause, self.backoff) = (slot.until_next().min(Duration::from_secs(1)), Backoff::default());
+    }
+
+    /// Ends a series of errors. A read alone does not show that, because the store may only refuse the writes of a due slot.
+    pub(super) fn was_served(&mut self) {
+        self.backoff = Backoff::default();
+        self.denials.end();
     }
 
     /// Pauses before the next request, or returns an error that ends the schedule.

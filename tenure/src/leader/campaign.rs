@@ -56,10 +56,15 @@ impl<'a> Campaign<'a> {
     /// The candidate leaves the queue in the background.
     pub async fn win(&self) -> Result<Guard> {
         let Election { client, ttl, .. } = self.election;
-        let (mut pause, mut denials) = (self.pause, Denials::default());
+        let (env, mut pause, mut denials) = (&client.client.store.env, self.pause, Denials::default());
         loop {
             rest(client, pause).await;
-            match self.lock.lock().await {
+            let (asked, result) = (env.now(), self.lock.lock().await);
+            // A refusal comes within one operation, so the store has not refused a longer wait all the time.
+            if env.now() - asked > client.options.op_timeout {
+                denials.end();
+            }
+            match result {
                 // After a slow reply or a pause of this process, the term would end as it begins.
                 Ok(guard) if guard.remaining() > *ttl / 2 || guard.refresh().await.is_ok() => return Ok(guard),
                 Ok(_) => pause = Duration::ZERO,

@@ -103,6 +103,11 @@ const ROTATION: Duration = Duration::from_secs(60);
 pub(crate) struct Denials(Option<(Moment, Moment)>);
 
 impl Denials {
+    /// Ends the series, because the store has served us.
+    pub(crate) fn end(&mut self) {
+        self.0 = None;
+    }
+
     /// Whether the error is a denial that is still worth waiting through.
     pub(crate) fn may_pass(&mut self, client: &Client, error: &Error) -> bool {
         let (store, now) = (&client.client.store, client.client.store.env.now());

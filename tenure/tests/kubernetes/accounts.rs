@@ -84,3 +84,35 @@ fn on_kubernetes_a_hold_outlasts_its_token() -> Result<()> {
     server().account("rotation");
     block_on(guard.release())
 }
+
+#[test]
+#[ignore = "kubernetes"]
+fn on_kubernetes_the_refusal_of_a_policy_is_a_denial_with_any_code() {
+    for reason in ["Invalid", "Forbidden", "RequestEntityTooLarge"] {
+        let name = format!("policy-{}", reason.to_lowercase());
+        let client = block_on(client(&server().account(&name).url()));
+        let head = format!("apiVersion: admissionregistration.k8s.io/v1\nmetadata: {{name: {name}}}");
+        let policy = format!(
+            "{head}
+kind: ValidatingAdmissionPolicy
+spec:
+  matchConstraints:
+    namespaceSelector: {{matchLabels: {{kubernetes.io/metadata.name: {name}}}}}
+    resourceRules: [{{apiGroups: ['*'], apiVersions: ['*'], operations: [CREATE], resources: [leases]}}]
+  validations: [{{expression: 'false', reason: {reason}}}]
+---
+{head}
+kind: ValidatingAdmissionPolicyBinding
+spec: {{policyName: {name}, validationActions: [Deny]}}
+"
+        );
+        server().apply(&name, &policy);
+        let (mut number, mut result) = (0, Ok(()));
+        eventually("the server has loaded the policy", || {
+            number += 1;
+            result = block_on(client.lock(format!("lock-{number}")).try_lock()).map(drop);
+            result.is_err()
+        });
+        assert_fails(result, Denied, "Let that policy admit Leases");
+    }
+}

@@ -217,7 +217,8 @@ async fn a_candidate_outlasts_the_rotation_of_a_password_and_a_closed_client_han
     let (first, (second, link)) = (world.client(), world.machine(0));
     let leader = candidate(election(&first), &log, 0).await;
     let waiting = candidate(election(&second), &log, 1).await;
-    for fault in [Fault::Deny, Fault::None] {
+    // The refusals do not add up, because the store serves the standby in between.
+    for fault in [Fault::Deny, Fault::None].repeat(3) {
         link.set(fault);
         sleep(30).await;
     }

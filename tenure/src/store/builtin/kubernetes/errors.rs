@@ -12,7 +12,10 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         "Add this rule to the account's Role in the namespace {namespace}: \
          {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}. If the Role has it, check its RoleBinding"
     );
+    // A policy chooses its code itself.
+    let is_policy = said.starts_with("admission webhook") || said.contains("ValidatingAdmissionPolicy '");
     let (kind, advice) = match code {
+        400..500 if is_policy && ![408, 429].contains(&code) => (ErrorKind::Denied, "Let that policy admit Leases"),
         401 => (ErrorKind::Denied, "The token is missing, wrong or expired: give a valid one"),
         403 if said.contains("exceeded quota") => (ErrorKind::Denied, "Raise the namespace's quota of Leases"),
         403 if said.contains("status unknown for quota") => (ErrorKind::Unavailable, "Wait until the quota is counted"),
