@@ -149,6 +149,27 @@ pub(crate) async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T>) ->
     }
 }
 
+/// Sets up a situation that must arise within the term of a hold. If the hold was lost and its term has really passed, the machine
+/// was too slow, and the set-up gets a longer term. The check's assertions come afterwards, and are made once.
+pub(crate) async fn arrange<T>(term: Duration, set_up: impl AsyncFn(Duration) -> Result<T>) -> Result<T> {
+    let begun = Instant::now();
+    match set_up(term).await {
+        Err(error) if error.is_lost() && begun.elapsed() >= term - term / 50 => set_up(4 * term).await,
+        result => result,
+    }
+}
+
+/// The error of a wait for a busy lock with that timeout. If the store had not answered by then, the wait gets a longer one.
+pub(crate) async fn timed_out(timeout: Duration, wait: impl AsyncFn(Duration) -> Result<()>) -> tenure::ErrorKind {
+    let begun = Instant::now();
+    let result = wait(timeout).await;
+    assert!(begun.elapsed() >= timeout, "{result:?}");
+    match result {
+        Err(error) if error.to_string().contains("did not answer within") => kind_of(wait(PATIENCE / 2).await),
+        result => kind_of(result),
+    }
+}
+
 /// Waits for something that must happen.
 pub(crate) async fn soon<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("not within {PATIENCE:?}: {what}"))

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use tenure::Loss;
+
 /// What to do about the deadline now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -43,6 +45,12 @@ pub(crate) fn time_to_kill(remaining: Duration, grace: Duration) -> Duration {
     remaining.saturating_sub(margin)
 }
 
+/// How long a command has to end if the lock is already gone. If it `was_stopped` because the lock was about to expire, it has had
+/// its time.
+pub(crate) fn time_after_loss(loss: Loss, was_stopped: bool, grace: Duration) -> Duration {
+    if was_stopped && loss == Loss::Expired { Duration::ZERO } else { grace.min(Duration::from_secs(1)) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,6 +71,15 @@ mod tests {
             (3_000, false, Step::StopWithin(ms(2_800))),
         ] {
             assert_eq!(next_step(ms(remaining), is_failing, ms(6_000)), expected, "{remaining} ms, {is_failing}");
+        }
+    }
+
+    #[test]
+    fn a_command_whose_lock_is_gone_gets_a_second_at_most() {
+        for (loss, was_stopped, grace, expected) in
+            [(Loss::Expired, false, 6_000, 1_000), (Loss::Expired, true, 6_000, 0), (Loss::Gone, true, 200, 200)]
+        {
+            assert_eq!(time_after_loss(loss, was_stopped, Duration::from_millis(grace)).as_millis(), expected);
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tenure::{EventKind, Events, Guard, HoldState, Loss};
 
-use super::deadline::{Step, next_step, time_to_kill};
+use super::deadline::{Step, next_step, time_after_loss, time_to_kill};
 use super::ending::Ending;
 use super::watchdog::Watchdog;
 use crate::shared::clock::{self, ms};
@@ -49,8 +49,6 @@ pub(crate) struct Supervisor<'a> {
     end_signal: Option<Signal>,
 }
 
-/// How long a command has to end if the lock is already gone.
-const TOO_LATE: Duration = Duration::from_secs(1);
 /// How often to check whether a lock was renewed after all.
 const SOON: Duration = Duration::from_millis(100);
 /// How often to check whether the last process has ended. Each check reads all of /proc.
@@ -202,9 +200,7 @@ impl<'a> Supervisor<'a> {
         // If the command is killed, one line at the end reports both.
         let level = if self.on_lost() == OnLost::Kill { Level::Info } else { Level::Error };
         self.reporter.say_at(level, &event);
-        // If the command was stopped because the lock was about to expire, it has had its time.
-        let had_time = self.has_acted && loss == Loss::Expired;
-        self.act(if had_time { Duration::ZERO } else { TOO_LATE.min(self.options.grace) });
+        self.act(time_after_loss(loss, self.has_acted, self.options.grace));
     }
 
     /// What to do if the lock is lost. A command that runs as another user, as with sudo, cannot be signalled. Then we only warn.

@@ -136,8 +136,8 @@ fn after_term_the_lock_is_not_held_longer_than_max_hold() {
         let mut running = store.start(&["run", &limit, "--grace=100ms", "x", "--", "sh", "-c", &script]);
         running.runs_until("the child has begun", || worker.exists())?;
         running.signal(Signal::TERM);
-        let code = running.code();
-        (code != 124).then_some((store, code))
+        let output = running.output();
+        text(&output.stderr).contains(PROCESSES_LEFT).then_some((store, code(output.status)))
     });
     assert_eq!((code, store.counts("x").0), (143, 0));
 }

@@ -9,7 +9,7 @@ use tenure::{ErrorKind, EventKind, Result};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::world::{World, ended, eventually, is_free, kind_of, ms, queued, soon};
+use crate::world::{LONG, World, ended, eventually, is_free, kind_of, ms, queued, soon};
 
 pub(crate) async fn close_waits_for_dropped_guards_and_their_events(world: &World) -> Result<()> {
     let releases = Arc::new(AtomicUsize::new(0));
@@ -45,7 +45,7 @@ pub(crate) async fn close_waits_until_a_leader_has_handed_over(world: &World) ->
     let (ours, theirs, name) = world.pair().await;
     let (standby, observed) = (world.client().await, theirs.leader(&*name));
     let campaign = |client: &tenure::Client| {
-        let election = client.leader(&*name);
+        let election = client.leader(&*name).ttl(LONG).grace(LONG / 2);
         let work = async |term: tenure::leader::Term| {
             term.ending().await;
             sleep(ms(300)).await;
@@ -66,7 +66,7 @@ pub(crate) async fn close_waits_until_a_leader_has_handed_over(world: &World) ->
 
 pub(crate) async fn close_lets_a_job_finish_a_short_run(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let (job, began) = (ours.job(&*name).every(ms(1_000)), Arc::new(Notify::new()));
+    let (job, began) = (ours.job(&*name).every(ms(1_000)).ttl(LONG), Arc::new(Notify::new()));
     let begins = began.clone();
     let work = move |_| {
         begins.notify_one();

@@ -8,7 +8,7 @@ use tenure::{Client, ErrorKind, Fence, Guard, Loss, Result};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until};
 
-use crate::world::{PATIENCE, World, ended, eventually, is_free, kind_of, ms, queued, soon};
+use crate::world::{PATIENCE, World, arrange, ended, eventually, is_free, kind_of, ms, queued, soon};
 
 /// A busy machine renews a hold with this ttl in time.
 const TTL: Duration = Duration::from_secs(5);
@@ -23,12 +23,15 @@ pub(crate) async fn the_watchdog_keeps_a_lock_beyond_its_ttl(world: &World) -> R
 
 pub(crate) async fn a_refresh_gives_a_hold_its_whole_ttl_again(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let guard = ours.lock(&*name).ttl(TTL).watchdog(false).await?;
-    let granted = Instant::now();
-    sleep(TTL / 2).await;
-    guard.refresh().await?;
-    sleep_until((granted + TTL + ms(100)).into()).await;
-    assert!(guard.is_held());
+    let set_up = async |ttl| {
+        let (guard, end) = (ours.lock(&*name).ttl(ttl).watchdog(false).await?, Instant::now() + ttl);
+        sleep(TTL / 2).await;
+        let refreshed = Instant::now();
+        guard.refresh().await.map(|()| (guard, ttl, end, refreshed))
+    };
+    let (guard, ttl, first_end, refreshed) = arrange(TTL, set_up).await?;
+    sleep_until((first_end + ms(100)).into()).await;
+    assert!(guard.remaining() + refreshed.elapsed() > ttl - ttl / 20, "{guard:?}");
     let theirs = theirs.lock(&*name).try_lock().await?;
     assert!(theirs.is_none() || !guard.is_held(), "two holders");
     Ok(())

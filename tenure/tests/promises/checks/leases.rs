@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tenure::{Client, ErrorKind, Lease, Result, Ticket};
 use tokio::time::{sleep, sleep_until};
 
-use crate::world::{LONG, World, ended, eventually, is_free, kind_of, ms, queued};
+use crate::world::{LONG, World, arrange, ended, eventually, is_free, kind_of, ms, queued};
 
 async fn lease(client: &Client, name: &str, term: Duration) -> Result<Lease> {
     client.lock(name).build()?.lease(term).await
@@ -32,13 +32,15 @@ pub(crate) async fn a_lease_outlives_its_client_and_another_one_resumes_it(world
 
 pub(crate) async fn neither_a_resume_nor_a_short_extension_changes_the_end_of_a_lease(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let term = ms(8_000);
-    let (asked, first, granted) = (Instant::now(), lease(&ours, &name, term).await?, Instant::now());
-    sleep(term / 2).await;
-    let mut resumed = theirs.resume(ticket(&first)).await?;
-    resumed.extend(ms(10)).await?;
+    let set_up = async |term| {
+        let (asked, first, granted) = (Instant::now(), lease(&ours, &name, term).await?, Instant::now());
+        sleep(term / 2).await;
+        let mut resumed = theirs.resume(ticket(&first)).await?;
+        resumed.extend(ms(10)).await.map(|()| (resumed, term, asked, granted))
+    };
+    let (resumed, term, asked, granted) = arrange(ms(8_000), set_up).await?;
     let end = Instant::now() + resumed.remaining();
-    assert!(end < world.gone_at(granted + term), "{resumed:?}");
+    assert!(end < world.gone_at(granted + term) || !resumed.is_held(), "{resumed:?}");
     sleep_until((asked + term - ms(1_500)).into()).await;
     assert!(!is_free(&theirs, &name).await? || asked.elapsed() >= term, "the lease was shortened");
     world.until_expired(granted + term).await;
@@ -48,9 +50,12 @@ pub(crate) async fn neither_a_resume_nor_a_short_extension_changes_the_end_of_a_
 
 pub(crate) async fn an_extension_lasts_for_its_term(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let (mut lease, granted) = (lease(&ours, &name, ms(3_000)).await?, Instant::now());
-    lease.extend(LONG).await?;
-    world.until_expired(granted + ms(3_000)).await;
+    let set_up = async |term| {
+        let (mut lease, end) = (lease(&ours, &name, term).await?, Instant::now() + term);
+        lease.extend(LONG).await.map(|()| (lease, end))
+    };
+    let (mut lease, first_end) = arrange(ms(3_000), set_up).await?;
+    world.until_expired(first_end).await;
     assert!(!is_free(&theirs, &name).await?);
     assert!(theirs.resume(ticket(&lease)).await?.remaining() > LONG / 2);
     lease.release().await

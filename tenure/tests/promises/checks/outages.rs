@@ -45,10 +45,13 @@ pub(crate) async fn a_wait_outlasts_an_outage_and_a_timeout_names_it(world: &Wor
     far.client.lock(&*name).await?.release().await?;
     cut(&far);
     let lock = |name| far.client.lock(name).op_timeout(ms(1_000));
-    let waiter = tokio::spawn(lock(name).into_future());
+    let waiter = tokio::spawn(lock(name.clone()).into_future());
     assert_eq!(kind_of(lock(world.name()).timeout(ms(2_000)).await), ErrorKind::Unavailable);
     heal(&far);
-    ended("the waiter gets the lock", waiter).await?.release().await
+    // An awaited release would have to meet the short `op_timeout`.
+    drop(ended("the waiter gets the lock", waiter).await?);
+    let near = world.client().await;
+    eventually("the lock is released", async || is_free(&near, &name).await).await
 }
 
 pub(crate) async fn a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock(world: &World) -> Result<()> {

@@ -4,7 +4,7 @@ use std::future::pending;
 
 use tenure::{Error, ErrorKind, Result};
 
-use crate::world::{World, is_free, kind_of, ms, soon};
+use crate::world::{World, is_free, ms, soon, timed_out};
 
 /// The error type of a program.
 #[derive(Debug, PartialEq)]
@@ -24,7 +24,8 @@ pub(crate) async fn run_returns_the_result_of_the_work_and_always_releases_the_l
     let (lock, other) = (ours.lock(&*name).build()?, theirs.lock(&*name).build()?);
     let fence = lock.run(async |guard| {
         assert_eq!(other.try_run(async |_| Err::<(), _>(Own::Declined)).await, Ok(None));
-        assert_eq!(kind_of(other.lock().timeout(ms(300)).run(async |_| Ok(())).await), ErrorKind::Timeout);
+        let wait = async |timeout| other.lock().timeout(timeout).run(async |_| Ok(())).await;
+        assert_eq!(timed_out(ms(300), wait).await, ErrorKind::Timeout);
         Ok::<_, Error>(guard.fence())
     });
     let fence = fence.await?;

@@ -34,8 +34,8 @@ pub(crate) async fn a_verified_transaction_keeps_the_lock_until_it_ends(world: &
     let (mut session, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
 
-    let guard = ours.lock(&*name).ttl(ms(3_000)).watchdog(false).await?;
     let mut transaction = session.transaction().await.unwrap();
+    let guard = ours.lock(&*name).ttl(ms(3_000)).watchdog(false).await?;
     guard.verify(&mut transaction).await?;
     world.until_expired(std::time::Instant::now() + ms(3_000)).await;
     assert!(!is_free(&theirs, &name).await?);

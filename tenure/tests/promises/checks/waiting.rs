@@ -7,16 +7,15 @@ use futures_util::future::{join_all, try_join_all};
 use tenure::{ErrorKind, Result};
 use tokio::time::sleep;
 
-use crate::world::{LONG, World, ended, eventually, is_free, kind_of, ms, queued, soon};
+use crate::world::{LONG, World, ended, eventually, is_free, kind_of, ms, queued, soon, timed_out};
 
 pub(crate) async fn a_request_that_gives_up_leaves_nothing_behind(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
     let guard = theirs.lock(&*name).await?;
     assert!(ours.lock(&*name).try_lock().await?.is_none());
     assert_eq!(kind_of(ours.lock(&*name).retry_every(2, ms(20)).await), ErrorKind::Timeout);
-    let begun = Instant::now();
-    assert_eq!(kind_of(ours.lock(&*name).timeout(ms(2_000)).await), ErrorKind::Timeout);
-    assert!(begun.elapsed() >= ms(2_000));
+    let wait = async |timeout| ours.lock(&*name).timeout(timeout).await.map(drop);
+    assert_eq!(timed_out(ms(2_000), wait).await, ErrorKind::Timeout);
     queued(&ours, ours.lock(&*name)).await.abort();
     guard.release().await?;
     eventually("the lock is free", async || is_free(&theirs, &name).await).await

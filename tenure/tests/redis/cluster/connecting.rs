@@ -139,9 +139,12 @@ async fn a_cluster_works_over_tls_with_notifications_and_failover() {
     let names = [0, 1, 2].map(|shard| in_shard(shard).unwrap());
     let url = cluster.url();
     let (hosts, ca) = url.split_once('?').unwrap();
-    let store = connect(&format!("{}?{ca}", hosts.split(',').next().unwrap())).await;
+    let one_node = format!("{}?{ca}", hosts.split(',').next().unwrap());
+    let store = connect(&one_node).await;
     for name in &names {
-        let mut watch = queue(&store, &store, name).await;
+        // Each node repeats a notification. Our requests have the same id, so one store could take an earlier grant for the next.
+        let waiter = connect(&one_node).await;
+        let mut watch = queue(&store, &waiter, name).await;
         done(&store, name, release(1)).await;
         granted(&mut watch).await;
     }
