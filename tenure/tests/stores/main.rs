@@ -419,9 +419,11 @@ fn exclusion_trial(way: &'static str) -> Trial {
 }
 
 /// The quick tier has each store once. The program's own connections and waiting for replicas are further ways to the same stores.
-fn tier(store: &str) -> &'static str {
+fn tier(store: &str, promise: &str) -> &'static str {
     match store.split_once('_') {
         Some(("redis" | "postgres" | "sentinel", _)) => "ci",
+        // Tasks that contend for one Lease keep two API servers busy.
+        _ if (store, promise) == ("kubernetes", "many_tasks_never_exceed_the_limit") => "kubernetes, weight 12",
         _ if store == "kubernetes" => "kubernetes",
         _ => "quick",
     }
@@ -448,7 +450,7 @@ fn main() -> ExitCode {
             let setting = setting.clone();
             let name = format!("{store}::{}", promise.name());
             Trial::ignorable_test(name, move || Ok(try_it(*promise, store, &setting)))
-                .with_kind(tier(store))
+                .with_kind(tier(store, promise.name()))
                 .with_ignored_flag(store == "kubernetes")
         }));
     }

@@ -8,6 +8,7 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use super::programs::{Program, Test};
+use super::tier::Tier;
 use super::total::Total;
 use crate::run::target_folder;
 
@@ -15,6 +16,8 @@ use crate::run::target_folder;
 const PROCESSOR: usize = 8;
 /// The tests of one process share tenure's thread, so a process runs only this weight at a time, or one heavier test.
 const PROCESS: usize = 4;
+/// Each process of the tier `kubernetes` starts API servers, which add this weight.
+const API_SERVERS: usize = 4;
 /// After this time without output, the running processes are named.
 const SILENCE: Duration = Duration::from_secs(120);
 /// A process that has printed nothing for so long hangs, unless `TENURE_CASES` has asked for a long run.
@@ -99,7 +102,8 @@ impl<'a> Batch<'a> {
 
     /// The weight of the tests that run after so many have ended.
     fn load(&self, ended: usize) -> usize {
-        self.weight() * self.tests.len().saturating_sub(ended).clamp(1, self.threads())
+        let servers = if self.tests[0].needs.tier == Tier::Kubernetes { API_SERVERS } else { 0 };
+        servers + self.weight() * self.tests.len().saturating_sub(ended).clamp(1, self.threads())
     }
 
     fn start(self, logs: &Path, variables: &[(&str, PathBuf)]) -> std::io::Result<Running<'a>> {
