@@ -43,8 +43,9 @@ cargo xtask: tests, checks and benchmarks of tenure
 
   cargo xtask test [--no-install] [--list] [--tier quick|ci|kubernetes|long]… [-- FILTER…]
       Runs the quick tests. With FILTERs it runs the tests of the tiers quick and ci whose name contains one. --list only names
-      the tests with their tiers. Options after `--`, such as --nocapture, make it a plain `cargo test`. Installs missing servers
-      as Debian packages (as root, or with sudo) without starting their services; with --no-install it only says what is missing.
+      the tests with their tiers. Options after `--`, such as --nocapture, make it a plain `cargo test`, where a test that is marked
+      as ignored needs --include-ignored. Installs missing servers as Debian packages (as root, or with sudo) without starting their services;
+      with --no-install it only says what is missing.
   cargo xtask ci [STEP…] [--skip STEP…]
       Runs all checks that a change must pass, or the named steps, which may also be those of a release. A change has:
       tree layers fmt python deny advisories test build clippy features docs systems loom slow kubernetes page examples kubeconfig.
@@ -115,6 +116,7 @@ fn main() -> ExitCode {
         ["package"] => package::main(),
         ["interop", names @ ..] => peers::main("interop.py", names),
         ["bench", names @ ..] => bench::main(names),
+        [name @ ("servers" | "package"), ..] => Err(format!("`cargo xtask {name}` takes no arguments")),
         [] => Err(HELP.trim_end().to_owned()),
         [other, ..] => Err(format!(
             "there is no `cargo xtask {other}`; there are test, ci, release, compat, layers, simulate, chaos, tx-soak, package, servers, interop and bench: see --help"

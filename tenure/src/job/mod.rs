@@ -500,11 +500,16 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
     let log = |notice| log(lock, notice);
     loop {
         let slot = scheduler.due(log).await?;
+        let (env, asked) = (slot.plan.env(), slot.plan.env().now());
         let locked = tokio::select! {
             biased;
             locked = lock.lock().timeout(slot.until_next()) => locked,
             never = scheduler.watch(&slot, GapReason::Busy, log) => match never {},
         };
+        // A refusal comes within one operation, so the store has not refused a longer wait all the time.
+        if env.now() - asked > slot.plan.client.options.op_timeout {
+            scheduler.denials.end();
+        }
         match locked {
             Ok(guard) => return Ok((slot, guard)),
             Err(error) if error.is_timeout() => scheduler.busy(&slot),

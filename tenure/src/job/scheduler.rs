@@ -56,7 +56,7 @@ pub struct Scheduler<'a> {
     sleeper: Sleeper,
     pause: Duration,
     backoff: Backoff,
-    denials: Denials,
+    pub(super) denials: Denials,
 }
 
 impl<'a> Scheduler<'a> {

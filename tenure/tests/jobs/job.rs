@@ -198,10 +198,13 @@ async fn wrong_clocks_damaged_state_and_a_store_without_notes_are_errors() {
 
 #[tokio::test(start_paused = true)]
 async fn short_refusals_do_not_add_up_if_the_store_serves_the_job_in_between() {
-    for (period, fails) in [(1, false), (1, true), (20, false), (3_600, false)] {
-        let (client, link) = World::new(1).machine(0);
+    for (period, fails, is_busy) in [(1, false, false), (1, true, false), (3_600, false, false), (600, false, true)] {
+        let world = World::new(1);
+        let (client, link) = world.machine(0);
+        let _other_machine = world.client().lock(if is_busy { "x" } else { "y" }).await.unwrap();
         let work = async move |_| if fails { Err("on purpose") } else { Ok(()) };
         let job = client.job("x").every(secs(period)).start(work).unwrap();
+        sleep(period).await;
         for (fault, time) in [(Fault::None, 30), (Fault::Deny, 40)].repeat(4) {
             link.set(fault);
             sleep(time).await;

@@ -24,9 +24,16 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
             "--list" => lists = true,
             "--tier" => tiers.push(match Tier::named(options.next().unwrap_or(&"")) {
                 Ok(tier @ (Tier::Quick | Tier::Ci | Tier::Kubernetes | Tier::Long)) => tier,
-                _ => return Err("--tier needs one of quick, ci, kubernetes and long".to_owned()),
+                _ => return Err(
+                    "--tier needs one of quick, ci, kubernetes and long. The others have `cargo xtask ci page compat`"
+                        .to_owned(),
+                ),
             }),
-            other => return Err(format!("`cargo xtask test` does not know {other}: write filters after `--`")),
+            other => {
+                return Err(format!(
+                    "`cargo xtask test` does not know {other}: write filters after `--`, or see --help"
+                ));
+            }
         }
     }
     servers::ensure(installs)?;
@@ -36,6 +43,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
                 "options after `--` go to `cargo test`, which knows no tiers. Leave out --tier and --list".to_owned()
             );
         }
+        let run = if filters.contains(&"--list") { run } else { run_some_tests };
         return run(cargo_test("--no-fail-fast --tests --").args(filters)).map(|()| String::new());
     }
     if tiers.is_empty() {
