@@ -152,7 +152,7 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
 pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
         let guard = ours.lock(&*name).watchdog(false).await?;
-        theirs.break_lock(&*name).await?;
+        theirs.break_lock(&name).await?;
         let (loss, process) = (guard.lost().await, format!(":{}", std::process::id()));
         assert!(loss == Loss::Gone && guard.broken_by().is_none_or(|by| by.ends_with(&process)), "{guard:?}");
         Ok(())

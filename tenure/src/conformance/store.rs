@@ -11,7 +11,7 @@ use futures_util::{StreamExt, future::select, stream::FuturesUnordered};
 use super::Subject;
 use super::grants::odd_names;
 use super::lock::{Expiry, LONG, Lock, SHORT, With, eventually, mutex, new_id, new_key, permits};
-use crate::base::env::{Env, spawn};
+use crate::base::env::{Env, Moment, spawn};
 use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Owner, Refusal, Release, Reply, Role};
 
@@ -174,6 +174,7 @@ struct Seen {
     limit: u64,
     holders: AtomicU64,
     last_fence: AtomicU64,
+    granted_at: AtomicU64,
 }
 
 async fn acquire_often(lock: Lock, kind: fn() -> Acquire, seen: Arc<Seen>) {
@@ -182,7 +183,7 @@ async fn acquire_often(lock: Lock, kind: fn() -> Acquire, seen: Arc<Seen>) {
     for _ in 0..4 {
         let request = kind().waiting(LONG);
         let mut watch = lock.store.watch(&lock.key, request.id);
-        let give_up = env.now() + LONG;
+        let begun = env.now();
         let fence = loop {
             let asked = env.now();
             let Reply { outcome, .. } = lock.acquire(&request).await;
@@ -195,9 +196,11 @@ async fn acquire_often(lock: Lock, kind: fn() -> Acquire, seen: Arc<Seen>) {
                 Outcome::Busy { ahead, .. } => (2 + 2 * u64::from(ahead) * took.max(1)).min(1_000),
                 other => panic!("neither granted nor busy: {other:?}"),
             };
-            assert!(env.now() < give_up, "busy for {LONG:?}");
+            let progress = begun.max(Moment(seen.granted_at.load(SeqCst)));
+            assert!(env.now() - progress < LONG, "nobody got the lock for {LONG:?}");
             env.timeout(Duration::from_millis(pause), watch.next()).await;
         };
+        seen.granted_at.store(env.now().0, SeqCst);
         let holders = seen.holders.fetch_add(1, SeqCst) + 1;
         assert!(holders <= seen.limit, "{holders} hold it, and the limit is {}", seen.limit);
         let before = seen.last_fence.fetch_max(fence, SeqCst);

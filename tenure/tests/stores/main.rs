@@ -420,10 +420,12 @@ fn exclusion_trial(way: &'static str) -> Trial {
 
 /// The quick tier has each store once. The program's own connections and waiting for replicas are further ways to the same stores.
 fn tier(store: &str, promise: &str) -> &'static str {
+    let is_crowd = promise == "many_tasks_never_exceed_the_limit";
     match store.split_once('_') {
         Some(("redis" | "postgres" | "sentinel", _)) => "ci",
-        // Tasks that contend for one Lease keep two API servers busy.
-        _ if (store, promise) == ("kubernetes", "many_tasks_never_exceed_the_limit") => "kubernetes, weight 12",
+        // On these stores, the crowd would starve the other checks. Its weight gives it a process and servers of its own.
+        _ if is_crowd && store == "etcd" => "quick, weight 4",
+        _ if is_crowd && store == "kubernetes" => "kubernetes, weight 12",
         _ if store == "kubernetes" => "kubernetes",
         _ => "quick",
     }
