@@ -31,10 +31,10 @@ async function start(...args) {
   const lines = createInterface(child.stderr);
   const event = await new Promise((resolve) => {
     lines.on("line", function look(line) {
-      const event = JSON.parse(line);
-      if (event.event === "store") return;
+      const said = JSON.parse(line);
+      if (said.event === "store") return;
       lines.off("line", look);
-      resolve(event);
+      resolve(said);
     });
   });
   return { child, exit, event };
