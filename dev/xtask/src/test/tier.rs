@@ -41,7 +41,7 @@ impl Tier {
     }
 }
 
-/// What is declared for a test.
+/// The tier and the weight of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Needs {
     pub(super) tier: Tier,
