@@ -5,13 +5,22 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::scenario::{Fault, Kind, Odds, Options, Process, Scenario, Weather};
+use crate::scenario::{Fault, Kind, Odds, Options, Process, Scenario, Slowdown, Weather};
 
 /// One of so many seeds also has an aimed scenario.
 const EVERY: u64 = 4;
 const TTL: Duration = Duration::from_secs(2);
-const AIMS: [fn(Scenario) -> Scenario; 5] =
-    [kept_lock_is_wanted, opposite_orders, suspend_during_a_renewal, expiry_by_a_fast_clock, distant_store];
+const AIMS: [fn(Scenario) -> Scenario; 9] = [
+    kept_lock_is_wanted,
+    opposite_orders,
+    suspend_during_a_renewal,
+    expiry_by_a_fast_clock,
+    distant_store,
+    slow_store,
+    slow_nodes,
+    slow_storm,
+    late_caller,
+];
 
 /// The aimed scenario of a seed, if it has one.
 pub(crate) fn scenario(seed: u64) -> Option<Scenario> {
@@ -56,12 +65,63 @@ fn distant_store(calm: Scenario) -> Scenario {
     Scenario { weather: Weather::Breeze, delay: (270, 271), processes: vec![process()], locks, ..calm }
 }
 
+/// With the default options, the store becomes slow twice. A round trip takes up to a quarter of the ttl.
+fn slow_store(calm: Scenario) -> Scenario {
+    let (mut rng, ttl) = (StdRng::seed_from_u64(calm.seed), Duration::from_secs(30));
+    let most = ttl.mul_f64(if rng.random() { 0.249 } else { rng.random_range(0.07..0.249) });
+    let first = ttl.mul_f64(rng.random())..4 * ttl;
+    let second = first.end + ttl.mul_f64(rng.random())..8 * ttl;
+    let (queue_ttl, op_timeout) = (Duration::from_secs(3), Duration::from_secs(2));
+    Scenario {
+        weather: Weather::Storm,
+        processes: vec![Process { rounds: 2, ..process() }; 2],
+        locks: vec![Options { ttl, queue_ttl, op_timeout, retention: 2 * ttl, hold: ttl * 3 / 2, ..mutex() }],
+        clear_at: second.end,
+        slowdowns: [first, second].map(|during| Slowdown::draw(&mut rng, during, calm.nodes, most)).into(),
+        is_only_slow: true,
+        ..calm
+    }
+}
+
+/// The same on a quorum or a ring. The quorum has one process, because competing requests may split the votes again and again.
+fn slow_nodes(calm: Scenario) -> Scenario {
+    let is_ring = StdRng::seed_from_u64(!calm.seed).random();
+    let mut slow = slow_store(Scenario { nodes: 3, is_ring, ..calm });
+    slow.processes.truncate(if is_ring { 2 } else { 1 });
+    slow
+}
+
+/// Several attempts of a request or a renewal are under way at once. They overtake each other, and some are lost or repeated.
+fn slow_storm(calm: Scenario) -> Scenario {
+    let mut rng = StdRng::seed_from_u64(calm.seed);
+    let (nodes, is_ring) = [(1, false), (3, false), (3, true)][rng.random_range(0..3)];
+    let (during, most) = (TTL.mul_f64(rng.random())..5 * TTL, TTL.mul_f64(rng.random_range(0.1..0.8)));
+    Scenario {
+        weather: Weather::Storm,
+        nodes,
+        is_ring,
+        processes: vec![Process { rounds: 2, cancels: 10, ..process() }; 3],
+        locks: vec![Options { queue_ttl: TTL / 2, op_timeout: TTL / 10, retention: 5 * TTL, hold: TTL, ..mutex() }],
+        odds: Odds { lost: 50, twice: 50, late: 30, refused: 30, notification_lost: 200, spurious: 50 },
+        clear_at: during.end,
+        slowdowns: vec![Slowdown::draw(&mut rng, during, nodes, most)],
+        polls_late: rng.random(),
+        ..calm
+    }
+}
+
+/// A task that polls late has more requests than its client sends at once. Another task takes a free lock again and again.
+fn late_caller(calm: Scenario) -> Scenario {
+    Scenario { processes: vec![Process { rounds: 8, ..process() }], late_requests: 100, ..calm }
+}
+
 /// Two processes use one mutex in a near store.
 fn calm(seed: u64) -> Scenario {
     Scenario {
         seed,
         weather: Weather::Calm,
         nodes: 1,
+        is_ring: false,
         processes: vec![process(); 2],
         locks: vec![mutex()],
         delay: (1, 1),
@@ -71,6 +131,10 @@ fn calm(seed: u64) -> Scenario {
         holders_miss: 0,
         rests: true,
         events: Vec::new(),
+        slowdowns: Vec::new(),
+        is_only_slow: false,
+        polls_late: false,
+        late_requests: 0,
         clear_at: Duration::ZERO,
     }
 }

@@ -6,8 +6,8 @@
 //! | `scenario.rs` | what is drawn from a seed, from calm weather to disaster |
 //! | `aimed.rs` | a second scenario for some seeds, which aims at a rare situation |
 //! | `play.rs` | plays a scenario to its end |
-//! | `task.rs`, `lock_all.rs`, `leases.rs` | what the tasks do |
-//! | `network.rs`, `store.rs` | the network between the clients and the store, which is the real [`Memory`](tenure::store::Memory) or a quorum of them |
+//! | `task.rs`, `lock_all.rs`, `leases.rs`, `late_caller.rs` | what the tasks do |
+//! | `network.rs`, `store.rs` | the network between the clients and the store, which is the real [`Memory`](tenure::store::Memory) or a quorum or a ring of them |
 //! | `history.rs`, `lock.rs`, `pending.rs`, `hold_view.rs` | check all that happens |
 //!
 //! The promises, and the weather in which they are checked:
@@ -23,7 +23,10 @@
 //! | a returned guard is valid; a lost hold never becomes valid again; `lost` reports a loss within 3 ms, and nothing else | all |
 //! | a wait ends at its timeout, and a try at the time limit of a reply | all without a pause |
 //! | a waiter gets a free lock within six trips and 8 ms, also if another process keeps it | all; after a storm, when it has no effects any more |
-//! | if notifications to holders are lost, a kept lock delays a waiter by `keep_for` more | the same |
+//! | a task that polls its requests late does not delay that waiter | calm |
+//! | a hold that is renewed is not lost | calm and breeze, and while a slow store answers within a quarter of the ttl |
+//! | a waiter gets a free lock within four round trips and 1 s; on a quorum or a ring, within 8, or 16 for its first grant | on such a slow store |
+//! | if notifications to holders are lost, a kept lock delays a waiter by `keep_for` more | all; after a storm, when it has no effects any more |
 //! | if its process died, a kept lock would be free in the store after `keep_for`, or after `queue_ttl` if that is longer | calm and breeze |
 //! | a waiter is not overtaken, except as `pending.rs` describes | calm |
 //! | the store knows each hold that is released; a request fails only if the weather explains it | calm and breeze |
@@ -52,6 +55,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 mod aimed;
 mod history;
 mod hold_view;
+mod late_caller;
 mod leases;
 mod lock;
 mod lock_all;

@@ -156,7 +156,8 @@ impl Network {
         if !scenario.is_quorum() {
             return store(0);
         }
-        let quorum = Quorum::builder().env(env.clone()).longest_ttl(scenario.longest(|lock| lock.ttl));
+        let quorum = if scenario.is_ring { Quorum::ring() } else { Quorum::builder() };
+        let quorum = quorum.env(env.clone()).longest_ttl(scenario.longest(|lock| lock.ttl));
         let quorum = quorum.node_timeout(3 * scenario.trip() + Duration::from_millis(5)).retention(self.retention());
         let quorum = (0..scenario.nodes).fold(quorum, |quorum, node| quorum.node(node.to_string(), store(node)));
         Arc::new(quorum.build().expect("the options are valid"))
@@ -262,6 +263,20 @@ impl Network {
         Trip { there, back, again, lost, unanswered, refused, noticed }
     }
 
+    /// Makes a trip longer if its node is slow now.
+    fn slow_down(&self, node: usize, mut trip: Trip) -> Trip {
+        let now = self.0.start.elapsed();
+        let mut slowdowns = self.0.scenario.slowdowns.iter();
+        if let Some(slow) = slowdowns.find(|slow| slow.during.contains(&now) && slow.nodes.contains(&node)) {
+            let rng = &mut self.state().rng;
+            let added = rng.random_range(slow.adds.0..=slow.adds.1);
+            let before = added.mul_f64(rng.random_range(slow.before.0..=slow.before.1));
+            trip.there += before;
+            trip.back += added.saturating_sub(before);
+        }
+        trip
+    }
+
     /// `None` if the process is connected. Otherwise, whether its requests fail at once.
     fn is_cut(&self, process: usize) -> Option<bool> {
         let link = self.state().links[process];
@@ -272,7 +287,7 @@ impl Network {
     pub(crate) async fn send(&self, store: &SimulatedStore, ops: Arc<[(Key, Op)]>) -> Result<Vec<Reply>> {
         let SimulatedStore { process, node, .. } = *store;
         self.running(process).await;
-        let trip = self.trip();
+        let trip = self.slow_down(node, self.trip());
         let cut = self.is_cut(process);
         if cut == Some(true) || (cut.is_none() && trip.refused) {
             sleep(trip.there.min(self.0.scenario.trip())).await;
@@ -369,8 +384,8 @@ impl Network {
             notifications.push((process, hub, Notification { id, inbox: Inbox::from(""), kind }));
         }
         drop(state);
-        if !self.0.scenario.is_quorum() {
-            self.0.history.check_record(number_of(key), &seen);
+        if let Some(lock) = number_of(key).filter(|_| !self.0.scenario.is_quorum()) {
+            self.0.history.check_record(lock, &seen);
         }
         self.0.history.check_holds();
         notifications.into_iter().for_each(|(process, hub, notification)| self.notify(process, hub, notification));

@@ -14,6 +14,8 @@ use crate::task::TICKS;
 
 /// So many tasks of a process are queued in the store for a busy lock that is not a plain mutex.
 const NARROW_FRONT: usize = 4;
+/// The longest pause of a client after an attempt has timed out.
+const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A request that is under way until this is dropped.
 pub(crate) struct Pending {
@@ -169,11 +171,22 @@ impl Pending {
     /// A free lock is granted as soon as the release and the notification have arrived.
     fn in_time(&self, lock: &Lock) -> Option<String> {
         let scenario = &self.history.scenario;
-        let idle = self.since.max(lock.idle_since?);
-        if scenario.is_quorum() || self.history.is_troubled(idle) {
+        // The first request finds the lock free.
+        let is_first = lock.given.len() == 1 && (scenario.is_only_slow || scenario.late_requests > 0);
+        let idle = if is_first && self.call == 1 { self.since } else { self.since.max(lock.idle_since?) };
+        let mut bound = 6 * scenario.trip() + Duration::from_millis(8);
+        if scenario.is_only_slow {
+            let round_trips = match (scenario.is_quorum(), is_first) {
+                (false, _) => 4,
+                // A quorum or a ring must first learn that its nodes are slow, and undo the attempt that has timed out.
+                (true, false) => 8,
+                // Before its first grant, it also stores its members and its options.
+                (true, true) => 16,
+            };
+            bound += round_trips * scenario.slowest() + LONGEST_BACKOFF;
+        } else if scenario.is_quorum() || self.history.is_troubled(idle) {
             return None;
         }
-        let mut bound = 6 * scenario.trip() + Duration::from_millis(8);
         if scenario.holders_miss > 0 {
             // Another process may keep the lock, and not learn that it is wanted.
             bound += scenario.locks[self.who.lock].keep_for;

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::aimed;
 use crate::history::{Counts, History, log};
+use crate::late_caller;
 use crate::network::Network;
 use crate::scenario::{Fault, Scenario, Weather};
 use crate::store::name_of_lock;
@@ -50,6 +51,9 @@ async fn perform(scenario: &Arc<Scenario>, history: &Arc<History>) {
             let task = Task::new(&network, history, scenario, &clients, (process, task));
             tasks.push((process, tokio::spawn(task.run())));
         }
+    }
+    if scenario.late_requests > 0 {
+        tasks.push((0, tokio::spawn(late_caller::run(history.clone(), clients[0].clone()))));
     }
     let aborts: Vec<_> = tasks.iter().map(|(process, task)| (*process, task.abort_handle())).collect();
     let dead: Arc<Mutex<Vec<usize>>> = Arc::default();

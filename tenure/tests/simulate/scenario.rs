@@ -2,6 +2,7 @@
 //!
 //! If a seed fails, its scenario is printed.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -15,6 +16,7 @@ pub(crate) enum Weather {
     /// Messages overtake each other. The store's clock drifts by less than 1%.
     Breeze,
     /// For some time, messages are also lost, repeated or very late, and processes are disconnected, paused, suspended or killed.
+    /// The store may be slow.
     Storm,
     /// As in a storm. Also, the store loses its data, or its clock jumps. Then only fences protect.
     Disaster,
@@ -24,8 +26,9 @@ pub(crate) enum Weather {
 pub(crate) struct Scenario {
     pub(crate) seed: u64,
     pub(crate) weather: Weather,
-    /// The nodes of the store. More than one are a quorum.
+    /// The nodes of the store. More than one are a quorum or a ring.
     pub(crate) nodes: usize,
+    pub(crate) is_ring: bool,
     pub(crate) processes: Vec<Process>,
     pub(crate) locks: Vec<Options>,
     /// The shortest and the longest time that a message takes, in ms.
@@ -41,6 +44,13 @@ pub(crate) struct Scenario {
     pub(crate) rests: bool,
     /// The faults in their order, and the time before each.
     pub(crate) events: Vec<(Duration, Fault)>,
+    pub(crate) slowdowns: Vec<Slowdown>,
+    /// The storm has no other faults than slowdowns, and each round trip takes less than a quarter of the ttl.
+    pub(crate) is_only_slow: bool,
+    /// In the storm, tasks poll some of their waits late.
+    pub(crate) polls_late: bool,
+    /// The first process has one more task, which requests so many other locks at once, and polls them late.
+    pub(crate) late_requests: usize,
     /// When the storm ends. From then on, the weather is a breeze.
     pub(crate) clear_at: Duration,
 }
@@ -87,6 +97,26 @@ pub(crate) enum Kind {
     Mutex,
     ReadWrite,
     Semaphore(u32),
+}
+
+/// A time in which nodes are slow. It begins and ends from one moment to the next.
+#[derive(Clone, Debug)]
+pub(crate) struct Slowdown {
+    pub(crate) during: Range<Duration>,
+    pub(crate) nodes: Range<usize>,
+    /// The least and the most time that it adds to a round trip.
+    pub(crate) adds: (Duration, Duration),
+    /// The least and the most of that time that passes before the node carries out the request, from 0 to 1.
+    pub(crate) before: (f64, f64),
+}
+
+impl Slowdown {
+    pub(crate) fn draw(rng: &mut StdRng, during: Range<Duration>, nodes: usize, most: Duration) -> Self {
+        let first = if rng.random_bool(0.7) { 0 } else { rng.random_range(0..nodes) };
+        let least = if rng.random() { most } else { Duration::ZERO };
+        let before = [(0.0, 0.0), (0.5, 0.5), (1.0, 1.0), (0.0, 1.0)][rng.random_range(0..4)];
+        Self { during, nodes: first..nodes, adds: (least, most), before }
+    }
 }
 
 /// How many of a thousand messages have which fault.
@@ -218,10 +248,18 @@ impl Scenario {
         let weather = if nodes > 1 { Storm } else { weather };
         let lasts = events.iter().map(|(after, fault)| *after + fault.lasts()).sum::<Duration>() + rest;
         let clear_at = if weather >= Storm { lasts } else { Duration::ZERO };
+        let mut slowdowns = Vec::new();
+        if rough && rng.random_bool(0.3) {
+            let (from, most) = (clear_at.mul_f64(rng.random_range(0.0..0.5)), ms(scale * rng.random_range(0.2..1.5)));
+            slowdowns.push(Slowdown::draw(rng, from..clear_at, nodes, most));
+            // Operations are repeated while the answer to an earlier attempt is still awaited.
+            locks.iter_mut().for_each(|lock| lock.op_timeout = shortest);
+        }
         Self {
             seed,
             weather,
             nodes,
+            is_ring: false,
             processes,
             locks,
             delay,
@@ -231,6 +269,10 @@ impl Scenario {
             holders_miss,
             rests,
             events,
+            slowdowns,
+            is_only_slow: false,
+            polls_late: rough && rng.random_bool(0.2),
+            late_requests: 0,
             clear_at,
         }
     }
@@ -255,6 +297,16 @@ impl Scenario {
         Duration::from_millis(self.delay.1)
     }
 
+    /// The most that a slowdown adds to a round trip.
+    pub(crate) fn slowest(&self) -> Duration {
+        self.slowdowns.iter().map(|slowdown| slowdown.adds.1).max().unwrap_or_default()
+    }
+
+    /// Whether no hold may be lost while it is renewed.
+    pub(crate) fn keeps_holds(&self) -> bool {
+        self.weather < Weather::Storm || self.is_only_slow
+    }
+
     /// How long a storm has effects after its end: holds and queue entries of killed processes, late messages, retries.
     pub(crate) fn aftermath(&self) -> Duration {
         if self.weather < Weather::Storm {
@@ -264,6 +316,7 @@ impl Scenario {
         let cool_down = self.processes.iter().filter_map(|process| process.breaker).map(|(_, time)| time).max();
         2 * cool_down.unwrap_or_default()
             + self.very_late()
+            + self.slowest()
             + 2 * expiry
             + self.longest(|lock| lock.op_timeout)
             + self.set_back()

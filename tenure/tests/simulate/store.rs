@@ -78,8 +78,9 @@ pub(crate) fn name_of_lock(lock: usize) -> String {
     lock.to_string()
 }
 
-pub(crate) fn number_of(key: &Key) -> usize {
-    key.as_str().parse().expect("locks are named by their numbers")
+/// `None` for the locks of a late caller, which the history does not have.
+pub(crate) fn number_of(key: &Key) -> Option<usize> {
+    key.as_str().parse().ok()
 }
 
 pub(crate) fn name_of(op: &Op) -> String {

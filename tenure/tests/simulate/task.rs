@@ -39,6 +39,8 @@ pub(crate) struct Task {
 pub(crate) enum How {
     Try,
     Wait,
+    /// Waits, but lets this time pass after each of the first polls.
+    PollLate(Duration),
     /// With a timeout.
     Within(Duration),
     /// Cancels the wait after some time, or after some polls.
@@ -53,10 +55,19 @@ impl How {
     }
 
     /// Returns `None` if the acquisition was cancelled.
-    pub(crate) async fn run<T>(self, taking: BoxFuture<'_, T>) -> Option<T> {
+    pub(crate) async fn run<T>(self, mut taking: BoxFuture<'_, T>) -> Option<T> {
         match self {
             Self::DropAfter(time) => timeout(time, taking).await.ok(),
             Self::DropAtPoll(polls) | Self::DropTryAtPoll(polls) => poll_times(polls, taking).await,
+            Self::PollLate(time) => {
+                for _ in 0..2 {
+                    match futures_util::poll!(&mut taking) {
+                        Poll::Ready(output) => return Some(output),
+                        Poll::Pending => sleep(time).await,
+                    }
+                }
+                Some(taking.await)
+            }
             Self::Try | Self::Wait | Self::Within(_) => Some(taking.await),
         }
     }
@@ -159,6 +170,9 @@ impl Task {
         match self.rng.random_range(0..10) {
             0..2 => How::Try,
             2..4 => How::Within(self.some(4 * options.hold)),
+            4..7 if self.scenario.polls_late && !self.network.is_clear() => {
+                How::PollLate(self.some(options.ttl * 3 / 2))
+            }
             _ => How::Wait,
         }
     }
@@ -268,9 +282,9 @@ impl Task {
                     log!(self.history, "p{} t{} lost it: {loss}", self.process, self.task);
                     // A hold that is passed on with a short `max_hold` may end before its first renewal.
                     let is_long = options.max_hold.is_none_or(|max| max > 20 * self.scenario.trip() + 10 * TICKS);
-                    let is_certain = is_long && options.watchdog && who.method == Method::Lock && self.scenario.weather < Weather::Storm;
+                    let is_certain = is_long && options.watchdog && who.method == Method::Lock && self.scenario.keeps_holds();
                     let right = loss == Loss::MaxHold || !is_certain || self.scenario.has_break();
-                    self.history.check(right, || format!("a hold that is renewed was lost in good weather: {loss}"));
+                    self.history.check(right, || format!("a hold that is renewed was lost, although the store answers: {loss}"));
                     self.history.lost(who.lock);
                     self.write(who, guard).await;
                     return;
