@@ -1,6 +1,7 @@
 //! The options of all subcommands, and the explanation of a wrong command line. The comments on options are their help texts.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -8,7 +9,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::shared::exit::{NO_SUBCOMMAND, USAGE};
 use crate::shared::help::help;
 use crate::shared::output::{Output, excerpt, print, with_short_words};
-use crate::shared::store::without_password;
+use crate::shared::store::{op_timeout, without_password};
 use crate::subcommands::Subcommand;
 
 /// Runs commands under a distributed lock, and shows who holds what.
@@ -21,6 +22,12 @@ pub(crate) struct Cli {
     /// [default: from the configuration file, or else a file of this user]
     #[arg(long, global = true, value_name = "URL", help_heading = "Options of all commands")]
     pub(crate) store: Option<String>,
+
+    /// How long the store may take for one answer, 1ms to 10m. Raise it for a slow store; holders and waiters also use later
+    /// answers [env: TENURE_OP_TIMEOUT] [default: 2s]
+    #[arg(long, global = true, value_name = "DUR", value_parser = op_timeout::parse)]
+    #[arg(help_heading = "Options of all commands")]
+    pub(crate) op_timeout: Option<Duration>,
 
     /// Print JSON: results on stdout, events and errors on stderr, one per line
     #[arg(long, global = true, help_heading = "Options of all commands")]

@@ -31,6 +31,7 @@ fn main() -> std::process::ExitCode {
     use crate::args::Cli;
     use crate::shared::output::Output;
     use crate::shared::process::{exec, init};
+    use crate::shared::store::op_timeout;
     use crate::shared::supervisor::watchdog;
     use crate::subcommands::completions;
 
@@ -51,8 +52,9 @@ fn main() -> std::process::ExitCode {
     };
     let out = Output { json: cli.json };
     let run = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
-    let code = tenure::block_on(run).unwrap_or_else(|failure| {
-        out.error(&failure.message, Some(failure.code));
+    let code = op_timeout::choose(cli.op_timeout).and_then(|()| tenure::block_on(run)).unwrap_or_else(|failure| {
+        let message = if failure.is_transient { op_timeout::with_advice(&failure.message) } else { failure.message };
+        out.error(&message, Some(failure.code));
         failure.code
     });
     code.into()

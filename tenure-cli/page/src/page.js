@@ -68,7 +68,7 @@ function show(state, query) {
   document.title = lock ? `${lock} · tenure` : "tenure";
   shown = picture && { takenAt: Date.now() - picture.age, interval: picture.interval, stale: picture.stale };
   update(byId("store"), store);
-  showProblem(down && `The store is down: ${down}`);
+  showProblem(down && `Cannot read the store: ${down}`);
   if (!picture) update(main, !down && "Reading the store…");
   else update(main, lock ? details(picture, lock, state) : overview(picture, query.has("q")));
 }

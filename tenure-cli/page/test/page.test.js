@@ -310,14 +310,14 @@ test("in an outage the last picture stays, with its age", async () => {
   await page.goto(`${address}#`);
   process.kill(Number(REDIS_PID), "SIGSTOP");
   try {
-    await page.getByText("The store is down").waitFor();
+    await page.getByText("Cannot read the store").waitFor();
     await page.getByText(/This picture is ([2-9]|\d\d)s old/).waitFor();
     await section("Locks").getByText("release 41").waitFor();
     await screenshot("down");
   } finally {
     process.kill(Number(REDIS_PID), "SIGCONT");
   }
-  await page.getByText("The store is down").waitFor({ state: "detached" });
+  await page.getByText("Cannot read the store").waitFor({ state: "detached" });
   server.child.kill();
   await page.getByText("tenure ui does not answer").waitFor();
 });

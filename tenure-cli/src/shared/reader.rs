@@ -10,7 +10,7 @@ use tenure::{Client, ErrorKind, LockInfo};
 use crate::shared::exit::{Failure, Result, STORE, USAGE};
 use crate::shared::lease::receipt;
 use crate::shared::output::Output;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, op_timeout};
 use crate::shared::{clock, duration};
 
 /// After a read, the store is left alone for this many times as long as the read took.
@@ -90,7 +90,7 @@ impl<'a> Reader<'a> {
         let contents = async { self.read_while_up(client?).await }.await;
         let took = clock::now() - began;
         match (&contents, std::mem::replace(&mut self.is_down, contents.is_err())) {
-            (Err(failure), false) => self.out.error(&format!("the store is down: {}", failure.message), None),
+            (Err(failure), false) => self.out.error(&format!("cannot read the store: {}", failure.message), None),
             (Ok(_), true) => self.out.say("the store is back"),
             _ => {}
         }
@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
             return ping(client).await.map(|()| client.clone());
         }
         let store = self.store.open_to_monitor().await?.store().clone();
-        Ok(self.client.insert(Client::builder(store).op_timeout(OP_TIMEOUT).build()?).clone())
+        Ok(self.client.insert(Client::builder(store).op_timeout(op_timeout::or(OP_TIMEOUT)).build()?).clone())
     }
 
     async fn contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {

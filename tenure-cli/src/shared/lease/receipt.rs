@@ -8,11 +8,12 @@ use std::time::Duration;
 use tenure::record::{Acquire, Op, Outcome, Permits, Refusal, Release, RequestId};
 use tenure::{Client, Error, ErrorKind, Key, LockInfo, Result, Ticket};
 
+use super::SLOW_REPLY;
 use crate::shared::clock;
+use crate::shared::store::op_timeout;
 
 const PREFIX: &str = "released:";
 const KEPT: Duration = Duration::from_secs(24 * 3600);
-const REPLY: Duration = Duration::from_secs(2);
 const ID: RequestId = RequestId::new(1);
 
 pub(crate) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
@@ -44,5 +45,5 @@ pub(crate) fn is_probe(lock: &LockInfo) -> bool {
 async fn apply(client: &Client, ticket: &Ticket, op: Op) -> Result<Outcome> {
     let key = Key::new(format!("{PREFIX}{}:{:.32}", ticket.fence(), ticket.owner()))?;
     let silent = || Error::new(ErrorKind::NoReply, "the store does not answer");
-    Ok(clock::timeout(REPLY, client.store().apply(&key, &op)).await.ok_or_else(silent)??.outcome)
+    Ok(clock::timeout(op_timeout::or(SLOW_REPLY), client.store().apply(&key, &op)).await.ok_or_else(silent)??.outcome)
 }

@@ -13,7 +13,7 @@ use crate::shared::clock::{self, ms};
 use crate::shared::duration;
 use crate::shared::exit::{End, Failure, Result, STORE};
 use crate::shared::process::signals::Signals;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, op_timeout};
 use crate::shared::view::lock::holders;
 
 /// How long we try to leave the queue, or to ask who holds the lock, before we exit.
@@ -22,6 +22,10 @@ pub(crate) const LAST_WORDS: Duration = Duration::from_millis(500);
 pub(crate) const RELEASE: Duration = Duration::from_secs(10);
 /// The store gets at least this long to accept a connection, however short --wait is.
 const CONNECT: Duration = Duration::from_secs(1);
+/// How long a wait without a limit tries to connect to a store that is silent.
+const SILENT_START: Duration = Duration::from_secs(60);
+/// If connecting has failed for this long, we say so.
+const REPORT_AFTER: Duration = Duration::from_millis(1500);
 /// The shortest and the longest pause before we connect again.
 const RECONNECT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The store gets this long to grant a free lock, even if connecting has used up --wait.
@@ -59,26 +63,32 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
     }
 }
 
-/// Opens the store. With a limit for the wait, it tries until then. Without one it tries once: a misspelt host must not hang.
+/// Opens the store. With a limit for the wait, it tries until then. Without one it only tries a silent store again, and not
+/// for ever: a misspelt host must not hang.
 pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
     reporter.say(&Event::Store(store.name()));
     if store.is_default() {
         reporter.say(&Event::MachineOnly { ignored: store.ignored().map(str::to_owned) });
     }
-    let Some(wait) = wait.filter(|wait| !wait.is_zero()) else { return store.open().await };
-    let (limit, mut pause, mut cause) = (wait.max(CONNECT), RECONNECT.0, None);
+    if wait == Some(Duration::ZERO) {
+        return store.open().await;
+    }
+    let (limit, mut pause, mut cause) = (wait.unwrap_or(Duration::MAX).max(CONNECT), RECONNECT.0, None);
     let connect = async {
-        let mut is_reported = false;
+        let (start, mut is_reported) = (clock::now(), false);
         loop {
+            let silence = clock::now() + op_timeout::SILENCE..start + SILENT_START;
             let error = match store.open().await {
-                Err(failure) if failure.is_transient => cause.insert(failure.message),
+                Err(failure) if failure.is_transient && (wait.is_some() || silence.contains(&clock::now())) => {
+                    cause.insert(failure.message)
+                }
                 Ok(client) if is_reported => {
                     reporter.say(&Event::StoreUp);
                     return Ok(client);
                 }
                 opened => return opened,
             };
-            if pause == RECONNECT.1 && !std::mem::replace(&mut is_reported, true) {
+            if clock::now() - start >= REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
                 reporter.say(&Event::StoreDown { error: error.clone() });
             }
             clock::sleep(pause).await;
@@ -131,13 +141,14 @@ pub(crate) async fn wait_for<T>(
     if let Ok(Ok(Some(held))) = acquired {
         return Ok(held);
     }
-    // With a limit for the wait, the caller wants us to end by then.
-    let is_patient = request.wait().is_none_or(|wait| wait.is_zero()) && has_store_failed(&acquired);
-    let has_left = withdraw(client, ttl, is_patient, reporter, signals).await;
+    let patience = patience(client, &acquired, request.wait());
+    // A closed client would have to connect again for this.
+    let is_busy = acquired.as_ref().is_ok_and(|result| result.as_ref().err().is_none_or(tenure::Error::is_timeout));
+    let held_by = if is_busy { clock::timeout(LAST_WORDS + patience, holders(client, name)).await } else { None };
+    let has_left = withdraw(client, ttl, patience, reporter, signals).await;
     Err(match acquired? {
         Err(error) if !error.is_timeout() => error.into(),
         _ if has_left => {
-            let held_by = clock::timeout(LAST_WORDS, holders(client, name)).await;
             reporter.say(&Event::Busy { held_by: held_by.and_then(Result::ok).unwrap_or_default() });
             Stop::End(End::Code(request.busy_code))
         }
@@ -154,30 +165,50 @@ pub(crate) async fn if_free(
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> Result<Guard, Stop> {
-    let acquired = unless_signalled(signals, guard(lock, Some(Duration::ZERO), ttl / 2)).await;
+    let acquire = async {
+        match guard(lock, Some(Duration::ZERO), ttl / 2).await {
+            // The store may only be slow. Unlike a single attempt, a wait uses a late answer.
+            Err(error) if error.is_ambiguous() => match guard(lock, Some(ttl), ttl / 2).await {
+                Err(error) if error.is_timeout() => Ok(None),
+                acquired => acquired,
+            },
+            acquired => acquired,
+        }
+    };
+    let acquired = unless_signalled(signals, acquire).await;
     if !matches!(acquired, Ok(Ok(Some(_)))) {
-        withdraw(client, ttl, has_store_failed(&acquired), reporter, signals).await;
+        withdraw(client, ttl, patience(client, &acquired, None), reporter, signals).await;
     }
     acquired??.ok_or(Stop::End(End::Code(0)))
 }
 
-fn has_store_failed<T>(acquired: &Result<tenure::Result<T>, Stop>) -> bool {
-    matches!(acquired, Ok(Err(error)) if error.is_transient() || error.is_ambiguous())
+/// How much time [`withdraw`] gets after a wait has ended without the lock.
+fn patience<T>(client: &Client, acquired: &Result<tenure::Result<T>, Stop>, wait: Option<Duration>) -> Duration {
+    match acquired {
+        Err(_) => Duration::ZERO,
+        Ok(Err(error)) if error.is_transient() || error.is_ambiguous() => {
+            // With a limit for the wait, the caller wants us to end by then.
+            if wait.is_none_or(|wait| wait.is_zero()) { RELEASE } else { Duration::ZERO }
+        }
+        // A slow store needs a few round trips, or a busy lock would look like an outage.
+        Ok(_) => client.health().iter().filter(|node| node.up).map(|node| 4 * node.latency).max().unwrap_or_default(),
+    }
 }
 
 /// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
-/// reply would leave the lock held for its ttl. Returns whether the store has confirmed it. `is_patient`: outlast a short outage.
+/// reply would leave the lock held for its ttl. Returns whether the store has confirmed it.
+/// After [`LAST_WORDS`] it waits for `patience`, unless a signal comes.
 pub(crate) async fn withdraw(
     client: &Client,
     ttl: Duration,
-    is_patient: bool,
+    patience: Duration,
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> bool {
     let mut close = pin!(client.close());
     // Further signals do not shorten the first wait: timeout(1) sends each signal twice.
     let is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some()
-        || is_patient && matches!(unless_signalled(signals, clock::timeout(RELEASE, close)).await, Ok(Some(())));
+        || matches!(unless_signalled(signals, clock::timeout(patience, close)).await, Ok(Some(())));
     if !is_confirmed {
         reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(client, ttl)), ttl_ms: ms(ttl) });
     }

@@ -84,7 +84,7 @@ pub(crate) enum Event {
     ProcessesLeft { command: String },
     /// The lock was released. If it was not held any more, it had been lost. Older scripts read `was_ours`.
     Released { held_ms: u64, was_held: bool, was_ours: bool },
-    /// The lock could not be released, so it will expire.
+    /// The lock could not be released, so it may be held until it expires.
     ReleaseFailed { error: String },
 }
 
@@ -211,7 +211,7 @@ impl Event {
                 "{name} is held, with fence {fence}, by the ticket in TENURE_TICKET, so this waits for its own pipeline; run \
                  the command without a lock of its own, or use another name"
             ),
-            Event::StoreDown { error } => format!("the store is down; still waiting for {name}: {error}"),
+            Event::StoreDown { error } => format!("cannot use the store; still waiting for {name}: {error}"),
             Event::StoreUp => format!("the store is back; still waiting for {name}"),
             Event::StillQueued { queue_ttl_ms, ttl_ms } => format!(
                 "the store does not answer: our queue entry for {name} expires within {}; if the store grants the lock before \
@@ -252,7 +252,7 @@ impl Event {
             Event::Killed { command, cause } => format!("{command} was {cause} while it held {name}"),
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
             Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
-            Event::Recording => format!("the store fails; still trying to record the result of {name}"),
+            Event::Recording => format!("the store is slow or fails; still trying to record the result of {name}"),
             Event::NotRecorded { error } => {
                 format!("cannot record the result of {name}, so it counts as interrupted: {error}")
             }
@@ -276,7 +276,9 @@ impl Event {
             Event::Released { held_ms, was_held: false, .. } => {
                 format!("lost the lock \"{name}\" before it was released after {}", time(held_ms))
             }
-            Event::ReleaseFailed { error } => format!("cannot release {name}, so it will expire: {error}"),
+            Event::ReleaseFailed { error } => {
+                format!("cannot release {name}, so it may be held until it expires: {error}")
+            }
         }
     }
 }

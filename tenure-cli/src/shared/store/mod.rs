@@ -2,15 +2,18 @@
 
 mod config;
 pub(crate) mod kubernetes;
+pub(crate) mod op_timeout;
 
 use std::env::VarError;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use tenure::internals::{Layout, Node, has_secrets, short, with_absolute_files, without_secrets};
+use tenure::store::Store;
 use tenure::{Client, ErrorKind};
 
 use self::config::Configured;
@@ -167,14 +170,12 @@ impl Choice {
         }
         let path = default_path()?;
         let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
-        tenure::open(&format!("{}?create=all", self.url)).await.map_err(|error| {
-            match std::error::Error::source(&error) {
-                Some(cause) if !folder.is_dir() => {
-                    let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
-                    Failure::new(STORE, format!("cannot create the folder {}: {cause}: {fix}", folder.display()))
-                }
-                _ => error.into(),
+        open(&format!("{}?create=all", self.url)).await.map_err(|error| match std::error::Error::source(&error) {
+            Some(cause) if !folder.is_dir() => {
+                let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
+                Failure::new(STORE, format!("cannot create the folder {}: {cause}: {fix}", folder.display()))
             }
+            _ => error.into(),
         })
     }
 
@@ -210,7 +211,7 @@ impl Choice {
     /// The variables with which a `tenure` in a command or a hook uses our store.
     pub(crate) fn variables<'a>(&self) -> impl Iterator<Item = (&'a str, String)> {
         let context = kubernetes::context_variable().map(|(name, value)| (name, value.to_owned()));
-        self.url_for_command().map(|url| ("TENURE_STORE", url)).into_iter().chain(context)
+        self.url_for_command().map(|url| ("TENURE_STORE", url)).into_iter().chain(context).chain(op_timeout::variable())
     }
 
     /// The URL, with its password, as it works in every folder.
@@ -231,7 +232,11 @@ impl Choice {
 }
 
 async fn open(url: &str) -> tenure::Result<Client> {
-    if is_kubernetes(url) { kubernetes::open(url).await.map(Client::new) } else { tenure::open(url).await }
+    let store: Arc<dyn Store> = match is_kubernetes(url) {
+        true => Arc::new(op_timeout::connect(|| kubernetes::open(url)).await?),
+        false => op_timeout::connect(|| tenure::store::open(url)).await?,
+    };
+    op_timeout::client(store).build()
 }
 
 fn is_kubernetes(url: &str) -> bool {

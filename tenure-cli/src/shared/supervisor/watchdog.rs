@@ -24,7 +24,7 @@ use crate::shared::clock;
 use crate::shared::exit::SYSTEM;
 use crate::shared::process::exec::this_program;
 use crate::shared::process::processes::Processes;
-use crate::shared::store::{Choice, kubernetes};
+use crate::shared::store::{Choice, kubernetes, op_timeout};
 
 /// The name of the hidden subcommand.
 pub(crate) const NAME: &str = "__watchdog";
@@ -136,7 +136,8 @@ pub(crate) fn run() -> ExitCode {
 async fn release(left: Duration) -> Option<()> {
     let key = Key::new(std::env::var("TENURE_NAME").ok()?).ok()?;
     let id = RequestId::parse(&std::env::var(REQUEST).ok()?)?;
-    let client = Choice::of(None).ok()?.open_existing().await.ok()??;
+    let store = Choice::of(None).ok()?;
+    let client = op_timeout::while_silent(left, || store.open_existing()).await.ok()??;
     // A late request of the killed process must not take the lock again, hence the tombstone.
     let release = Op::Release(Release { id, tombstone: left, fence: 0 });
     client.store().apply(&key, &release).await.ok().map(drop)

@@ -4,14 +4,13 @@ use std::io::{IsTerminal, Write, stderr, stdin};
 
 use clap::Args;
 use clap_complete::engine::ArgValueCandidates;
-use tenure::Client;
 
 use crate::shared::exit::{DECLINED, Failure, Result, STORE};
 use crate::shared::help::help;
 use crate::shared::identity;
 use crate::shared::lock_names::lock_names;
 use crate::shared::output::{Output, json, print, printable};
-use crate::shared::store::{Choice, open_to_read};
+use crate::shared::store::{Choice, op_timeout, open_to_read};
 use crate::shared::view::lock::{HolderJson, by, holders, who};
 
 /// Take a lock away from its holders
@@ -44,7 +43,7 @@ pub(crate) async fn break_lock(store: &Choice, Break { name, yes }: &Break, out:
         }
     }
     // The notification to the holder names the purpose of the client that breaks its lock.
-    let client = Client::builder(client.store().clone()).purpose(identity::user()).build()?;
+    let client = op_timeout::client(client.store().clone()).purpose(identity::user()).build()?;
     let broken = client.break_lock(name).await?;
     if broken.is_empty() && !held_by.is_empty() && holders(&client, name).await? == held_by {
         let by = by(&held_by);

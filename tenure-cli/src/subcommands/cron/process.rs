@@ -23,7 +23,7 @@ use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::process::exec::this_program;
 use crate::shared::process::signals::KILL_COMMAND;
-use crate::shared::store::{Choice, kubernetes};
+use crate::shared::store::{Choice, kubernetes, op_timeout};
 
 const SHELL: &str = "/bin/sh";
 /// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
@@ -145,6 +145,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
         hidden.insert("TENURE_STORE", for_command.as_deref());
     }
     let context = kubernetes::context_variable();
+    run.envs(op_timeout::variable());
     for (name, value) in job.variables() {
         if chooses_store(name) || (context.is_some() && may_change_login(name)) {
             hidden.insert(name, Some(value));

@@ -3,6 +3,7 @@
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::finding::Findings;
+use crate::shared::store::op_timeout;
 
 /// Asks the first node that answers. Returns the masters, or that node if it does not tell them.
 pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Server> {
@@ -28,7 +29,7 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
 async fn connect<'a>(seeds: &'a [Server], findings: &mut Findings) -> Option<(&'a Server, Session)> {
     let mut first = None;
     for seed in seeds {
-        match seed.connect().await {
+        match op_timeout::connect(|| seed.connect()).await {
             Ok(session) => first = first.or(Some((seed, session))),
             Err(error) => {
                 let why = "A client that reaches none of the nodes in the URL does not find the cluster.";

@@ -5,13 +5,14 @@ use tenure::internals::EtcdHealth;
 use super::finding::Findings;
 use super::server;
 use crate::shared::exit::Failure;
+use crate::shared::store::op_timeout;
 
 /// Returns whether the cluster answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     if url.ends_with("#insecure") {
         server::insecure(findings);
     }
-    let health = match EtcdHealth::of(url, true).await {
+    let health = match op_timeout::connect(|| EtcdHealth::of(url, true)).await {
         Ok(health) => health,
         Err(error) => {
             let is_up = !error.is_transient();

@@ -7,7 +7,7 @@ use tenure::{Error, ErrorKind};
 
 use super::finding::{Findings, Level};
 use super::{server, trial};
-use crate::shared::store::kubernetes;
+use crate::shared::store::{kubernetes, op_timeout};
 use crate::shared::{clock, duration};
 
 /// The time for all questions together.
@@ -17,7 +17,7 @@ const UNSEEN: Duration = Duration::from_secs(2);
 
 /// Returns whether a server answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
-    let store = match kubernetes::open(url).await {
+    let store = match op_timeout::connect(|| kubernetes::open(url)).await {
         Ok(store) => store,
         Err(error) => {
             findings.error("open", error.to_string(), server::CANNOT_OPEN, &[]);
@@ -40,7 +40,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
 
 /// Takes a lock, and deletes its Lease. Otherwise a doctor that serves as a probe would fill the namespace.
 pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
-    let store = match kubernetes::open(url).await {
+    let store = match op_timeout::connect(|| kubernetes::open(url)).await {
         Ok(store) => store,
         Err(error) => return trial::failed(&error, findings),
     };

@@ -40,7 +40,7 @@ use self::server::{Facts, Role};
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
 use crate::shared::help::help;
 use crate::shared::output::Output;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, op_timeout};
 
 struct Doctor<'a> {
     store: &'a Choice,
@@ -205,7 +205,7 @@ impl<'a> Doctor<'a> {
     }
 
     async fn ask_server(&mut self, server: &Server, role: Role, facts: &mut Facts) -> Result<Session, Error> {
-        let session = server.connect().await?;
+        let session = op_timeout::connect(|| server.connect()).await?;
         *facts = Facts::of(&session).await?;
         let findings = &mut self.findings;
         server::check(facts, role, findings);

@@ -6,18 +6,19 @@ use tenure::store::PostgresClient;
 use super::finding::Findings;
 use super::server::CANNOT_OPEN;
 use crate::shared::exit::Failure;
+use crate::shared::store::op_timeout;
 
 /// The oldest version that works.
 const OLDEST: u32 = 120_000;
 
 /// Returns whether the server answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
-    let client = match tenure::open(url).await {
+    let client = match op_timeout::connect(|| tenure::open(url)).await {
         Ok(client) => client,
         Err(error) => {
             let is_up = !error.is_transient();
             let fix: &[&str] = if error.to_string().contains("`tenure migrate`") { &["tenure migrate"] } else { &[] };
-            findings.error("open", Failure::from(error).message, CANNOT_OPEN, fix);
+            findings.error("open", op_timeout::with_advice(&Failure::from(error).message), CANNOT_OPEN, fix);
             return is_up;
         }
     };
@@ -61,7 +62,9 @@ async fn tables(server: &PostgresServer, findings: &mut Findings) {
     const SLOW: &str = "Locks are safe, but a crowd on one lock is slow, and its holders may lose their holds.";
     let (table, others) = match server.lock_tables().await {
         Ok(tables) => tables,
-        Err(error) => return findings.error("open", Failure::from(error).message, CANNOT_OPEN, &[]),
+        Err(error) => {
+            return findings.error("open", op_timeout::with_advice(&Failure::from(error).message), CANNOT_OPEN, &[]);
+        }
     };
     if table.may_lock {
         findings.ok("open", "it has the table for locks, and this user may write to it");

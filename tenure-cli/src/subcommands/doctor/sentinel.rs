@@ -6,6 +6,7 @@ use tenure::internals::{RedisValue, Server};
 
 use super::finding::Findings;
 use super::server;
+use crate::shared::store::op_timeout;
 
 /// Asks each Sentinel. Returns the master's address according to most of them.
 pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Findings) -> Option<(String, u16)> {
@@ -48,7 +49,7 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
 }
 
 async fn ask(sentinel: &Server, master: &str) -> tenure::Result<(RedisValue, RedisValue)> {
-    let session = sentinel.connect().await?;
+    let session = op_timeout::connect(|| sentinel.connect()).await?;
     Ok((session.ask(&["SENTINEL", "MASTER", master]).await?, session.ask(&["SENTINEL", "CKQUORUM", master]).await?))
 }
 

@@ -7,6 +7,7 @@ use tenure::internals::{RedisValue, Server, Session};
 use tenure::{Error, ErrorKind};
 
 use super::finding::{Findings, Level};
+use crate::shared::store::op_timeout;
 use crate::shared::{clock, duration};
 
 const PINGS: usize = 10;
@@ -115,7 +116,7 @@ pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
     let fix = (error.is_transient() && !error.to_string().contains("has too many clients. "))
         .then_some("start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine");
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
-    findings.error("connection", error.to_string(), why, fix.as_slice());
+    findings.error("connection", op_timeout::with_advice(&error.to_string()), why, fix.as_slice());
 }
 
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {

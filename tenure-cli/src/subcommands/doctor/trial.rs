@@ -9,6 +9,7 @@ use tenure::store::Store;
 use tenure::{Error, ErrorKind, Key};
 
 use super::finding::Findings;
+use crate::shared::store::op_timeout;
 use crate::shared::{clock, duration};
 
 /// The time limit for one lock. It is also the ttl, which ends the lock if its release fails.
@@ -24,6 +25,7 @@ pub(super) async fn check(store: &dyn Store, ttl: Duration, may_be_denied: bool,
     let by_server: BTreeMap<usize, Key> = names.map(|key| (store.node_of(&key), key)).collect();
     let trials = join_all(by_server.values().map(|key| take_and_release(store, key, ttl))).await;
     store.flush().await;
+    check_speed(trials.iter().flatten().copied().max().unwrap_or_default(), findings);
     let errors: Vec<Error> = trials.into_iter().filter_map(Result::err).collect();
     if errors.is_empty() {
         findings.ok("lock", "one was taken and released");
@@ -45,9 +47,23 @@ pub(super) fn failed(error: &Error, findings: &mut Findings) {
     findings.error("lock", error.to_string(), why, &[]);
 }
 
-async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result<(), Error> {
+fn check_speed(slowest: Duration, findings: &mut Findings) {
+    let limit = op_timeout::or(op_timeout::DEFAULT);
+    if slowest > limit / 2 {
+        let ([took, limit], enough) = ([slowest, limit].map(duration::text), (4 * slowest).as_secs() + 1);
+        let found = format!("the store is slow: an answer took {took}, and the limit is {limit}");
+        let why = "Beyond the limit, reads and attempts that do not wait fail. Holders and waiters need answers within a \
+                   quarter of the ttl.";
+        let raise = format!("--op-timeout {enough}s    or TENURE_OP_TIMEOUT={enough}s; in a program, op_timeout");
+        findings.warning("op-timeout", found, why, &["look for what delays the server or the network", &raise]);
+    }
+}
+
+/// Returns how long the slower of the two answers took.
+async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result<Duration, Error> {
     let id = RequestId::new(rand::random());
     let trial = async {
+        let began = clock::now();
         let taken = store.apply(key, &Op::Acquire(Acquire::new(id, Permits::EXCLUSIVE, ttl))).await?;
         if !matches!(taken.outcome, Outcome::Held { .. }) {
             return Err(Error::new(
@@ -55,10 +71,13 @@ async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result
                 format!("the free lock {key:?} was not granted. Try again"),
             ));
         }
-        store.apply(key, &Op::Release(Release::new(id))).await.map(drop)
+        let granted = clock::now();
+        store.apply(key, &Op::Release(Release::new(id))).await?;
+        Ok((granted - began).max(clock::now() - granted))
     };
-    clock::timeout(LIMIT, trial).await.unwrap_or_else(|| {
-        let limit = duration::text(LIMIT);
+    let limit = LIMIT.max(2 * op_timeout::or(op_timeout::DEFAULT));
+    clock::timeout(limit, trial).await.unwrap_or_else(|| {
+        let limit = duration::text(limit);
         let message = format!("lock {key:?}: no answer within {limit}. Look for what blocks the server's writes");
         Err(Error::new(ErrorKind::NoReply, message))
     })

@@ -25,7 +25,7 @@ use crate::shared::locking::waiting::report_outages;
 use crate::shared::output::Output;
 use crate::shared::process::orphans;
 use crate::shared::process::signals::Signals;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, op_timeout};
 use crate::shared::supervisor::{Ending, Supervision, release, run_command};
 use crate::shared::view::lock::who;
 
@@ -47,8 +47,8 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
         let end = take_terms(&client, store, &supervision, report, &mut signals).await;
         // This leaves the queue, so that the lock is not granted to a process that is gone.
         // After a term, it also repeats a release that has failed, so that the standby need not wait for the ttl.
-        let has_led = end.is_ok();
-        acquire::withdraw(&client, options.ttl, has_led, reporter, &mut signals).await;
+        let patience = if end.is_ok() { acquire::RELEASE } else { Duration::ZERO };
+        acquire::withdraw(&client, options.ttl, patience, reporter, &mut signals).await;
         end
     };
     let end = end.await.or_else(Stop::end);
@@ -64,7 +64,7 @@ async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<
         reporter.say_at(Level::Error, &Event::MachineOnly { ignored: None });
     }
     let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
-    let mut client = Client::builder(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
+    let mut client = op_timeout::client(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         client = client.purpose(purpose);
     }

@@ -7,7 +7,7 @@ use tenure::store::{ChangeStep, Members, NodeStatus, Quorum};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::{Output, table};
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, op_timeout};
 
 /// Show or change the members of a quorum or a ring
 #[derive(Clone, Debug, Subcommand)]
@@ -44,7 +44,7 @@ pub(crate) enum Action {
 
 pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Result<u8> {
     let quorum = match store.url().split(':').next().map(str::to_ascii_lowercase).as_deref() {
-        Some("redlock" | "redlocks" | "ring" | "rings") => Quorum::connect(store.url()).await?,
+        Some("redlock" | "redlocks" | "ring" | "rings") => op_timeout::connect(|| Quorum::connect(store.url())).await?,
         _ => return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store")),
     };
     let report = |step: ChangeStep| out.report(&step, &text(&step));

@@ -8,6 +8,7 @@ use tenure::job::Job;
 use tenure::{Client, ErrorKind, Fence, Holder};
 
 use crate::shared::output::Output;
+use crate::shared::store::op_timeout;
 use crate::shared::view::lock::who;
 use crate::shared::{clock, duration, identity};
 
@@ -68,7 +69,7 @@ impl Change {
             Self::Break(holder) => {
                 // The holder learns the purpose of the client that breaks its lock.
                 let purpose = format!("tenure ui of {}", identity::user());
-                let client = Client::builder(client.store().clone()).purpose(purpose).build()?;
+                let client = op_timeout::client(client.store().clone()).purpose(purpose).build()?;
                 let is_broken = client.break_holder(name, holder).await?;
                 is_broken.then(|| format!("Took the lock “{name}” away from {}.", who(holder))).ok_or(GONE)
             }

@@ -113,7 +113,7 @@ impl Routes<'_> {
     }
 
     async fn change(&self, path: &str, request: &Request) -> Result<Response, Refusal> {
-        const DOWN: Refusal = (StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store is down.");
+        const DOWN: Refusal = (StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store cannot be read.");
         let (name, change) =
             if path == "/api/break" { self.break_hold(request)? } else { self.change_job(path, request)? };
         let client = self.board.borrow().client.clone().ok_or(DOWN)?;

@@ -5,3 +5,4 @@ mod postgres;
 mod quorum;
 mod root;
 mod secrets;
+mod slowness;

@@ -217,7 +217,7 @@ fn a_wait_with_a_limit_also_waits_for_the_connection() {
     let impatient = store.start(&["run", "-w", "1s", "x", "--", "true"]);
     let mut waiter = store.start(&["run", "-w", "1m", "x", "--", "echo", "ran"]);
     let mut said = BufReader::new(waiter.child().stderr.take().unwrap()).lines();
-    assert!(said.next().unwrap().unwrap().contains("the store is down"));
+    assert!(said.next().unwrap().unwrap().contains("cannot use the store"));
     let output = impatient.output();
     assert!(code(output.status) == 69 && text(&output.stderr).contains("127.0.0.1"), "{output:?}");
     store.redis.as_mut().unwrap().restart();

@@ -1,6 +1,7 @@
 //! The store over kube's client, which logs in again when its credentials have expired.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
 use hyper::{Request, Response, StatusCode};
@@ -31,6 +32,9 @@ const PLUGIN: Duration = Duration::from_secs(15);
 const ADVICE: &str = "Check that `kubectl get leases` works. If it does, run `kubectl proxy`, and use \
                       kubernetes://NAMESPACE?server=http://127.0.0.1:8001";
 
+/// Whether an attempt to connect got no answer. The server may only be slow, so later attempts get more time.
+static WAS_SILENT: AtomicBool = AtomicBool::new(false);
+
 #[derive(Clone)]
 struct Login {
     client: kube::Client,
@@ -55,7 +59,10 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
         });
         async { replied.await.ok().flatten().unwrap_or_else(|| Err(unreachable("of the kubeconfig", "it is silent"))) }
     })?;
-    clock::timeout(CONNECT, store.ping()).await.ok_or_else(|| unreachable(&first.server, "it is silent"))??;
+    let limit = if WAS_SILENT.load(Relaxed) { REQUEST / 2 } else { CONNECT };
+    let answer = clock::timeout(limit, store.ping()).await;
+    WAS_SILENT.fetch_or(answer.is_none(), Relaxed);
+    answer.ok_or_else(|| unreachable(&first.server, "it is silent"))??;
     Ok(store)
 }
 

@@ -1,0 +1,81 @@
+//! `--op-timeout`: how long the store may take for one answer. It applies to all clients of the process.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tenure::store::Store;
+use tenure::{Client, ClientBuilder};
+
+use crate::shared::exit::{Failure, Result};
+use crate::shared::{clock, duration};
+
+const VARIABLE: &str = "TENURE_OP_TIMEOUT";
+/// The library's default.
+pub(crate) const DEFAULT: Duration = Duration::from_secs(2);
+/// An attempt to connect that fails after this time was not refused, so its server may only be slow.
+pub(crate) const SILENCE: Duration = Duration::from_secs(1);
+
+static GIVEN: OnceLock<Duration> = OnceLock::new();
+
+pub(crate) fn parse(text: &str) -> Result<Duration, String> {
+    let valid = Duration::from_millis(1)..=Duration::from_secs(600);
+    Some(duration::parse(text)?).filter(|limit| valid.contains(limit)).ok_or_else(|| "give 1ms to 10m".to_owned())
+}
+
+/// Takes the limit from the option, or else from the variable.
+pub(crate) fn choose(option: Option<Duration>) -> Result<()> {
+    let limit = match (option, std::env::var_os(VARIABLE)) {
+        (Some(limit), _) => limit,
+        (None, Some(text)) if !text.is_empty() => {
+            parse(&text.to_string_lossy()).map_err(|help| Failure::usage(format!("{VARIABLE} is invalid: {help}")))?
+        }
+        (None, _) => return Ok(()),
+    };
+    GIVEN.get_or_init(|| limit);
+    Ok(())
+}
+
+/// The limit that the user has given, or else `usual`.
+pub(crate) fn or(usual: Duration) -> Duration {
+    GIVEN.get().copied().unwrap_or(usual)
+}
+
+/// The variable that passes the limit on to a `tenure` in a child process.
+pub(crate) fn variable<'a>() -> Option<(&'a str, String)> {
+    GIVEN.get().map(|limit| (VARIABLE, format!("{}ms", limit.as_millis())))
+}
+
+/// A client with the limit.
+pub(crate) fn client(store: Arc<dyn Store>) -> ClientBuilder {
+    Client::builder(store).op_timeout(or(DEFAULT))
+}
+
+/// Connects to a server. If the user has given a limit, a silent server is tried again for that long.
+pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
+    while_silent(or(Duration::ZERO), attempt).await
+}
+
+/// Tries a silent server again until `patience` has passed. The library goes on listening after an attempt has failed. If a late
+/// answer comes, it gives the next attempt more time.
+pub(crate) async fn while_silent<T, F: Future<Output = tenure::Result<T>>>(
+    patience: Duration,
+    attempt: impl Fn() -> F,
+) -> tenure::Result<T> {
+    let give_up = clock::now() + patience;
+    loop {
+        let began = clock::now();
+        match attempt().await {
+            Err(error) if error.is_transient() && (began + SILENCE..give_up).contains(&clock::now()) => {}
+            result => return result,
+        }
+    }
+}
+
+/// Adds the way out to the message of a timeout. The kind of an error does not tell a timeout from a closed connection.
+pub(crate) fn with_advice(message: &str) -> String {
+    let timeouts = ["did not answer within", "did not accept a connection within", "no answer within", " silent"];
+    match timeouts.iter().any(|words| message.contains(words)) {
+        true => format!("{message}. For a slow store, raise --op-timeout"),
+        false => message.to_owned(),
+    }
+}
