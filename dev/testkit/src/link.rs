@@ -46,6 +46,10 @@ struct State {
     /// Every other connection is cut: the even or the odd ones.
     split: Option<usize>,
     joined: usize,
+    /// How many connections no longer carry requests.
+    ended: usize,
+    /// So many of the first connections end at their next request.
+    stale: usize,
     delay: Duration,
     to_lose: u32,
     /// By how much the next request is late.
@@ -138,6 +142,17 @@ impl Link {
         }
     }
 
+    /// Ends each present connection at its next request, as a NAT does that has forgotten it. New connections work.
+    pub fn close_at_next_use(&self) {
+        self.shared.set(|state| state.stale = state.joined);
+    }
+
+    /// How many connections are open.
+    pub fn connections(&self) -> usize {
+        let state = self.shared.state();
+        state.joined - state.ended
+    }
+
     /// What was done so far.
     pub fn carried(&self) -> Carried {
         self.shared.state().carried
@@ -183,10 +198,10 @@ impl Shared {
         let mut state = self.state();
         state.ends.extend([clone(client), clone(&server)]);
         state.joined += 1;
-        let part = state.joined % 2;
+        let number = state.joined;
         drop(state);
-        self.carry((Way::There, part), clone(client), clone(&server));
-        self.carry((Way::Back, part), server, clone(client));
+        self.carry((Way::There, number), clone(client), clone(&server));
+        self.carry((Way::Back, number), server, clone(client));
     }
 
     /// One thread reads what comes, another one passes it on when it is time.
@@ -199,7 +214,7 @@ impl Shared {
                 let (mut state, mut piece, now) = (shared.state(), chunk[..n].to_vec(), Instant::now());
                 if way.0 == Way::Back {
                     state.addresses.iter().for_each(|(old, new)| replace(&mut piece, old, new));
-                } else if state.to_strand.is_some() || state.drops_requests() {
+                } else if state.to_strand.is_some() || state.drops_requests() || way.1 <= state.stale {
                     if let Some(delay) = state.to_strand.take() {
                         let _ = send.send((now + delay, piece));
                     }
@@ -211,6 +226,7 @@ impl Shared {
                     break;
                 }
             }
+            shared.state().ended += usize::from(way.0 == Way::There);
         });
         let shared = self.clone();
         spawn(move || {
@@ -228,14 +244,14 @@ impl Shared {
     }
 
     /// Waits until a piece may go; `false` where it is lost.
-    fn let_through(&self, (way, part): (Way, usize), due: Instant) -> bool {
+    fn let_through(&self, (way, number): (Way, usize), due: Instant) -> bool {
         let early = due.saturating_duration_since(Instant::now());
         if !early.is_zero() {
             std::thread::sleep(early);
         }
         let mut state = self.state();
         state.carried.late += u64::from(!early.is_zero());
-        let is_cut = |state: &State| state.cut[way as usize] || state.split == Some(part);
+        let is_cut = |state: &State| state.cut[way as usize] || state.split == Some(number % 2);
         state.carried.held += u64::from(is_cut(&state));
         let cut = |state: &mut State| is_cut(state) && !state.over;
         state = self.changed.wait_while(state, cut).unwrap_or_else(PoisonError::into_inner);

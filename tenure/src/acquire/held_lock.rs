@@ -81,7 +81,7 @@ impl HeldLock {
         let Some(op) = self.begin_release() else { return self.result() };
         let (store, terms) = (&self.client.store, &self.hold.shared.terms);
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
-        let reply = span.around(store.release(&terms.key, &op, terms.op_timeout)).await;
+        let reply = span.around(store.release(&terms.key, op, terms.op_timeout)).await;
         self.end_release(reply)
     }
 

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `wait.rs` | the steps from the call to the hold; begin here |
 //! | `local_queue/` | the tasks of this process that want the same lock |
-//! | `request.rs`, `store_request.rs` | what a lock asks for, and one such request on its way to the store |
+//! | `request.rs`, `store_request.rs`, `exchange.rs` | what a lock asks for, one such request, and one of its operations |
 //! | `held_lock.rs` | the release |
 //! | `patience.rs`, `report.rs` | timeouts and retries; events and metrics |
 //!
@@ -30,6 +30,7 @@ use crate::hold::holds::{Holds, passing, releasing};
 use crate::store::ClientStore;
 
 mod closing;
+mod exchange;
 pub(crate) mod held_lock;
 pub(crate) mod local_queue;
 pub(crate) mod outage;

@@ -23,15 +23,15 @@ pub(super) async fn apply_behind(
     sent: &mut Moment,
 ) -> Result<Reply> {
     let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
-    let (wait_until, end) = (env.now() + limit / 3, env.now() + limit);
+    let wait_until = env.now() + limit / 3;
     let ends_if_busy = !waits || request.retries.is_some();
     // A quorum has no queue of its own. There, what a refused attempt leaves at a slow node could refuse the next one.
     if request.may_reenter || (ends_if_busy && !store.properties.has_queue) {
         env.timeout(limit / 3, releases).await;
         *sent = env.now();
-        return store.apply(key, op, end - *sent).await;
+        return store.answer(key, op).await;
     }
-    let first = store.apply(key, op, limit).await?;
+    let first = store.answer(key, op).await?;
     let is_final = match first.outcome {
         Outcome::Busy { .. } => ends_if_busy,
         outcome => matches!(outcome, Outcome::Refused(_)),
@@ -40,7 +40,7 @@ pub(super) async fn apply_behind(
         return Ok(first);
     }
     let sent_again = env.now();
-    match store.apply(key, op, end - sent_again).await {
+    match store.answer(key, op).await {
         // The store has done nothing, so the first answer stands.
         Err(error) if !error.is_ambiguous() => Ok(first),
         second => {

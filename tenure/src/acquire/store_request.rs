@@ -13,25 +13,29 @@
 //! All operations have the same id. So when a reply is lost, the next one finds out what happened. If a task gives up,
 //! the next one of its process inherits the request, in any state. A request that is dropped is released in the
 //! background.
+//!
+//! An operation is repeated after the `op_timeout`, because its connection may be dead. But the store may only be slow, so a
+//! late reply counts too. If no reply comes at all, the operations may still arrive, and keep a lock that nobody uses. Then the
+//! request is *withdrawn*: it sends only releases, and begins again with a new id when one of them is answered.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{MaybeDone, maybe_done};
 use tenure_fence::Fence;
-use tokio::runtime;
 
-use crate::acquire::own_releases::apply_behind;
+use crate::acquire::exchange::{Exchange, Progress, Replied};
 use crate::acquire::request::Request;
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, Moment, NEVER, Trace};
+use crate::base::env::{self, Moment, NEVER, Started, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::hold::holds::Holds;
 use crate::hold::holds::releasing::{self, PendingRelease};
 use crate::hold::state::{ClockReading, Granted};
-use crate::record::{Outcome, Release, Reply, RequestId};
+use crate::record::{Op, Outcome, Release, RequestId};
 use crate::store::{Lane, Watch};
 
 /// A waiter with so many ahead of it asks rarely.
@@ -49,6 +53,13 @@ pub(crate) struct StoreRequest {
     ahead: Option<u32>,
     /// An operation got no reply, so the store may have carried it out, or may still do so.
     is_ambiguous: bool,
+    /// When the first operation was sent that got no reply, unless a reply has come since.
+    unanswered_since: Option<Moment>,
+    is_withdrawn: bool,
+    /// The oldest operation whose reply is overdue.
+    late: MaybeDone<Started<Replied>>,
+    /// How long the last reply took.
+    took: Duration,
     /// A notification ended its last rest.
     pub(crate) was_notified: bool,
     backoff: Backoff,
@@ -59,15 +70,8 @@ pub(crate) struct StoreRequest {
 
 enum State {
     Due,
-    Sent {
-        reply: BoxFuture<'static, (Moment, Result<Reply>)>,
-        queue_ttl: Duration,
-        /// The timers in `reply` work only while this runtime does.
-        runtime: Option<runtime::Id>,
-    },
-    Resting {
-        until: Moment,
-    },
+    Sent(Exchange),
+    Resting { until: Moment },
     Over,
 }
 
@@ -101,6 +105,10 @@ impl StoreRequest {
             sent: now,
             ahead: None,
             is_ambiguous: false,
+            unanswered_since: None,
+            is_withdrawn: false,
+            late: MaybeDone::Gone,
+            took: Duration::ZERO,
             was_notified: false,
             backoff: Backoff::default(),
             notifications: None,
@@ -122,46 +130,72 @@ impl StoreRequest {
         tokio::select! {
             biased;
             answer = self.send_and_receive(if_busy) => return answer,
-            () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
+            // A reply that is due at the same moment comes first.
+            () = async { env.sleep_until(give_up_at).await; tokio::task::yield_now().await }, if give_up_at < NEVER => {}
         }
-        let overdue = self.is_sent().then(|| self.holds.store.overdue(self.sent));
-        Ok(overdue.flatten().map_or(Answer::TimedOut, Answer::Failed))
+        let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
+        self.sent = sent;
+        Ok(self.holds.store.overdue(sent).map_or(Answer::TimedOut, Answer::Failed))
     }
 
     async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
         loop {
-            if let State::Sent { reply, queue_ttl, .. } = &mut self.state {
-                let (queue_ttl, (sent, reply)) = (*queue_ttl, reply.await);
-                self.sent = sent;
-                return self.answer(queue_ttl, reply);
-            }
-            let (store, request) = (self.holds.store.clone(), self.request.clone());
-            let lane = if self.is_queued() { Lane::Waiters } else { Lane::Requests };
-            let admitted = store.admit(lane, request.key(), 1, request.terms.op_timeout).await;
-            self.sent = admitted.at;
-            let mut queue_ttl = Duration::ZERO;
-            if if_busy == IfBusy::Queue {
-                // It listens before it asks, because a grant may be notified before the reply arrives.
-                self.notifications.get_or_insert_with(|| store.inner.watch(request.key(), self.id));
-                queue_ttl = self.queue_ttl();
-            }
-            let op = request.op(self.id, queue_ttl);
-            // A new request must not overtake this client's releases of the lock. A queued one has its position
-            // already.
-            let releases = if self.is_queued() { None } else { self.holds.first_attempts.answered(request.key()) };
-            let reply: BoxFuture<'_, _> = match releases {
-                None => Box::pin(async move {
-                    let reply = store.apply(request.key(), &op, request.terms.op_timeout).await;
-                    (admitted.at, store.end(admitted, reply))
-                }),
-                Some(releases) => Box::pin(async move {
-                    let (mut sent, waits) = (admitted.at, if_busy == IfBusy::Queue);
-                    let reply = apply_behind(releases, &store, &request, &op, waits, &mut sent).await;
-                    (sent, store.end(admitted, reply))
-                }),
+            let is_overdue = !matches!(self.late, MaybeDone::Gone);
+            let result = match (Pin::new(&mut self.late).take_output(), &mut self.state) {
+                // Its timeout has counted as the failure.
+                (Some(Err(error)), _) if error.is_transient() => continue,
+                (Some(late), _) => late,
+                (None, State::Sent(exchange)) => {
+                    let progress = tokio::select! {
+                        biased;
+                        () = &mut self.late, if is_overdue => continue,
+                        progress = &mut exchange.progress => progress,
+                    };
+                    (self.sent, self.state) = (exchange.sent().unwrap_or(self.sent), State::Due);
+                    match progress {
+                        Ok(Progress::Replied(replied)) => Ok(replied),
+                        Ok(Progress::Overdue(error, late)) if !is_overdue => {
+                            self.late = maybe_done(late);
+                            Err(error)
+                        }
+                        Ok(Progress::Overdue(error, _)) | Err(error) => Err(error),
+                    }
+                }
+                (None, _) => {
+                    self.send(if_busy);
+                    continue;
+                }
             };
-            self.state = State::Sent { reply, queue_ttl, runtime: env::runtime_id() };
+            if !(self.is_withdrawn && result.is_ok()) {
+                return self.answer(result);
+            }
+            // The store has released it, so nothing is left for `drop`.
+            self.stop(State::Over);
+            (self.ahead, self.is_ambiguous) = (None, false);
+            *self = Self::new(self.holds.clone(), self.request.clone(), self.begun, self.span.clone());
         }
+    }
+
+    fn send(&mut self, if_busy: IfBusy) {
+        let (store, Request { terms, queue_ttl, .. }) = (&self.holds.store, &*self.request);
+        self.sent = store.env.now();
+        let patience = terms.latest_answer().max(*queue_ttl).max(2 * terms.op_timeout);
+        if !self.is_withdrawn && self.unanswered_since.is_some_and(|since| self.sent - since > patience) {
+            (self.is_withdrawn, self.late) = (true, MaybeDone::Gone);
+        }
+        if if_busy == IfBusy::Queue {
+            // It listens before it asks, because a grant may be notified before the reply arrives.
+            self.notifications.get_or_insert_with(|| store.inner.watch(&terms.key, self.id));
+        }
+        let op = match if_busy {
+            _ if self.is_withdrawn => {
+                Op::Release(Release { id: self.id, tombstone: terms.ttl.max(*queue_ttl), fence: 0 })
+            }
+            IfBusy::Leave => self.request.op(self.id, Duration::ZERO),
+            IfBusy::Queue => self.request.op(self.id, self.queue_ttl()),
+        };
+        let lane = if self.is_queued() { Lane::Waiters } else { Lane::Requests };
+        self.state = State::Sent(Exchange::begin(&self.holds, &self.request, lane, op));
     }
 
     /// Waits until it is time to ask again, at the latest until `latest`.
@@ -174,6 +208,7 @@ impl StoreRequest {
             self.was_notified = tokio::select! {
                 biased;
                 _ = notifications.next() => true,
+                () = &mut self.late, if !matches!(self.late, MaybeDone::Gone) => false,
                 () = self.holds.store.env.sleep_until(latest.min(*until)) => false,
             };
         }
@@ -186,8 +221,16 @@ impl StoreRequest {
         if let State::Resting { until } = self.state { Some(until) } else { None }
     }
 
-    fn is_sent(&self) -> bool {
-        matches!(self.state, State::Sent { .. })
+    fn under_way_since(&self) -> Option<Moment> {
+        if let State::Sent(exchange) = &self.state { exchange.sent() } else { None }
+    }
+
+    /// Ends the operations that are under way.
+    fn stop(&mut self, next: State) {
+        self.late = MaybeDone::Gone;
+        if let State::Sent(exchange) = std::mem::replace(&mut self.state, next) {
+            self.is_ambiguous |= exchange.cancel();
+        }
     }
 
     /// Whether the store has put it into the queue.
@@ -197,24 +240,26 @@ impl StoreRequest {
 
     /// Whether the store may have an entry for it, so that another task can inherit it.
     pub(crate) fn is_open(&self) -> bool {
-        !matches!(self.state, State::Over) && (self.ahead.is_some() || self.may_reach_store())
+        !matches!(self.state, State::Over)
+            && (self.ahead.is_some() || self.is_ambiguous || self.under_way_since().is_some())
     }
 
     /// Another task inherits it.
     pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Trace) {
         (self.request, self.span) = (request, span);
-        if matches!(self.state, State::Sent { runtime, .. } if runtime != env::runtime_id()) {
-            (self.state, self.is_ambiguous) = (State::Due, true);
+        if matches!(&self.state, State::Sent(exchange) if exchange.runtime != env::runtime_id()) {
+            self.stop(State::Due);
         }
     }
 
-    fn answer(&mut self, queue_ttl: Duration, reply: Result<Reply>) -> Result<Answer> {
-        let (now, key) = (self.holds.store.env.now(), self.request.key());
-        self.state = State::Over;
-        let reply = match reply {
+    fn answer(&mut self, result: Result<Replied>) -> Result<Answer> {
+        let now = self.holds.store.env.now();
+        match result {
             Err(error) if error.is_transient() => return Ok(self.failed(error, now)),
-            reply => reply?,
-        };
+            _ => self.stop(State::Over),
+        }
+        let (Replied { reply, sent, took, queue_ttl }, key) = (result?, self.request.key());
+        (self.sent, self.took) = (sent, took);
         match reply.outcome {
             Outcome::Held { fence, waiting, .. } => {
                 // The time counts from when the request was sent: the store cannot have granted it earlier.
@@ -231,7 +276,7 @@ impl StoreRequest {
                 Ok(Answer::Granted(Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted }))
             }
             Outcome::Busy { ahead, retry_in } => {
-                self.backoff = Backoff::default();
+                (self.backoff, self.unanswered_since) = (Backoff::default(), None);
                 (self.ahead, self.state) = match queue_ttl {
                     Duration::ZERO => (None, State::Due),
                     _ => (Some(ahead), State::Resting { until: now + self.pause(queue_ttl, ahead, retry_in) }),
@@ -250,7 +295,10 @@ impl StoreRequest {
     }
 
     fn failed(&mut self, error: Error, now: Moment) -> Answer {
-        self.is_ambiguous |= error.is_ambiguous();
+        if error.is_ambiguous() {
+            self.is_ambiguous = true;
+            self.unanswered_since.get_or_insert(self.sent);
+        }
         self.state = State::Resting { until: now + self.backoff.failed(&self.holds.store.env) };
         Answer::Failed(error)
     }
@@ -266,7 +314,8 @@ impl StoreRequest {
             Some(FAR_BACK..) => (*queue_ttl + (self.sent - self.begun)).min(4 * *queue_ttl),
             _ => *queue_ttl,
         };
-        wanted.min(terms.ttl)
+        // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
+        (wanted + if self.took > *queue_ttl / 3 { 3 * self.took } else { Duration::ZERO }).min(terms.ttl)
     }
 
     /// The pause before a queued request is sent again. The first waiter also asks when the holder's ttl ends, because
@@ -279,24 +328,18 @@ impl StoreRequest {
             (false, _) => refresh.min(poll * (1 + ahead / FAR_BACK)),
             (true, 0) => refresh.min(retry_in + Duration::from_millis(1)),
             (true, ..FAR_BACK) => refresh,
-            (true, _) => queue_ttl - 2 * refresh,
+            (true, _) => queue_ttl.saturating_sub(2 * refresh + 3 * self.took).max(refresh),
         }
-    }
-
-    /// Whether an operation is under way, or got no reply.
-    fn may_reach_store(&self) -> bool {
-        self.is_ambiguous || self.is_sent()
     }
 }
 
 impl Drop for StoreRequest {
     fn drop(&mut self) {
-        let may_reach_store = self.may_reach_store();
+        self.stop(State::Over);
+        let may_reach_store = self.is_ambiguous;
         if self.ahead.is_none() && !may_reach_store {
             return;
         }
-        // Drop the pending operation before the release is sent, so that the store sees them in that order.
-        self.state = State::Over;
         self.notifications = None;
         let Request { terms, queue_ttl, .. } = &*self.request;
         let (now, longest) = (self.holds.store.env.now(), terms.ttl.max(*queue_ttl));

@@ -126,6 +126,7 @@ impl<'a> Acquisition<'a> {
         }
         let answer = match self.ask(IfBusy::Leave, NEVER).await? {
             Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
+            Answer::Failed(error) if error.is_hang_up() => Box::pin(self.ask_after_hang_up(error)).await?,
             answer => answer,
         };
         match answer {
@@ -330,6 +331,16 @@ impl<'a> Acquisition<'a> {
     async fn ask_again_for_kept_lock(&mut self) -> Result<Answer> {
         self.client.store.env.sleep(KEPT_PAUSE).await;
         self.ask(IfBusy::Leave, NEVER).await
+    }
+
+    /// Outages: the server may have closed an idle connection while this process was frozen. A new one gets the rest of the time.
+    async fn ask_after_hang_up(&mut self, first: Error) -> Result<Answer> {
+        let give_up_at = self.ensure_store_request().sent + self.request.terms.op_timeout;
+        Ok(match self.ask(IfBusy::Leave, give_up_at).await? {
+            Answer::Failed(second) if !first.is_ambiguous() => Answer::Failed(second),
+            Answer::Failed(_) | Answer::TimedOut => Answer::Failed(first),
+            answer => answer,
+        })
     }
 
     /// Outages: notes whether the store has answered.

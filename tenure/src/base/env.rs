@@ -6,6 +6,8 @@
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 #![allow(clippy::disallowed_methods, reason = "this is where they are allowed")]
 
+mod exit;
+mod start;
 mod thread;
 mod trace;
 
@@ -24,9 +26,13 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+pub(crate) use self::exit::DelaysExit;
 #[cfg(any(feature = "kubernetes", feature = "postgres"))]
-pub(crate) use self::thread::with_result;
+pub(crate) use self::start::with_result;
+pub(crate) use self::start::{Started, start_on};
 pub(crate) use self::thread::{Executor, call_program, log, until_logged};
+#[allow(unused_imports, reason = "only stores with files or servers use them")]
+pub(crate) use self::thread::{check_may_block, unblock};
 pub use self::trace::Trace;
 pub(crate) use self::trace::has_subscriber;
 use super::process::{PerProcess, Process};

@@ -56,6 +56,7 @@ struct Inner {
     kind: ErrorKind,
     message: String,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
+    is_hang_up: bool,
 }
 
 /// The result type of this crate.
@@ -64,7 +65,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 impl Error {
     /// An error of that kind. The message says what failed, why, and what to do.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Arc::new(Inner { kind, message: message.into(), source: None }))
+        Self(Arc::new(Inner { kind, message: message.into(), source: None, is_hang_up: false }))
     }
 
     /// The same with its cause, which [`source`](std::error::Error::source) returns.
@@ -73,7 +74,17 @@ impl Error {
         message: impl Into<String>,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Self {
-        Self(Arc::new(Inner { kind, message: message.into(), source: Some(source.into()) }))
+        Self(Arc::new(Inner { kind, message: message.into(), source: Some(source.into()), is_hang_up: false }))
+    }
+
+    /// Notes in a new error whether the server has closed the connection. A new connection may then work at once.
+    pub(crate) fn hung_up(mut self, is_hang_up: bool) -> Self {
+        Arc::get_mut(&mut self.0).into_iter().for_each(|error| error.is_hang_up = is_hang_up);
+        self
+    }
+
+    pub(crate) fn is_hang_up(&self) -> bool {
+        self.0.is_hang_up
     }
 
     /// The kind of the error.

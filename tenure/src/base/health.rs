@@ -15,7 +15,7 @@
 //! `life` is the ttl less the [margin](super::margin). A failed renewal is tried again. Each attempt may take `attempt`, and at
 //! first a third of the time that is left; the delay between two attempts is at most a quarter of that time. So three attempts with
 //! their delays take at most 14/3 of `attempt`, for which the formula has 5. If `attempt` is longer than a sixth of the ttl, three
-//! attempts do not fit: then the ttl is too short for the store.
+//! attempts do not fit. But the late answer to an attempt counts too.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -69,6 +69,8 @@ struct Samples {
     answer: Option<RoundTrip>,
     failure_rate: f64,
     failures: u32,
+    /// The sum of the waits since the last answer that were too short to count as failures.
+    short_waits: Duration,
     down: bool,
 }
 
@@ -115,7 +117,7 @@ impl Health {
         RoundTrip::sample(&mut samples.round_trip, now - sent);
         RoundTrip::sample(&mut samples.answer, now - sent);
         samples.failure_rate -= samples.failure_rate / 8.0;
-        samples.failures = 0;
+        (samples.failures, samples.short_waits) = (0, Duration::ZERO);
         std::mem::take(&mut samples.down).then_some(NodeChange::Up)
     }
 
@@ -127,12 +129,14 @@ impl Health {
             return None;
         }
         let waited = now - sent;
-        // A short wait shows nothing about a node that answers other requests.
-        if no_reply && samples.failures == 0 && waited < samples.attempt() {
-            return None;
-        }
         self.sampled_at.store(now.0, Relaxed);
         self.troubled.store(true, Relaxed);
+        // A short wait shows nothing about a node that answers other requests, but many of them without any answer do.
+        let attempt = samples.attempt();
+        if no_reply && samples.failures == 0 && waited < attempt && samples.short_waits < 2 * attempt {
+            samples.short_waits += waited;
+            return None;
+        }
         if no_reply && samples.round_trip.is_none_or(|usual| waited.as_secs_f64() > usual.smoothed) {
             RoundTrip::sample(&mut samples.round_trip, waited);
         }
@@ -201,13 +205,13 @@ impl Samples {
 }
 
 impl Estimate {
-    /// How long after a renewal the next one is sent; see the formula above. No attempt takes longer than `op_timeout`.
+    /// How long after a renewal the next one is sent; see the formula above. An attempt is repeated after `op_timeout`.
     pub(crate) fn interval(self, ttl: Duration, op_timeout: Duration) -> Duration {
         let spare = certain_for(ttl).saturating_sub(5 * self.attempt.min(op_timeout));
         (ttl / 3).min(spare).mul_f64(1.0 - self.failure_rate.clamp(0.0, 1.0)).max(ttl / 10)
     }
 
-    /// How long an attempt to renew may take, with `left` remaining and after so many failures in a row.
+    /// After what time an attempt to renew is repeated, with `left` remaining and after so many failures in a row.
     pub(crate) fn limit(self, left: Duration, failures: u8, op_timeout: Duration) -> Duration {
         // The first two leave time for another attempt, if there is enough for two.
         let most = if failures < 2 && left >= 2 * self.attempt { left / 2 } else { left };
@@ -288,5 +292,7 @@ mod tests {
             health.failed(at(100 * n), at(100 * n + 5), true);
         }
         assert_eq!(health.health("node".into(), 0, None).failures, 0);
+        let changes = (100..150).filter_map(|n| health.failed(at(100 * n), at(100 * n + 5), true));
+        assert_eq!(changes.collect::<Vec<_>>(), [NodeChange::Down], "but it must answer at some time");
     }
 }

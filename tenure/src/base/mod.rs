@@ -8,6 +8,7 @@ pub(crate) mod env;
 pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod key;
+pub(crate) mod lateness;
 pub(crate) mod loss;
 pub(crate) mod margin;
 pub(crate) mod process;

@@ -325,9 +325,9 @@ impl Client {
 
     /// Closes this client and its clones, and waits until the locks of all dropped guards are released or have expired.
     ///
-    /// Call it at the end of `main`: otherwise the runtime may end before a lock is released, which others then have to wait
-    /// for until it expires. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
-    /// locks, and release them when they are dropped.
+    /// Call it at the end of `main`: otherwise the process waits a second at most, and over your own connection not at
+    /// all. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
+    /// locks, and release them when they are dropped. Without them and other clients, the store closes its connections.
     ///
     /// Leaders end their term and jobs their schedule, also in other tasks. This waits for a leader's work during its grace, and for
     /// a job's run for up to the job's ttl. At last it waits up to 5 s for [`on_event`](ClientBuilder::on_event) to get all events.

@@ -1,5 +1,6 @@
 //! The state of a lock as anybody can read it: its holders, its waiters, and their metadata.
 
+use std::sync::Arc;
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -41,7 +42,7 @@ pub struct LockInfo {
 
 impl LockInfo {
     /// Reads it from the store, which may take as long as `limit`.
-    pub(crate) async fn read(store: &ClientStore, key: &Key, limit: Duration) -> Result<Self> {
+    pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, limit: Duration) -> Result<Self> {
         let snapshot = store.read(key, limit).await?;
         Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
     }

@@ -26,6 +26,7 @@ pub(crate) use crate::client::ticket::Ticket;
 use crate::hold::state::{ClockReading, Granted};
 use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Role};
+use crate::store::again_after_hang_up;
 use crate::telemetry::event::EventKind;
 
 /// A lock that is held for a term, also after this value and its process are gone. Another process resumes it with its
@@ -181,7 +182,7 @@ impl Lease {
         let was_sent = self.client.unanswered.add(id, self.client.store.env.now());
         // From now on, the store may have released it.
         let deadline = std::mem::replace(&mut self.deadline, self.client.store.env.now());
-        let reply = self.client.store.release(&key, &op, self.op_timeout).await;
+        let reply = self.client.store.release(&key, op, self.op_timeout).await;
         if !reply.as_ref().is_err_and(|error| was_sent || error.is_ambiguous()) {
             self.client.unanswered.remove(id);
             if reply.is_err() {
@@ -215,8 +216,10 @@ impl Lease {
             let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
-        let reply =
-            self.client.store.apply(&key, &Op::Renew(Renew { id, ttl, fence: fence.get() }), self.op_timeout).await?;
+        let (store, op) = (&self.client.store, Op::Renew(Renew { id, ttl, fence: fence.get() }));
+        let reply = store
+            .measured(again_after_hang_up(|| store.inner.apply(&key, &op)), store.patience(self.op_timeout))
+            .await?;
         let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
             self.deadline = sent;
             return Err(self.lost());

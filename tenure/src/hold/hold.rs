@@ -1,5 +1,6 @@
 //! A hold as its task sees it. The task only reads it: all changes go through [`Holds`](super::holds::Holds).
 
+use std::sync::atomic::AtomicU8;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ pub(crate) struct SharedHold {
     pub(crate) serial: u64,
     /// Until when it may be passed on within this process.
     pub(super) pass_until: Moment,
+    /// How many of its renewals are overdue, and still awaited.
+    pub(super) late_attempts: AtomicU8,
     /// No other mutex is locked while this one is.
     locked: Mutex<Locked>,
     /// Notifies the tasks that wait for its loss when it ends or is passed on.
@@ -66,8 +69,17 @@ impl Hold {
     pub(crate) fn new(terms: Arc<Terms>, granted: Granted, estimate: Estimate, serial: u64, passing: Duration) -> Self {
         let locked = Mutex::new(Locked { state: State::new(&granted, &terms, estimate), span: HoldSpan::default() });
         let (Granted { id, fence, now, ambiguous, .. }, changed) = (granted, Notify::new());
-        let shared =
-            SharedHold { terms, id, granted: fence, ambiguous, serial, pass_until: now + passing, locked, changed };
+        let shared = SharedHold {
+            terms,
+            id,
+            granted: fence,
+            ambiguous,
+            serial,
+            pass_until: now + passing,
+            late_attempts: 0.into(),
+            locked,
+            changed,
+        };
         Self { shared: shared.into(), fence, since: now }
     }
 

@@ -43,10 +43,6 @@ use crate::telemetry::metrics::Gauge;
 
 /// How many operations are sent together. Their replies come together, too, so that more would delay each other.
 const BATCH: usize = 100;
-/// How many operations are under way at each node at the same time. More would wait there, where nothing can overtake
-/// them, and their waiting would look like slowness of the node: a hundred thousand renewals at once would time each
-/// other out.
-const WINDOW: usize = 1_000;
 /// The longest text that is kept about who broke a lock, in characters.
 const BROKEN_BY_MAX: usize = 256;
 
@@ -289,6 +285,10 @@ impl HoldListener for Holds {
         if !self.notify(&mut schedule, id, Event::Wanted) {
             schedule.wanted_early = Some(id);
         }
+    }
+
+    fn is_done(&self) -> bool {
+        self.is_closed() && self.schedule().holds().len() == 0
     }
 }
 

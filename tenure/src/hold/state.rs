@@ -433,6 +433,11 @@ impl State {
         self.renewals > 0
     }
 
+    /// Whether the answer to that attempt could still save the hold: no other attempt has extended it meanwhile.
+    pub(super) fn needs(&self, attempt: &Attempt, now: Moment) -> bool {
+        self.end.is_none() && now < self.deadline && self.deadline == attempt.deadline
+    }
+
     /// When the renewal task has to look at the hold; `None` once it has ended.
     pub(super) fn next_look(&self) -> Option<Moment> {
         self.end.is_none().then(|| self.accept_by().unwrap_or(self.renew_at).min(self.deadline))

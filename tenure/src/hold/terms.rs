@@ -41,6 +41,11 @@ impl Terms {
         if held < self.keep_for / 4 { self.keep_for } else { self.ttl }
     }
 
+    /// For how long the answer to a request is awaited, although the request is repeated meanwhile.
+    pub(crate) fn latest_answer(&self) -> Duration {
+        self.ttl / 2
+    }
+
     /// When a hold that began at `since` is over, however often it is renewed.
     pub(crate) fn end(&self, since: Moment) -> Moment {
         self.max_hold.map_or(NEVER, |longest| since + longest)

@@ -37,7 +37,8 @@ impl Clock {
         if store.properties.wall_clock == WallClock::None {
             return Ok(own);
         }
-        Ok(Self::at(&store.env, store.read(key, client.options.op_timeout).await?.now))
+        let snapshot = store.for_job(key, client.options.op_timeout, |store, key| store.read(key)).await?;
+        Ok(Self::at(&store.env, snapshot.now))
     }
 
     pub(super) fn now(&self) -> Micros {

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
-use super::state::{MAX_TEXT, ROUNDS, State, contended, notes};
+use super::state::{MAX_TEXT, ROUNDS, State, contended, raise, with_notes};
 use crate::base::error::{Error, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -67,7 +67,7 @@ pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
 }
 
 pub(super) async fn remove(client: &Client, key: &Key) -> Result<()> {
-    client.client.store.note(key, notes(client)?.remove(key), client.options.op_timeout).await
+    with_notes(client, key, |notes, key| notes.remove(key)).await
 }
 
 /// The result of a request for a companion, or `None` if only its server is down. In a ring or a cluster, a companion may be on
@@ -159,12 +159,11 @@ pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
 
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: Purpose) -> Result<Self> {
-        let (key, notes) = (part.key(job), notes(client)?);
-        let read = match purpose {
-            Purpose::Decide => notes.get(&key),
-            Purpose::Show => notes.peek(&key),
+        let key = part.key(job);
+        let note = match purpose {
+            Purpose::Decide => with_notes(client, &key, |notes, key| notes.get(key)).await?,
+            Purpose::Show => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
         };
-        let note = client.client.store.note(&key, read, client.options.op_timeout).await?;
         let mut this = Self { key, version: 0, data: T::default(), is_damaged: false };
         if let Some(note) = &note {
             this.decode(note);
@@ -206,8 +205,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         }
         let revision = revision.unwrap_or(1);
         let note = Note::new(revision.into(), encode(revision, data))?;
-        let raise = notes(client)?.raise(&self.key, &note);
-        let stored = client.client.store.note(&self.key, raise, client.options.op_timeout).await?;
+        let stored = raise(client, &self.key, note.clone()).await?;
         self.decode(&stored);
         Ok(stored == note)
     }

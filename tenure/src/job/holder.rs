@@ -10,6 +10,7 @@ use crate::base::backoff::Backoff;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::client::info::LockInfo;
 use crate::record::RequestId;
 
 /// A machine that takes longer than this from its decision to its record reads the pause again.
@@ -17,13 +18,19 @@ pub(super) const SLOW_START: Duration = Duration::from_secs(4);
 /// The longest wait. The holder may also be dead, or hold the lock for other work.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// The job's lock, also from a slow store.
+pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
+    let snapshot = client.client.store.for_job(key, client.options.op_timeout, |store, key| store.read(key)).await?;
+    Ok(LockInfo::new(key, snapshot, false))
+}
+
 async fn holder(client: &Client, key: &Key) -> Result<Option<RequestId>> {
-    Ok(client.info(key.as_str()).await?.holders.first().map(|holder| holder.id.without_attempt()))
+    Ok(lock_info(client, key).await?.holders.first().map(|holder| holder.id.without_attempt()))
 }
 
 /// Whether the attempt still holds the job's lock.
 pub(super) async fn holds(client: &Client, key: &Key, run: &Record) -> Result<bool> {
-    let holders = client.info(key.as_str()).await?.holders;
+    let holders = lock_info(client, key).await?.holders;
     Ok(holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()))
 }
 

@@ -127,7 +127,7 @@ impl<'a> Scheduler<'a> {
         let Plan { client, key, .. } = self.plan;
         loop {
             let slot = self.due(&mut notify).await?;
-            match client.info(key.as_str()).await.inspect(|_| self.was_served()) {
+            match super::holder::lock_info(client, key).await.inspect(|_| self.was_served()) {
                 Ok(lock) if !lock.is_locked() => return Ok(slot),
                 Ok(_) => self.busy(&slot),
                 Err(error) => self.wait_out(error, &mut notify)?,

@@ -13,6 +13,7 @@
 
 use std::ops::Not;
 
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::clock::MAX_SKEW;
@@ -20,7 +21,7 @@ use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::{Micros, RequestId};
-use crate::store::{Note, NoteStore};
+use crate::store::{Note, NoteStore, Store};
 
 /// The most attempts for a slot, without retries.
 pub(super) const MAX_ATTEMPTS: u32 = 1_000;
@@ -166,21 +167,19 @@ impl State {
     }
 
     pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
-        let note = client.client.store.note(key, notes(client)?.get(key), client.options.op_timeout).await?;
+        let note = with_notes(client, key, |notes, key| notes.get(key)).await?;
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
     /// The same for display. It needs no right to write.
     pub(super) async fn peek(client: &Client, key: &Key) -> Result<Option<Self>> {
-        let note = client.client.store.note(key, notes(client)?.peek(key), client.options.op_timeout).await?;
+        let note = with_notes(client, key, |notes, key| notes.peek(key)).await?;
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
     /// Writes it, unless the store has a later state. Returns what is stored now.
     pub(super) async fn raise(&self, client: &Client, key: &Key) -> Result<Self> {
-        let note = self.clone().encode()?;
-        let stored = client.client.store.note(key, notes(client)?.raise(key, &note), client.options.op_timeout).await?;
-        Self::decode(key, &stored)
+        Self::decode(key, &raise(client, key, self.clone().encode()?).await?)
     }
 
     /// Writes it as the next revision. Returns what is stored now, which lacks the change if another write came first.
@@ -193,6 +192,28 @@ impl State {
         let unknown = || invalid(format!("there is no job {key:?}: `tenure jobs` lists the jobs of this store"));
         Self::read(client, key).await?.ok_or_else(unknown)
     }
+}
+
+/// Reads or writes the note of that name.
+pub(super) async fn with_notes<T: Send + 'static>(
+    client: &Client,
+    key: &Key,
+    operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
+) -> Result<T> {
+    let result = client.client.store.for_job(key, client.options.op_timeout, move |store, key| match notes_of(store) {
+        Ok(notes) => operation(notes, key),
+        Err(error) => Box::pin(async { Err(error) }),
+    });
+    result.await
+}
+
+/// See [`NoteStore::raise`].
+pub(super) async fn raise(client: &Client, key: &Key, note: Note) -> Result<Note> {
+    with_notes(client, key, move |notes, key| {
+        let note = note.clone();
+        Box::pin(async move { notes.raise(key, &note).await })
+    })
+    .await
 }
 
 pub(super) fn unreadable(key: &Key) -> Error {
@@ -221,9 +242,13 @@ pub(super) fn shorten(text: &str, most: usize) -> String {
 }
 
 pub(super) fn notes(client: &Client) -> Result<&dyn NoteStore> {
-    client.store().note_store().ok_or_else(|| {
+    notes_of(&**client.store())
+}
+
+fn notes_of(store: &dyn Store) -> Result<&dyn NoteStore> {
+    store.note_store().ok_or_else(|| {
         let fix = "Use another store, or implement `Store::note_store`";
-        let kind = client.client.store.kind;
+        let kind = store.capabilities().kind;
         Error::new(ErrorKind::Unsupported, format!("jobs need notes, and this {kind} store has none. {fix}"))
     })
 }

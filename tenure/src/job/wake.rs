@@ -52,7 +52,7 @@ impl Sleeper {
         // This does not count for the store's health: in a ring, the note's server may be down while those of our jobs are up.
         let read = || async {
             client.client.check_open()?;
-            let read = store.env.timeout(client.options.op_timeout, notes(client)?.peek(&name)).await;
+            let read = store.env.timeout(store.patience(client.options.op_timeout), notes(client)?.peek(&name)).await;
             read.unwrap_or_else(|| Ok(store.note_watch.subscribe().borrow().clone()))
         };
         let poll = async {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 
 use crate::checks::{closing, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
-use crate::checks::{program, rights, running, servers, sharing, transactions, waiting};
+use crate::checks::{program, rights, running, servers, sharing, slowness, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Kubernetes, Redis, Sentinel};
 use crate::incident::Incident;
@@ -338,6 +338,12 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A wait outlasts an outage. With a timeout it fails as `Unavailable`.", except NO_NETWORK;
             outages::a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock:
                 "The fallback handler is called for an outage, and not for a busy lock.", except NO_NETWORK;
+            outages::a_request_is_sent_again_if_its_idle_connection_was_closed:
+                "`try_lock`, a read and `refresh` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
+            slowness::a_slow_store_costs_no_hold_and_grants_a_free_lock:
+                "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock.", except NO_NETWORK;
+            slowness::a_waiter_that_gets_no_answers_says_so_and_leaves_the_lock_to_others:
+                "A waiter whose requests arrive, but get no answers, reports that and leaves the lock to others.", except NO_NETWORK;
         },
     ),
     (
@@ -378,6 +384,10 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A hold goes on if the runtime that opened its client rests or ends.", except NO_THREAD;
             program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
                 "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_NOTIFICATIONS, except NO_THREAD;
+            [Once] program::a_guard_that_is_dropped_as_main_returns_is_released:
+                "A guard that is dropped as `main` returns is released, if the store answers within a second.", except NO_THREAD;
+            [Once] load::futures_that_nobody_polls_hold_up_no_other_task (weight 8):
+                "A task that polls its lock futures late holds up no other task.";
             [Once] program::a_log_that_nobody_reads_costs_no_hold:
                 "Unless its level is `DEBUG` or `TRACE`, a log that blocks because nobody reads it costs no hold.", except NO_THREAD;
             [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
@@ -399,6 +409,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "`close` ends the waits of its client.";
             closing::close_waits_until_a_leader_has_handed_over:
                 "`close` waits until a leader has handed over, and a candidate has left the queue.";
+            closing::the_last_client_that_closes_leaves_no_connection:
+                "`close` closes the connections, unless a guard or another client still uses the store.", except NO_NETWORK;
             closing::close_lets_a_job_finish_a_short_run:
                 "`close` lets a job finish and record a run that takes no longer than the ttl.";
         },

@@ -32,6 +32,7 @@ pub(crate) fn main() -> Option<ExitCode> {
     let program = match &*role {
         "stuck_log" => stuck_log,
         "fork" => forking,
+        "drop_at_exit" => drop_at_exit,
         _ => many_clients,
     };
     let [url, names @ ..]: [String; 4] = args.try_into().unwrap();
@@ -76,6 +77,11 @@ fn stuck_log(url: &str, [name, broken, _]: [&str; 3]) -> Result<()> {
     testkit::eventually("the broken lock is lost", || !other.is_held());
     wait_for_renewals(&guard);
     block_on(guard.release())
+}
+
+fn drop_at_exit(url: &str, [name, ..]: [&str; 3]) -> Result<()> {
+    let _guard = block_on(open(url)?.lock(name))?;
+    Ok(())
 }
 
 fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
@@ -132,7 +138,10 @@ fn many_clients(url: &str, [name, ..]: [&str; 3]) -> Result<()> {
         // The process ends while its locks are held.
         std::mem::forget(block_on(open(url)?.read(name))?);
     }
-    if let Ok(threads) = std::fs::read_dir("/proc/self/task").map(Iterator::count) {
+    if let Ok(threads) = std::fs::read_dir("/proc/self/task") {
+        // A thread that has read a file or looked up a host ends by itself.
+        let names = threads.flatten().flat_map(|thread| std::fs::read_to_string(thread.path().join("comm")));
+        let threads = names.filter(|name| name.trim() != "tenure-lookup").count();
         // The main one, that of `block_on`, tenure's own, and that of a SQLite file.
         assert!(threads <= 4, "{CLIENTS} clients have {threads} threads");
     }

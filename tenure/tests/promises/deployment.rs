@@ -76,6 +76,22 @@ impl Kind {
     }
 }
 
+/// The time limits of a store itself.
+#[derive(Clone, Copy)]
+pub(crate) enum Limits {
+    Long,
+    Default,
+}
+
+impl Limits {
+    fn url(self, with_long_limits: String) -> String {
+        match self {
+            Self::Long => with_long_limits,
+            Self::Default => with_long_limits.replace(&format!("?response_timeout={REPLY_TIMEOUT:?}"), ""),
+        }
+    }
+}
+
 pub(crate) enum Servers {
     Memory(Memory),
     Sqlite(tempfile::TempDir),
@@ -220,21 +236,24 @@ impl Deployment {
         links
     }
 
-    pub(crate) async fn open_through(&self, links: &[Link]) -> Result<Arc<dyn Store>> {
+    pub(crate) async fn open_through(&self, links: &[Link], limits: Limits) -> Result<Arc<dyn Store>> {
         let ports: Vec<_> = links.iter().map(Link::port).collect();
         match self.kind {
             Kind::Memory | Kind::Sqlite => self.open().await,
-            kind if kind.has_members() => Ok(Arc::new(self.members_through(&ports).await?)),
-            _ => store::open(&self.url_with(&ports)).await,
+            kind if kind.has_members() => Ok(Arc::new(self.members_through(&ports, limits).await?)),
+            _ => store::open(&limits.url(self.url_with(&ports))).await,
         }
     }
 
     /// All clients must give the members the same names, although this one reaches them by other ports. A URL cannot say that.
-    async fn members_through(&self, ports: &[u16]) -> Result<Quorum> {
-        let nodes: Vec<_> = (0..ports.len()).map(|n| (self.member_name(n), self.server_url(ports[n]))).collect();
+    async fn members_through(&self, ports: &[u16], limits: Limits) -> Result<Quorum> {
+        let nodes: Vec<_> =
+            (0..ports.len()).map(|n| (self.member_name(n), limits.url(self.server_url(ports[n])))).collect();
         let mut builder = if self.kind == Kind::Ring { Quorum::ring() } else { Quorum::builder() };
-        builder = builder.node_timeout(self.node_timeout()).longest_ttl(self.longest_ttl);
-        builder = builder.members_ttl(MEMBERS_TTL).retention(MEMBERS_TTL);
+        if let Limits::Long = limits {
+            builder = builder.node_timeout(self.node_timeout());
+        }
+        builder = builder.longest_ttl(self.longest_ttl).members_ttl(MEMBERS_TTL).retention(MEMBERS_TTL);
         let named = self.named.lock().unwrap().clone();
         for (name, url) in named.into_iter().map(|n| &nodes[n]) {
             let node = match store::open(url).await {

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until};
 
 use crate::catalog::Effect;
-use crate::deployment::{Deployment, Kind};
+use crate::deployment::{Deployment, Kind, Limits};
 use crate::incident::Incident;
 
 /// How long a check waits for something that must happen.
@@ -58,8 +58,12 @@ impl World {
     }
 
     pub(crate) async fn far_client(&self) -> FarClient {
+        self.far_client_with(Limits::Long).await
+    }
+
+    pub(crate) async fn far_client_with(&self, limits: Limits) -> FarClient {
         let links = self.deployment.links();
-        let store = patiently(async || self.deployment.open_through(&links).await).await.unwrap();
+        let store = patiently(async || self.deployment.open_through(&links, limits).await).await.unwrap();
         FarClient { client: builder(store).build().unwrap(), links }
     }
 
@@ -134,7 +138,7 @@ pub(crate) async fn client_at(url: &str) -> Result<Client> {
     builder(patiently(async || tenure::store::open(url).await).await?).build()
 }
 
-fn builder(store: Arc<dyn Store>) -> ClientBuilder {
+pub(crate) fn builder(store: Arc<dyn Store>) -> ClientBuilder {
     Client::builder(store).ttl(LONG).queue_ttl(LONG).op_timeout(PATIENCE)
 }
 

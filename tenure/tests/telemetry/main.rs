@@ -12,6 +12,7 @@ mod prometheus;
 mod spans;
 #[cfg(feature = "redis")]
 mod subscribers;
+mod thread;
 
 use tracing::Subscriber;
 use tracing::subscriber::{DefaultGuard, set_default, set_global_default};

@@ -73,7 +73,13 @@ pub(crate) async fn run_command(
 
 /// Releases the lock; `false` if it had been lost before and that is to fail the command. If the store fails, it closes the
 /// client, unless the command is a daemon, whose client goes on releasing in the background.
-pub(crate) async fn release(client: &Client, guard: Guard, options: &Supervision, reporter: Reporter<'_>) -> bool {
+pub(crate) async fn release(
+    client: &Client,
+    guard: Guard,
+    has_ended_by_itself: bool,
+    options: &Supervision,
+    reporter: Reporter<'_>,
+) -> bool {
     let (held_ms, was_known_lost) = (ms(guard.held_for()), !guard.is_held());
     // If the store does not answer, the lock expires by itself.
     let limit = guard.remaining().max(Duration::from_millis(200));
@@ -91,8 +97,8 @@ pub(crate) async fn release(client: &Client, guard: Guard, options: &Supervision
         }
     };
     let event = Event::Released { held_ms, was_held, was_ours: was_held };
-    // A loss that was noticed earlier was reported then.
-    if was_known_lost {
+    // A loss that was noticed earlier was reported then. But if the command was to be killed and was not, nobody has noticed it.
+    if was_known_lost && !(has_ended_by_itself && options.on_lost == OnLost::Kill) {
         reporter.say_at(Level::Info, &event)
     } else {
         reporter.say(&event)

@@ -104,13 +104,13 @@ async fn take_terms(
         if signals.told_to_end.is_some() {
             let cause = end.as_ref().map_or_else(|failure| failure.message.clone(), Ending::to_string);
             report.say(&Change::TermEnded { failed: false, cause, pause_ms: None });
-            release(client, guard, supervision, report.reporter).await;
+            release(client, guard, false, supervision, report.reporter).await;
             return Ok(end?.end());
         }
         let (term_end, cause) = explain(end);
         pause = campaign.end_term(term_end, guard.held_for());
         report.say(&Change::TermEnded { failed: term_end != TermEnd::Returned, cause, pause_ms: Some(ms(pause)) });
-        unless_told_to_end(signals, release(client, guard, supervision, report.reporter)).await?;
+        unless_told_to_end(signals, release(client, guard, false, supervision, report.reporter)).await?;
     }
 }
 

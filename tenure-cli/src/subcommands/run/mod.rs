@@ -125,6 +125,7 @@ struct Duties {
     held: Option<(Client, Guard)>,
     /// Whether the lock was still held when the command ended.
     was_held_to_the_end: bool,
+    has_ended_by_itself: bool,
     /// The attempt to run `--on-failure` for.
     failed: Option<FailedAttempt>,
     /// The output to pass on.
@@ -252,6 +253,7 @@ impl Steps<'_> {
         let Self { store, supervision, reporter, signals, .. } = self;
         let ending = run_command((client, guard), store, supervision, *reporter, signals, environment, streams).await;
         self.duties.was_held_to_the_end = guard.is_held();
+        self.duties.has_ended_by_itself = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { .. }));
         ending
     }
 
@@ -272,10 +274,10 @@ impl Steps<'_> {
     async fn release(&mut self) -> bool {
         let Some((client, guard)) = self.duties.held.take() else { return true };
         // A lock that expired while the store refused the job's result has protected the command all the same.
-        if self.duties.was_held_to_the_end && !guard.is_held() {
+        if self.duties.was_held_to_the_end && !guard.is_held() && guard.broken_by().is_none() {
             return true;
         }
-        let was_held = release(&client, guard, &self.supervision, self.reporter).await;
+        let was_held = release(&client, guard, self.duties.has_ended_by_itself, &self.supervision, self.reporter).await;
         // The store may know why it has lost the lock, as SQLite does after its files were removed.
         if !was_held
             && let Some(Err(error)) = clock::timeout(EXPLANATION, client.info(&self.options.request.name)).await

@@ -1,29 +1,31 @@
 //! tenure's own thread. It has the renewals and the connections of all clients of a process.
 //!
 //! The program may block its runtimes, let them rest, or end them, and this thread goes on. Nothing here may block, so
-//! [`call_program`] and [`log`] move the program's callbacks and its log to other threads.
+//! [`call_program`], [`unblock`] and [`log`] move the program's callbacks, its files and its log to other threads.
 //!
 //! The thread starts with the first connection. It sleeps while nothing is due, and does not keep the process from
 //! ending.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use futures_util::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Span};
 
+use super::start::with_result;
 use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
-/// How many host names may be looked up at once. Each lookup blocks a thread, which ends when it has been idle for 10 s.
+/// How many host names and files may be read at once. Each blocks a thread, which ends when it has been idle for 10 s.
 const LOOKUPS: usize = 32;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
 const LINES: usize = 4_096;
@@ -86,21 +88,20 @@ impl Executor {
     }
 }
 
-/// Splits `work` into a task, and a future for its result. The task ends early if that future is dropped.
-pub(crate) fn with_result<T>(
-    work: impl Future<Output = Result<T>>,
-) -> (impl Future<Output = ()>, impl Future<Output = Result<T>>) {
-    let (mut done, result) = oneshot::channel();
-    let task = async move {
-        tokio::select! {
-            biased;
-            () = done.closed() => {}
-            result = work => drop(done.send(result)),
-        }
-    };
-    let ended =
-        |_| Err(Error::new(ErrorKind::NoReply, "a task of tenure has panicked, or its runtime has ended. Try again"));
-    (task, async move { result.await.unwrap_or_else(ended) })
+/// Calls `work`, which may block, as each use of a file may. It gets another thread if the caller is on tenure's thread.
+#[allow(dead_code, reason = "only stores with files or servers use it")]
+pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if !IS_OWN.get() {
+        return work();
+    }
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+}
+
+/// Makes each test fail that gets here on tenure's thread.
+#[allow(dead_code, reason = "only stores with files or servers use it")]
+#[track_caller]
+pub(crate) fn check_may_block() {
+    debug_assert!(!IS_OWN.get(), "this may block tenure's thread: call it through `env::unblock`");
 }
 
 /// Runs a future of the program, such as a password provider. It may block, so it gets a thread of its own if the
@@ -113,7 +114,8 @@ pub(crate) async fn call_program<T: Send + 'static>(
     }
     let (task, result) = with_result(Trace::carry(work));
     super::blocking().spawn_blocking(|| Handle::current().block_on(task));
-    result.await
+    let panicked = |_| Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again"));
+    AssertUnwindSafe(result).catch_unwind().await.unwrap_or_else(panicked)
 }
 
 fn runtime() -> Result<&'static Handle> {
@@ -158,7 +160,8 @@ static LOG: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::new();
 /// Calls `write`, which writes one line of that level to the program's log. A log blocks if nobody reads it, so tenure's
 /// thread leaves this to another thread.
 pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
-    if !IS_OWN.get() || level > LevelFilter::current() {
+    // Without a subscriber, `tracing` may still pass the line on to the crate `log`.
+    if !IS_OWN.get() || (level > Level::INFO && level > LevelFilter::current()) {
         return write();
     }
     let start = || {

@@ -31,8 +31,8 @@ pub(crate) fn user_name() -> String {
 }
 
 /// Lets the system find out that the other end of a connection is gone. On Linux, it also ends a connection whose data is not
-/// acknowledged within `limit`.
-#[cfg(feature = "redis")]
+/// acknowledged within `limit`, or 10 s if that is longer.
+#[cfg(any(feature = "redis", feature = "etcd"))]
 pub(crate) fn keep_alive(
     stream: &tokio::net::TcpStream,
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))] limit: std::time::Duration,
@@ -41,7 +41,7 @@ pub(crate) fn keep_alive(
 
     let socket = socket2::SockRef::from(stream);
     #[cfg(target_os = "linux")]
-    let _ = socket.set_tcp_user_timeout(Some(limit));
+    let _ = socket.set_tcp_user_timeout(Some(limit.max(Duration::from_secs(10))));
     // Send probes after 10 s without traffic. A connection that only receives notifications would not notice a dead server otherwise.
     let probes = socket2::TcpKeepalive::new().with_time(Duration::from_secs(10));
     #[cfg(any(target_os = "linux", target_os = "macos", windows))]

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
+use crate::base::env::{DelaysExit, Executor};
 use crate::base::key::Key;
 
 #[derive(Debug, Default)]
@@ -25,15 +26,20 @@ struct Releases {
 
 /// A release counts as unanswered until this is dropped.
 #[derive(Debug)]
-pub(crate) struct FirstAttempt(Arc<FirstAttempts>, (Key, u64));
+pub(crate) struct FirstAttempt {
+    all: Arc<FirstAttempts>,
+    release: (Key, u64),
+    /// A guard may be dropped as `main` returns.
+    _exit: Option<DelaysExit>,
+}
 
 impl FirstAttempts {
-    pub(crate) fn begin(self: &Arc<Self>, key: &Key) -> FirstAttempt {
+    pub(crate) fn begin(self: &Arc<Self>, key: &Key, executor: Executor) -> FirstAttempt {
         let mut releases = self.lock();
         releases.last_number += 1;
         let release = (key.clone(), releases.last_number);
         releases.by_lock.insert(release.clone());
-        FirstAttempt(self.clone(), release)
+        FirstAttempt { all: self.clone(), release, _exit: (executor == Executor::Thread).then(DelaysExit::new) }
     }
 
     /// Completes when the releases of this lock that are unanswered now have succeeded or failed. `None` if there are
@@ -64,7 +70,7 @@ impl FirstAttempts {
 
 impl Drop for FirstAttempt {
     fn drop(&mut self) {
-        self.0.lock().by_lock.remove(&self.1);
-        self.0.answered.notify_waiters();
+        self.all.lock().by_lock.remove(&self.release);
+        self.all.answered.notify_waiters();
     }
 }

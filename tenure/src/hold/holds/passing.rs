@@ -52,7 +52,7 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     }
     // In a task of its own, so that it also serves the next task if this one gives up.
     let (owner, batch) = (holds.clone(), vec![hold.shared.clone()]);
-    let renewal = async move { renewing::send(&owner, batch, owner.store.health.estimate()).await };
+    let renewal = async move { _ = renewing::send(&owner, batch, owner.store.health.estimate()).await };
     if let Some(task) = holds.store.executor().spawn(renewal) {
         let _ = task.await;
     }

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Holds;
 use super::first_attempts::FirstAttempt;
-use super::{Holds, WINDOW};
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -16,6 +16,9 @@ use crate::record::{Op, Outcome, Release, Reply, Role};
 use crate::store::Lane;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
+
+/// So many releases are begun by their callers. Further ones wait for the renewal task, which sends them in batches.
+const AT_ONCE: usize = 1_000;
 
 /// A release that the store has not answered yet.
 #[derive(Debug)]
@@ -51,7 +54,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     if holds.store.process.is_inherited() {
         return;
     }
-    release.first_attempt = Some(holds.first_attempts.begin(&release.terms.key));
+    release.first_attempt = Some(holds.first_attempts.begin(&release.terms.key, holds.store.executor()));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
@@ -60,7 +63,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     holds.ensure_running(&mut schedule);
     // The task could not start if the present runtime is about to end. Then a request would panic.
     let task = schedule.task.as_ref().filter(|task| !task.handle.is_finished() && env::can_start(task.executor));
-    let Some(runtime) = task.filter(|_| schedule.pending_releases <= WINDOW).map(|task| task.runtime.clone()) else {
+    let Some(runtime) = task.filter(|_| schedule.pending_releases <= AT_ONCE).map(|task| task.runtime.clone()) else {
         schedule.add_release(now, release);
         return holds.wake_at(schedule, now);
     };
@@ -105,9 +108,10 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
         let some = &unanswered.batch[..admitted.count(unanswered.batch.len())];
         let op = |release: &PendingRelease| (release.terms.key.clone(), Op::Release(release.op.clone()));
         let ops: Vec<_> = some.iter().map(op).collect();
-        let replies = store.apply_many(&ops, limit).await;
-        let _ = store.end(admitted, replies.first().cloned().transpose());
-        for (release, reply) in unanswered.batch.drain(..ops.len()).zip(replies) {
+        let (ours, count) = (store.clone(), ops.len());
+        let replies = store.patiently(Box::pin(async move { ours.answers(&ops).await }), limit).await;
+        let replies = store.end(admitted, replies).unwrap_or_else(|error| vec![Err(error); count]);
+        for (release, reply) in unanswered.batch.drain(..count).zip(replies) {
             answered(holds, release, reply);
         }
     }

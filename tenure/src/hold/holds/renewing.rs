@@ -5,10 +5,15 @@
 //!               up to 100 together           up to 10             alone
 //! ```
 //!
-//! Three attempts fit in even if each one times out. Attempts that fail sooner are repeated until the deadline.
+//! Three attempts fit in even if each one times out. Attempts that fail sooner are repeated until the deadline. An answer that
+//! comes after its time limit still counts, because the new deadline is measured from when the attempt was sent.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
 use super::{BATCH, Holds};
 use crate::base::backoff::Backoff;
@@ -18,23 +23,17 @@ use crate::base::health::Estimate;
 use crate::hold::hold::SharedHold;
 use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, State};
 use crate::record::{Op, Outcome, Renew, Reply};
+use crate::store::again_after_hang_up;
 use crate::telemetry::event::EventKind;
 
-/// Renews holds for which the renewal is due.
-pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estimate: Estimate) {
-    let (store, now) = (&holds.store, holds.store.env.now());
+/// For so many attempts of one hold, a late answer is awaited at the same time. The first may have gone to a dead connection.
+const LATE_ATTEMPTS: u8 = 2;
+
+/// Renews holds for which the renewal is due. It fails if none of them was renewed in time.
+pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
+    let now = holds.store.env.now();
     let limit = batch.iter().map(|hold| limit(hold, estimate, now)).min().unwrap_or_default();
-    let attempts: Vec<_> = batch.iter().map(|hold| begin(holds, hold, false)).collect();
-    let replies = if let ([hold], [attempt]) = (&batch[..], &attempts[..]) {
-        // A store may send it together with other operations, and answer it alone.
-        vec![store.apply(&hold.terms.key, &op(hold, attempt), limit).await]
-    } else {
-        let ops = batch.iter().zip(&attempts).map(|(hold, attempt)| (hold.terms.key.clone(), op(hold, attempt)));
-        store.apply_many(&ops.collect::<Vec<_>>(), limit).await
-    };
-    for ((hold, attempt), reply) in batch.iter().zip(attempts).zip(replies) {
-        answered(holds, hold, attempt, &reply);
-    }
+    renew(holds.clone(), batch.into_iter().map(|hold| (begin(holds, &hold, false), hold)).collect(), limit).await
 }
 
 /// Renews a hold for a whole ttl, because the program has asked for that.
@@ -43,10 +42,56 @@ pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estima
 ///
 /// Those of the store. Without an error, the hold may still have been lost.
 pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Result<()> {
-    let attempt = begin(holds, hold, true);
-    let reply = holds.store.apply(&hold.terms.key, &op(hold, &attempt), hold.terms.op_timeout).await;
-    answered(holds, hold, attempt, &reply);
-    reply.map(drop)
+    let (store, end) = (&holds.store, holds.store.env.now() + holds.store.patience(hold.terms.op_timeout));
+    let attempt = || vec![(begin(holds, hold, true), hold.clone())];
+    let limit = || Duration::from_millis((end - store.env.now()).as_micros().div_ceil(1_000) as u64);
+    again_after_hang_up(|| store.start(renew(holds.clone(), attempt(), limit()).boxed())).await
+}
+
+async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
+    let (store, sent) = (holds.store.clone(), holds.store.env.now());
+    let ops: Vec<_> = batch.iter().map(|(attempt, hold)| (hold.terms.key.clone(), op(hold, attempt))).collect();
+    let mut answers: Answers = Box::pin(async move {
+        match &ops[..] {
+            // A store may send it together with other operations, and answer it alone.
+            [(key, op)] => store.answer(key, op).await.map(|reply| vec![Ok(reply)]),
+            _ => store.answers(&ops).await,
+        }
+    });
+    let in_time = holds.store.env.timeout(limit, &mut answers).await;
+    let is_overdue = in_time.is_none();
+    let result = in_time.unwrap_or_else(|| Err(holds.store.timed_out(sent, limit)));
+    let replies = result.clone().unwrap_or_else(|error| vec![Err(error); batch.len()]);
+    batch.iter().zip(&replies).for_each(|((attempt, hold), reply)| answered(&holds, hold, *attempt, reply));
+    if is_overdue && batch.iter().any(|(_, hold)| hold.late_attempts.load(Relaxed) < LATE_ATTEMPTS) {
+        batch.iter().for_each(|(_, hold)| _ = hold.late_attempts.fetch_add(1, Relaxed));
+        holds.store.executor().spawn(Late(batch).listen(holds, answers, limit));
+    }
+    result.map(drop)
+}
+
+type Batch = Vec<(Attempt, Arc<SharedHold>)>;
+type Answers = BoxFuture<'static, Result<Vec<Result<Reply>>>>;
+
+/// Attempts that have counted as failures, and whose answers may still come.
+struct Late(Batch);
+
+impl Late {
+    /// Waits for the answers while they can save a hold. It looks at that after each `pause`.
+    async fn listen(self, holds: Arc<Holds>, mut answers: Answers, pause: Duration) {
+        let (env, pause) = (&holds.store.env, pause.max(Duration::from_millis(1)));
+        while self.0.iter().any(|(attempt, hold)| hold.read(|state| state.needs(attempt, env.now()))) {
+            let Some(replies) = env.timeout(pause, &mut answers).await else { continue };
+            let replies = self.0.iter().zip(replies.unwrap_or_default()).filter(|(_, reply)| reply.is_ok());
+            return replies.for_each(|((attempt, hold), reply)| answered(&holds, hold, *attempt, &reply));
+        }
+    }
+}
+
+impl Drop for Late {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|(_, hold)| _ = hold.late_attempts.fetch_sub(1, Relaxed));
+    }
 }
 
 pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, is_manual: bool) -> Attempt {
@@ -85,7 +130,7 @@ pub(crate) fn answered(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Atte
     holds.report(hold, &hold.span(), event);
 }
 
-/// How long the reply to the next renewal may take.
+/// After what time the next renewal is repeated.
 fn limit(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
     hold.read(|state| estimate.limit(state.deadline() - now, state.failures(), hold.terms.op_timeout))
 }

@@ -49,18 +49,20 @@ pub(super) struct Running {
 
 #[derive(Debug, Default)]
 struct Node {
-    /// The renewals that are due: first those of holds that are suspect, then by deadline.
-    renewals: BTreeMap<(bool, Moment, u64), Arc<SharedHold>>,
+    /// The retries and the other renewals that are due, by deadline.
+    renewals: [BTreeMap<(Moment, u64), Arc<SharedHold>>; 2],
     releases: VecDeque<PendingRelease>,
     /// How many operations of each [`Kind`] are under way, except those that take too long.
-    under_way: [usize; 2],
+    under_way: [usize; 3],
     /// When an operation ended last.
     heard_at: Moment,
 }
 
-/// Each kind of operation has a window of its own, so that releases never keep renewals from being sent.
-#[derive(Clone, Copy)]
+/// Each kind of operation has a window of its own, so that releases and retries never keep renewals from being sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
+    /// The renewals of holds that are suspect.
+    Retries,
     Renewals,
     Releases,
 }
@@ -68,6 +70,7 @@ pub(super) enum Kind {
 /// What to send to one node now.
 pub(crate) struct Work {
     pub(crate) node: usize,
+    pub(crate) retries: Vec<Arc<SharedHold>>,
     pub(crate) renewals: Vec<Arc<SharedHold>>,
     pub(crate) releases: Vec<PendingRelease>,
 }
@@ -134,7 +137,8 @@ impl Schedule {
             self.handle(&hold, Event::RenewalDue, now);
             let (is_suspect, deadline) = hold.read(|state| (state.failures() > 0, state.deadline()));
             let node = self.nodes.entry(node_of(&hold.terms.key)).or_default();
-            node.renewals.insert((!is_suspect, deadline, hold.serial), hold);
+            let kind = if is_suspect { Kind::Retries } else { Kind::Renewals };
+            node.renewals[kind as usize].insert((deadline, hold.serial), hold);
         }
         over
     }
@@ -142,9 +146,9 @@ impl Schedule {
     /// Takes the most urgent operations that are due at each node, until `window` of each kind are under way there.
     /// They count as under way from here on.
     pub(crate) fn next_work(&mut self, window: usize) -> Vec<Work> {
-        self.nodes.retain(|_, node| node.under_way != [0; 2] || !node.is_idle());
+        self.nodes.retain(|_, node| node.under_way != [0; 3] || !node.is_idle());
         let work = self.nodes.iter_mut().map(|(number, node)| node.next_work(*number, window));
-        work.filter(|work| !work.renewals.is_empty() || !work.releases.is_empty()).collect()
+        work.filter(|work| work.retries.len() + work.renewals.len() + work.releases.len() > 0).collect()
     }
 
     /// Operations at a node are no longer under way, or have been for too long to count. `ended`: when they ended.
@@ -153,6 +157,15 @@ impl Schedule {
         // A task that was replaced ends its operations after `resume` has forgotten them.
         node.under_way[kind as usize] = node.under_way[kind as usize].saturating_sub(operations);
         node.heard_at = ended.unwrap_or(node.heard_at);
+    }
+
+    /// The nodes at which a renewal still waits for room, although half of its ttl has passed.
+    pub(super) fn behind(&self, now: Moment) -> Vec<usize> {
+        let is_behind = |node: &Node| {
+            let first = node.renewals[Kind::Renewals as usize].first_key_value();
+            first.is_some_and(|((deadline, _), hold)| *deadline - now < hold.terms.ttl / 2)
+        };
+        self.nodes.iter().filter(|(_, node)| is_behind(node)).map(|(number, _)| *number).collect()
     }
 
     pub(crate) fn heard_at(&self, node: usize) -> Moment {
@@ -190,7 +203,7 @@ impl Schedule {
 
     /// Makes every renewal due that was under way: the task that would have seen the replies has ended.
     pub(crate) fn resume(&mut self, now: Moment) {
-        self.nodes.values_mut().for_each(|node| node.under_way = [0; 2]);
+        self.nodes.values_mut().for_each(|node| node.under_way = [0; 3]);
         let holds: Vec<_> = self.holds.values().cloned().collect();
         holds.iter().for_each(|hold| _ = self.handle(hold, Event::Interrupted, now));
     }
@@ -198,17 +211,20 @@ impl Schedule {
 
 impl Node {
     fn is_idle(&self) -> bool {
-        self.renewals.is_empty() && self.releases.is_empty()
+        self.renewals.iter().all(BTreeMap::is_empty) && self.releases.is_empty()
     }
 
     fn next_work(&mut self, number: usize, window: usize) -> Work {
-        let [for_renewals, for_releases] = self.under_way.map(|count| window.saturating_sub(count));
-        let due = std::iter::from_fn(|| self.renewals.pop_first()).map(|(_, hold)| hold);
-        let renewals: Vec<_> = due.filter(|hold| hold.read(State::awaits_renewal)).take(for_renewals).collect();
-        let releases: Vec<_> = self.releases.drain(..for_releases.min(self.releases.len())).collect();
-        self.under_way[Kind::Renewals as usize] += renewals.len();
+        let room = self.under_way.map(|count| window.saturating_sub(count));
+        let [retries, renewals] = [Kind::Retries as usize, Kind::Renewals as usize].map(|kind| {
+            let due = std::iter::from_fn(|| self.renewals[kind].pop_first()).map(|(_, hold)| hold);
+            let due: Vec<_> = due.filter(|hold| hold.read(State::awaits_renewal)).take(room[kind]).collect();
+            self.under_way[kind] += due.len();
+            due
+        });
+        let releases: Vec<_> = self.releases.drain(..room[Kind::Releases as usize].min(self.releases.len())).collect();
         self.under_way[Kind::Releases as usize] += releases.len();
-        Work { node: number, renewals, releases }
+        Work { node: number, retries, renewals, releases }
     }
 }
 

@@ -115,6 +115,7 @@ pub trait Store: Debug + Send + Sync + 'static {
 
     /// Finishes what the store does in the background, because the process may end now. A client calls this when it closes. It has to
     /// return soon, also if a server is down, and the store has to work afterwards, because other clients may share it.
+    /// If none does, the built-in stores also close their connections, and open them again when they are used.
     async fn flush(&self) {}
 
     /// The store's notes, which jobs need. Locks and leaders work without them.

@@ -25,4 +25,4 @@ pub use net::password::Password;
 pub use notes::{Note, NoteStore};
 pub use notifications::{HoldListener, Hub, Wakeup, Watch};
 pub use properties::Properties;
-pub(crate) use properties::{CHECK_THE_FENCE, Waiting, WallClock};
+pub(crate) use properties::{CHECK_THE_FENCE, Load, Waiting, WallClock};

@@ -33,6 +33,12 @@ pub trait HoldListener: Send + Sync {
 
     /// Somebody else asks for the lock of this request.
     fn wanted(&self, id: RequestId);
+
+    /// Whether its client is closed, and holds nothing.
+    #[doc(hidden)]
+    fn is_done(&self) -> bool {
+        false
+    }
 }
 
 /// Delivers the notifications of one store to the tasks of this process. Clones share it.
@@ -122,6 +128,12 @@ impl Hub {
         self.waiting().is_empty()
     }
 
+    /// Whether all clients of the store are closed and hold nothing, so that the store may close its connections.
+    #[allow(dead_code, reason = "only stores on a network use it")]
+    pub(crate) fn is_done(&self) -> bool {
+        self.0.is_done()
+    }
+
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -132,7 +144,7 @@ impl Hub {
 }
 
 impl Shared {
-    fn each_listener(&self, tell: impl Fn(&dyn HoldListener)) {
+    fn each_listener(&self, mut tell: impl FnMut(&dyn HoldListener)) {
         let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner).clone();
         listeners.iter().filter_map(Weak::upgrade).for_each(|listener| tell(&*listener));
     }
@@ -145,6 +157,12 @@ impl HoldListener for Shared {
 
     fn wanted(&self, id: RequestId) {
         self.each_listener(|listener| listener.wanted(id));
+    }
+
+    fn is_done(&self) -> bool {
+        let mut is_done = true;
+        self.each_listener(|listener| is_done &= listener.is_done());
+        is_done
     }
 }
 

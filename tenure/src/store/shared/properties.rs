@@ -35,8 +35,7 @@ pub struct Properties {
     pub(crate) verifies_transactions: bool,
     /// The advice for a user who begins a transaction, if the store has no commits.
     pub(crate) instead_of_commits: &'static str,
-    /// How long the store waits for one of its nodes. A load must not delay the answers for so long.
-    pub(crate) node_timeout: Option<Duration>,
+    pub(crate) load: Load,
     pub(crate) waiting: Waiting,
     /// Where the client renews and releases in the background.
     pub(crate) executor: Executor,
@@ -51,7 +50,7 @@ impl Properties {
             max_passes: None,
             verifies_transactions: false,
             instead_of_commits: CHECK_THE_FENCE,
-            node_timeout: None,
+            load: Load::USUAL,
             waiting: Waiting::USUAL,
             executor: Executor::Caller,
         }
@@ -95,6 +94,22 @@ impl Default for Properties {
     fn default() -> Self {
         Self::new()
     }
+}
+
+/// How much a client may have under way at one node of a store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Load {
+    /// The most requests, and the most releases. A client begins with fewer.
+    pub(crate) operations: usize,
+    pub(crate) reads: usize,
+    /// More would wait at the node, where an urgent renewal cannot overtake them.
+    pub(crate) renewals: usize,
+    /// The store's own time limit. A load must not delay the answers for so long.
+    pub(crate) answer_within: Duration,
+}
+
+impl Load {
+    pub(crate) const USUAL: Self = Self { operations: 1_024, reads: 64, renewals: 1_000, answer_within: Duration::MAX };
 }
 
 /// How often waiters ask a store.

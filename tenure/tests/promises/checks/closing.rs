@@ -9,7 +9,7 @@ use tenure::{ErrorKind, EventKind, Result};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::world::{LONG, World, ended, eventually, is_free, kind_of, ms, queued, soon};
+use crate::world::{FarClient, LONG, World, builder, ended, eventually, is_free, kind_of, ms, queued, soon};
 
 pub(crate) async fn close_waits_for_dropped_guards_and_their_events(world: &World) -> Result<()> {
     let releases = Arc::new(AtomicUsize::new(0));
@@ -83,4 +83,16 @@ pub(crate) async fn close_lets_a_job_finish_a_short_run(world: &World) -> Result
     assert_eq!(run.map(|run| run.result), Some(RunResult::Succeeded));
     assert!(is_free(&theirs, &name).await?);
     Ok(())
+}
+
+pub(crate) async fn the_last_client_that_closes_leaves_no_connection(world: &World) -> Result<()> {
+    let (FarClient { client, links }, theirs, name) = (world.far_client().await, world.client().await, world.name());
+    drop(client.lock(&*name).await?);
+    client.close().await;
+    eventually("all connections are closed", async || Ok(links.iter().all(|link| link.connections() == 0))).await?;
+    // The store serves another client, with notifications.
+    let (next, guard) = (builder(client.store().clone()).build()?, theirs.lock(&*name).await?);
+    let waiter = queued(&next, next.lock(&*name)).await;
+    guard.release().await?;
+    ended("the waiter gets the lock", waiter).await?.release().await
 }

@@ -1,10 +1,13 @@
 //! A load far beyond what the store can serve at once. Each task is served late, and none fails.
 
+use futures_util::FutureExt;
 use futures_util::future::{join, join_all, try_join_all};
 use tenure::{Client, Error, Guard, Result};
+use tokio::task::unconstrained;
+use tokio::time::sleep;
 
 use super::program::TTL;
-use crate::world::{FarClient, World, ms};
+use crate::world::{FarClient, LONG, World, ms};
 
 /// A client that is 40 ms away, with the default time limit for an operation.
 async fn far_client(world: &World) -> Result<FarClient> {
@@ -18,7 +21,7 @@ async fn far_client(world: &World) -> Result<FarClient> {
 /// Runs `load` beside a hold with a short ttl. No hold may be lost, and no node may count as down.
 async fn beside_a_hold(world: &World, client: &Client, load: impl Future<Output = Result<()>>) -> Result<()> {
     let bystander = client.lock(world.name()).ttl(TTL).await?;
-    bystander.protect(join(load, tokio::time::sleep(TTL))).await?.0?;
+    bystander.protect(join(load, sleep(TTL))).await?.0?;
     assert_eq!(client.metrics().lost, 0);
     bystander.release().await
 }
@@ -49,4 +52,15 @@ pub(crate) async fn a_crowd_of_releases_starves_no_renewal(world: &World) -> Res
         releases.into_iter().try_for_each(|ended| ended.unwrap())
     };
     beside_a_hold(world, &client, load).await
+}
+
+pub(crate) async fn futures_that_nobody_polls_hold_up_no_other_task(world: &World) -> Result<()> {
+    let client = world.builder().await.op_timeout(60 * LONG).build()?;
+    let mut unpolled: Vec<_> = (0..100).map(|_| Box::pin(client.lock(world.name()).into_future())).collect();
+    unpolled.retain_mut(|wait| unconstrained(wait).now_or_never().is_none());
+    // These would use up the exception for a window that has stalled.
+    sleep(ms(300)).await;
+    let mut more: Vec<_> = (0..200).map(|_| Box::pin(client.lock(world.name()).into_future())).collect();
+    more.retain_mut(|wait| unconstrained(wait).now_or_never().is_none());
+    client.lock(world.name()).timeout(LONG).await?.release().await
 }

@@ -15,5 +15,6 @@ pub(crate) mod rights;
 pub(crate) mod running;
 pub(crate) mod servers;
 pub(crate) mod sharing;
+pub(crate) mod slowness;
 pub(crate) mod transactions;
 pub(crate) mod waiting;

@@ -64,3 +64,15 @@ pub(crate) async fn a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock(wor
     assert!(guard.is_degraded() && guard.fence() == Fence::NONE);
     Ok(())
 }
+
+pub(crate) async fn a_request_is_sent_again_if_its_idle_connection_was_closed(world: &World) -> Result<()> {
+    let (far, name) = (world.far_client().await, world.name());
+    let close = || far.links.iter().for_each(testkit::Link::close_at_next_use);
+    far.client.lock(&*name).await?.release().await?;
+    close();
+    let guard = far.client.lock(&*name).try_lock().await?.expect("it is free");
+    close();
+    assert_eq!(far.client.info(&name).await?.holders.len(), 1);
+    close();
+    guard.refresh().await
+}

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tenure::job::Outcome;
 use tenure::{Client, Error, Guard, Result};
+use testkit::child::Role;
 use tokio::runtime::Builder;
 use tokio::sync::{Barrier, oneshot};
 
@@ -136,4 +137,17 @@ pub(crate) async fn after_a_fork_a_new_client_works_and_an_inherited_one_fails(w
 
 pub(crate) async fn clients_share_their_threads_which_let_the_process_end(world: &World) -> Result<()> {
     child::run("many_clients", world).await
+}
+
+pub(crate) async fn a_guard_that_is_dropped_as_main_returns_is_released(world: &World) -> Result<()> {
+    let (theirs, name) = (world.client().await, world.name());
+    let mut process = Role::new("drop_at_exit").arg(world.deployment.url()).arg(&name).arg("-").arg("-").start();
+    let begun = Instant::now();
+    while process.is_running() {
+        tokio::time::sleep(ms(10)).await;
+    }
+    assert!(process.wait().success());
+    // The process waits for one second at most.
+    let may_have_given_up = begun.elapsed() >= ms(1_000);
+    eventually("the lock is free", async || Ok(may_have_given_up || is_free(&theirs, &name).await?)).await
 }

@@ -21,7 +21,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use self::Action::{Abandon, Downgrade, HandOver, Hold, Lease, Outstay, Relock, Try, Verify};
 use self::Fault::{LateRequest, LostReply, Outage};
 use super::judge::{Holder, Judge};
-use crate::deployment::Kind;
+use crate::deployment::{Kind, Limits};
 use crate::world::{World, is_free, patiently};
 
 /// Far longer than any fault, so all holds with this ttl are healthy.
@@ -168,7 +168,7 @@ async fn connect(world: &World, polls: bool) -> Machine {
             let pool = sqlx_postgres::PgPool::connect_lazy(&deployment.server_url(links[0].port())).unwrap();
             Ok(Arc::new(Postgres::over(pool).open().await?) as _)
         }
-        _ => deployment.open_through(&links).await,
+        _ => deployment.open_through(&links, Limits::Long).await,
     };
     let client = Client::builder(patiently(open).await.unwrap()).build().unwrap();
     Machine { client, links, calm_until: Cell::new(Instant::now()) }

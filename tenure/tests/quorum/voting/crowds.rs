@@ -115,12 +115,8 @@ async fn a_storm_of_cancelled_waits_makes_no_release_fail() {
     nodes.iter().for_each(|node| node.serve_in(Duration::from_micros(200)));
     asked(&nodes);
     let wait = |n: u128| {
-        let (quorum, name) = (client.quorum.clone(), key(&(n % 20).to_string()));
-        tokio::spawn(async move {
-            let op = Op::Acquire(Acquire { id: id(n), ttl: secs(5), queue_ttl: secs(5), ..request(n) });
-            let _ = tokio::time::timeout(ms(50), quorum.apply(&name, &op)).await;
-            quorum.apply(&name, &Op::Release(Release { id: id(n), tombstone: secs(5), fence: 0 })).await.unwrap();
-        })
+        let lock = client.locks.lock((n % 20).to_string()).ttl(secs(5)).local_queue(false);
+        tokio::spawn(async move { drop(lock.timeout(ms(50)).await) })
     };
     let waits: Vec<_> = (1..=10_000).map(wait).collect();
     for guard in held {

@@ -5,7 +5,7 @@ use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "etcd", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
-use crate::store::shared::{CHECK_THE_FENCE, Properties, Waiting, WallClock};
+use crate::store::shared::{CHECK_THE_FENCE, Load, Properties, Waiting, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "etcd",
@@ -33,7 +33,8 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: Some(999),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
-        node_timeout: None,
+        // Each operation takes several requests, and much of the thread's time.
+        load: Load { operations: 64, reads: 32, renewals: 128, ..Load::USUAL },
         waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },

@@ -158,10 +158,7 @@ impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         self.0.connection.process.check()?;
         let (connection, inbox, key, op) = (self.connection().clone(), self.0.inbox.clone(), key.clone(), op.clone());
-        let operation = async move {
-            let _admitted = connection.traffic.admit(&op).await;
-            Operation::new(&connection, &inbox, &key).apply(&op).boxed().await
-        };
+        let operation = async move { Operation::new(&connection, &inbox, &key).await?.apply(&op).boxed().await };
         self.0.connection.executor.run(operation).await
     }
 
@@ -197,6 +194,13 @@ impl Store for Etcd {
     async fn ping(&self) -> Result<()> {
         let connection = self.connection();
         connection.read(vec![TxnOp::get(format!("{}/", connection.prefix), None)]).await.map(drop)
+    }
+
+    async fn flush(&self) {
+        if self.0.hub.is_done() {
+            self.0.delivery.lock().unwrap_or_else(PoisonError::into_inner).take().inspect(JoinHandle::abort);
+            self.0.connection.disconnect();
+        }
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {

@@ -7,7 +7,7 @@ use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "kubernetes", feature = "internals"))]
 use crate::store::builtin::layout::Layout;
 use crate::store::shared::scheme::{Dialect, Family, LoginEnd, Replicas, Target};
-use crate::store::shared::{CHECK_THE_FENCE, Properties, Waiting, WallClock};
+use crate::store::shared::{CHECK_THE_FENCE, Load, Properties, Waiting, WallClock};
 
 pub(in crate::store::builtin) const DRIVER: Driver = Driver {
     kind: "kubernetes",
@@ -34,7 +34,8 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: Some(0),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
-        node_timeout: None,
+        // Each request takes a connection, and a whole cluster shares the API server.
+        load: Load { operations: 8, reads: 8, renewals: 16, ..Load::USUAL },
         // Each write of a waiter can make the holder's renewal start again, so waiters write rarely.
         waiting: Waiting {
             poll: (Duration::from_millis(50), Duration::from_secs(1)),

@@ -18,9 +18,10 @@ use self::connection::{Cause, Connection, direct};
 use self::lease::{Kind, Lease};
 use self::upkeep::Upkeep;
 use crate::base::duration::within;
-use crate::base::env::{Env, Executor, with_result};
+use crate::base::env::{Executor, unblock, with_result};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::lateness::Lateness;
 use crate::base::process::Process;
 use crate::record::{Micros, Op, Outcome, Reply, RequestId, Role, micros};
 use crate::store::shared::{Capabilities, Hub, NoteStore, Properties, Snapshot, Store, Watch};
@@ -98,11 +99,15 @@ impl Kubernetes {
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
         let config = url::parse(url)?;
-        let (skew, (namespace, endpoint)) = (config.skew, config.complete(url::Pod::here)?);
+        let (skew, (namespace, endpoint)) = (config.skew, unblock(move || config.complete(url::Pod::here)).await?);
         let silent = errors::unanswered(format!("{} was silent for {CONNECT_TIMEOUT:?}", endpoint.address));
+        let server = endpoint.address.to_string();
         let store = Self::new(direct::to(endpoint), namespace, skew, Executor::Thread);
         store
-            .run(|inner| async move { Env::system().timeout(CONNECT_TIMEOUT, inner.api.ping()).await.ok_or(silent)? })
+            .run(|inner| async move {
+                let ping = Box::pin(async move { inner.api.ping().await });
+                Lateness::connect(&server, CONNECT_TIMEOUT, ping).await.ok_or(silent)?
+            })
             .await?;
         Ok(store)
     }
@@ -250,8 +255,7 @@ impl Store for Kubernetes {
             }
         };
         let mut snapshots = Vec::with_capacity(keys.len());
-        // The other half stays free for renewals.
-        for keys in keys.chunks(connection::REQUESTS / 2) {
+        for keys in keys.chunks(driver::DRIVER.properties.load.reads) {
             snapshots.extend(join_all(keys.iter().map(read)).await);
         }
         snapshots
@@ -269,6 +273,7 @@ impl Store for Kubernetes {
     async fn flush(&self) {
         let finish = self.run(|inner| async move {
             inner.upkeep.finish().await;
+            (inner.api.connection.disconnect)();
             Ok(())
         });
         let _ = finish.await;

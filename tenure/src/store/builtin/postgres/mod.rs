@@ -14,9 +14,11 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 
 use self::commands::PostgresServer;
+use self::connection::database::Connections;
 use self::connection::pool::Class;
 #[cfg(doc)]
 use crate::ErrorKind;
+use crate::base::env::unblock;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Inbox, Notification, Op, Reply, RequestId};
@@ -106,7 +108,8 @@ impl Postgres {
     ///
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
-        Box::pin(Self::builder(url)?.open()).await
+        let url = url.to_owned();
+        Box::pin(unblock(move || Self::builder(&url)).await?.open()).await
     }
 
     /// The same with further settings, such as a password that changes.
@@ -147,6 +150,19 @@ impl Postgres {
     }
 }
 
+impl Inner {
+    /// A store that no client uses keeps no connection open.
+    fn set_used(&self, is_used: bool) {
+        if self.database.process.is_inherited() {
+            return;
+        }
+        if let Connections::Own(pool) = &self.database.connections {
+            pool.keep_idle(is_used);
+        }
+        self.listener.iter().for_each(|listener| if is_used { listener.resume(&self.hub) } else { listener.stop() });
+    }
+}
+
 impl fmt::Debug for Postgres {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Postgres")
@@ -159,6 +175,7 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.0.set_used(true);
         let reply = locks::apply::one(&self.0, key, op).await;
         upkeep::start(&self.0, reply.is_ok());
         reply
@@ -194,6 +211,7 @@ impl Store for Postgres {
 
     fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
         self.0.hub.listen(holders);
+        self.0.set_used(true);
         self.0.listener.is_some()
     }
 
@@ -202,6 +220,10 @@ impl Store for Postgres {
             // Notifications are best effort.
             let _ = notifications::send(&self.0.database, &notification.inbox, &notification.to_string()).await;
         }
+    }
+
+    async fn flush(&self) {
+        self.0.set_used(!self.0.hub.is_done());
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {

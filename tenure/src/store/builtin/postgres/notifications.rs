@@ -1,5 +1,6 @@
 //! Notifications: one connection listens on this client's channel.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -24,7 +25,8 @@ const BACKEND: &str = "SELECT concat_ws(' ', pid, coalesce(extract(epoch FROM ba
 
 pub(super) struct Listener {
     pub(super) inbox: Inbox,
-    task: Option<JoinHandle<()>>,
+    connector: Arc<Connector>,
+    task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Listener {
@@ -42,21 +44,36 @@ impl Listener {
             let _ = session.client.batch_execute(&format!("UNLISTEN {inbox}")).await;
             return Ok(None);
         }
-        let task = Executor::Thread.spawn(listen(connector, inbox.clone(), hub, session));
-        Ok(Some(Self { inbox, task }))
+        let task = Executor::Thread.spawn(listen(connector.clone(), inbox.clone(), hub, Some(session)));
+        Ok(Some(Self { inbox, connector, task: task.into() }))
+    }
+
+    pub(super) fn stop(&self) {
+        self.task().take().inspect(JoinHandle::abort);
+    }
+
+    pub(super) fn resume(&self, hub: &Hub) {
+        let mut task = self.task();
+        if task.is_none() {
+            *task = Executor::Thread.spawn(listen(self.connector.clone(), self.inbox.clone(), hub.clone(), None));
+        }
+    }
+
+    fn task(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
+        self.task.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.task.iter().for_each(JoinHandle::abort);
+        self.stop();
     }
 }
 
 /// Connects, unless that leads to a pooler in transaction mode, where a `LISTEN` would stay on a connection that others use.
 ///
 /// Such a pooler moves a client between the server's processes, or gives one process to two clients.
-async fn session_of_its_own(connector: &Connector, database: &Database) -> Result<Option<Session>> {
+async fn session_of_its_own(connector: &Arc<Connector>, database: &Database) -> Result<Option<Session>> {
     let [theirs, _, before] = backend(database.query(Class::QUICK, BACKEND, &[]).await?)?;
     let mut session = connector.connect().await?;
     let [ours, began, _] = backend_of(&mut session, connector).await?;
@@ -94,8 +111,8 @@ async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Res
     reply.map_err(|error| explain(location, error))
 }
 
-async fn listen(connector: Connector, inbox: Inbox, hub: Hub, first: Session) {
-    let (connector, inbox, hub, mut first) = (&connector, &*inbox, &hub, Some(first));
+async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first: Option<Session>) {
+    let (connector, inbox, hub) = (&connector, &*inbox, &hub);
     keep_listening(Env::system(), hub.clone(), |listener| {
         let first = first.take();
         async move {

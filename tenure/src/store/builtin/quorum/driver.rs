@@ -6,7 +6,10 @@ use crate::store::builtin::driver::{Code, Driver};
 use crate::store::builtin::layout::Layout;
 use crate::store::builtin::redis::driver::DIALECT;
 use crate::store::shared::scheme::{Family, Replicas};
-use crate::store::shared::{Properties, Waiting, WallClock};
+use crate::store::shared::{Load, Properties, Waiting, WallClock};
+
+/// A node has only `node_timeout` for its answer, and the renewals of holders must not queue there behind a crowd.
+const LOAD: Load = Load { operations: 128, answer_within: super::NODE_TIMEOUT, ..Load::USUAL };
 
 pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
     kind: "redlock",
@@ -23,7 +26,7 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
-        node_timeout: Some(super::NODE_TIMEOUT),
+        load: LOAD,
         waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },
@@ -45,7 +48,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
-        node_timeout: Some(super::NODE_TIMEOUT),
+        load: LOAD,
         waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },

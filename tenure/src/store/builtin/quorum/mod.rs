@@ -48,7 +48,7 @@ use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Permits, Reply, RequestId};
 use crate::store::shared::notifications::Watches;
-use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
+use crate::store::shared::{Capabilities, HoldListener, Hub, Load, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod builder;
 pub(super) mod driver;
@@ -100,7 +100,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 /// | `votes` | how many nodes of a quorum must agree, from a majority to all | a majority |
 /// | `weights` | the shares of a ring's nodes, such as `1,1,2` | all 1 |
 /// | `read` | `replica`: `info` and `list` ask the nodes' replicas, which may lag | `master` |
-/// | `node_timeout` | how long the client waits for the answer of one node | `250ms` |
+/// | `node_timeout` | how long the client waits for the answer of one node, unless it needs a node that has answered late | `250ms` |
 /// | `members_ttl` | how long a client uses the members that it has read | `10s` |
 /// | `retention` | how long the nodes remember the last fence of a free lock | `60s` |
 /// | `longest_ttl` | the longest ttl that any client may ask for. A node that lost its data has no vote for as long | `60s` |
@@ -220,13 +220,25 @@ impl Inner {
         middle.copied().min_by_key(|time| time.abs_diff(own)).unwrap_or(own)
     }
 
-    /// Asks one node, and waits for its answer no longer than `node_timeout`.
+    /// Asks one node, and waits for its answer no longer than [its limit](Self::limit_at).
     async fn query<T, F: Future<Output = Result<T>>>(
         &self,
         node: usize,
         query: impl FnOnce(Arc<dyn Store>) -> F,
     ) -> Result<T> {
-        self.node(node).query(&self.env, self.node_timeout, query).await
+        self.node(node).query(&self.env, self.limit_at(node, || Permits::ALL), query).await
+    }
+
+    /// How long a node may take: `node_timeout`, unless it has answered late, and the quick nodes are too few for a lock with so
+    /// many `permits`.
+    fn limit_at(&self, node: usize, permits: impl Fn() -> u32) -> Duration {
+        let (usual, now) = (self.node_timeout, self.env.now());
+        let limit = self.node(node).lateness.limit(usual, now);
+        let votes = |members: usize| {
+            if self.is_ring { members } else { votes_needed(members, permits()).max(self.votes.min(members)) }
+        };
+        let is_quick = |node| self.node(node).is_well() && self.node(node).lateness.slowest(now) <= usual;
+        if limit == usual || self.view().voters(votes).agree(is_quick) { usual } else { limit }
     }
 
     /// How far an answer is to be trusted that a node gave at `now`. `retention` is the one of the lock.
@@ -286,12 +298,6 @@ impl Inner {
         nodes
     }
 
-    /// The member that the key prefers.
-    fn preferred(&self, key: &Key) -> Arc<Node> {
-        let view = self.view();
-        self.node(self.by_preference(&view, key, view.groups[0].clone())[0])
-    }
-
     /// The stores of the nodes that decide about a key, as far as they were reached.
     fn stores_of(&self, key: &Key) -> Vec<Arc<dyn Store>> {
         self.opened(self.voters(&self.view(), key, Permits::ALL).nodes())
@@ -312,11 +318,13 @@ impl fmt::Debug for Quorum {
 #[async_trait]
 impl Store for Quorum {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        match op {
+        let reply = match op {
             Op::Acquire(op) => self.0.acquire(key, op).await,
             Op::Renew(op) => self.0.renew(key, op).await,
             Op::Release(op) => self.0.release(key, op).await,
-        }
+        };
+        let has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up());
+        reply.map_err(|error| if error.is_transient() { error.hung_up(has_hung_up()) } else { error })
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
@@ -395,7 +403,8 @@ impl Store for Quorum {
 
     fn properties(&self) -> Option<Properties> {
         let driver = if self.0.is_ring { driver::RING } else { driver::REDLOCK };
-        Some(Properties { node_timeout: Some(self.0.node_timeout), executor: self.0.executor, ..driver.properties })
+        let load = Load { answer_within: self.0.node_timeout, ..driver.properties.load };
+        Some(Properties { load, executor: self.0.executor, ..driver.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -1,7 +1,8 @@
 //! One node of a quorum: its store, and whether it is worth asking.
 //!
 //! A node that failed is left alone for a while, which doubles with each further failure. Then one request tries it
-//! again. So a dead node costs its time limit once, and then nothing.
+//! again. So a dead node costs its time limit once, and then nothing. A node that answers late gets more time, but only
+//! while the others are too few without it.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -9,12 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{OnceCell, Semaphore, oneshot};
+use tokio::sync::{OnceCell, oneshot};
 
 use super::voters::Voters;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
+use crate::base::lateness::Lateness;
 use crate::record::micros;
 use crate::store::shared::{Hub, Store};
 
@@ -26,15 +28,6 @@ const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_s
 
 /// For how long one request tries a node for the others.
 const TRIAL: Duration = Duration::from_millis(500);
-
-/// How many requests for the locks that prefer one node are under way at once. The others wait in the client, so that
-/// the renewals and releases of holders never queue behind a crowd. A node has only `node_timeout` for its answer, so
-/// this is stricter than the limit that a client has for any store.
-const AT_ONCE: usize = 64;
-/// The same for a while after most nodes have failed together. They may be too slow for more, and then every request
-/// would time out.
-const AT_ONCE_IF_OVERLOADED: usize = 8;
-const OVERLOAD: Duration = Duration::from_secs(10);
 
 pub(super) struct Node {
     pub(super) name: Arc<str>,
@@ -49,10 +42,7 @@ pub(super) struct Node {
     /// When it failed last, and why.
     last_failure: Mutex<Option<(Moment, Error)>>,
     health: Health,
-    /// The gate for requests for locks.
-    pub(super) arriving: Arc<Semaphore>,
-    /// The gate for the releases of requests that hold nothing.
-    pub(super) leaving: Arc<Semaphore>,
+    pub(super) lateness: Arc<Lateness>,
 }
 
 /// How far an answer of a node is to be trusted, by how long the node has kept all its data.
@@ -85,8 +75,7 @@ impl Node {
             rests_until: AtomicU64::new(0),
             last_failure: Mutex::default(),
             health: Health::default(),
-            arriving: Arc::new(Semaphore::new(AT_ONCE)),
-            leaving: Arc::new(Semaphore::new(AT_ONCE)),
+            lateness: Lateness::lasting(),
         }
     }
 
@@ -126,9 +115,9 @@ impl Node {
         self.failures.load(Relaxed) == 0
     }
 
-    /// Whether it has left a request without an answer in the last seconds, as an overloaded node does.
-    pub(super) fn was_silent_lately(&self, now: Moment) -> bool {
-        self.last_failure().as_ref().is_some_and(|(at, error)| error.is_ambiguous() && now - *at < OVERLOAD)
+    /// Whether its only failure is that it has closed the connection.
+    pub(super) fn has_hung_up(&self) -> bool {
+        self.failures.load(Relaxed) == 1 && self.last_failure().as_ref().is_some_and(|(_, error)| error.is_hang_up())
     }
 
     /// Asks it, and waits for the answer no longer than `limit`.
@@ -141,6 +130,23 @@ impl Node {
         // This function is compiled for each caller, so it leaves the common steps to other functions.
         let sent = self.admit(env, limit)?;
         let answer = env.timeout(limit, async { query(self.open().await?).await }).await;
+        self.ended(env, sent, limit, answer)
+    }
+
+    /// The same, but it also learns from an answer that comes too late.
+    pub(super) async fn query_to_the_end<T: Send + 'static>(
+        self: &Arc<Self>,
+        env: &Env,
+        limit: impl Fn() -> Duration,
+        query: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        let Some(store) = self.store() else { return Box::pin(self.query(env, limit(), query)).await };
+        let sent = self.admit(env, limit())?;
+        let answer = self.lateness.within((env, self.executor), &limit, query(store.clone())).await;
+        self.ended(env, sent, limit(), answer)
+    }
+
+    fn ended<T>(&self, env: &Env, sent: Moment, limit: Duration, answer: Option<Result<T>>) -> Result<T> {
         match answer {
             Some(Ok(answer)) => {
                 self.answered(env, sent);
@@ -181,7 +187,8 @@ impl Node {
         } else {
             self.health.answered(sent, env.now());
         }
-        Error::with_source(error.kind(), named(&self.name, &error), error)
+        let is_hang_up = error.is_hang_up();
+        Error::with_source(error.kind(), named(&self.name, &error), error).hung_up(is_hang_up)
     }
 
     /// Leaves it alone after a request failed that was sent at `sent`.
@@ -190,7 +197,9 @@ impl Node {
         // Requests that were under way together are one failure.
         if self.is_well() || last.as_ref().is_none_or(|(at, _)| sent >= *at) {
             let rest = (REST.0 * 2_u32.pow(self.failures.fetch_add(1, Relaxed).min(8))).min(REST.1);
-            self.rests_until.store((now + env.jitter(rest)).0, Relaxed);
+            // It may only have closed an idle connection.
+            let may_work = error.is_hang_up() && rest == REST.0;
+            self.rests_until.store(if may_work { 0 } else { (now + env.jitter(rest)).0 }, Relaxed);
             *last = Some((now, error.clone()));
         }
     }
@@ -237,11 +246,6 @@ impl fmt::Debug for Node {
     }
 }
 
-/// How many permits of a gate one request takes.
-pub(super) fn weight(is_overloaded: bool) -> u32 {
-    if is_overloaded { (AT_ONCE / AT_ONCE_IF_OVERLOADED) as u32 } else { 1 }
-}
-
 /// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
 pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
     if store.capabilities().kept_since < u64::MAX {
@@ -277,6 +281,7 @@ pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> 
     let kind = lasting().next().filter(|_| !may_pass).map_or(ErrorKind::Unavailable, |(_, error)| error.kind());
     let reasons: Vec<String> = errors.iter().map(|(_, error)| error.to_string()).collect();
     Error::new(kind, with_reasons(&format!("too few nodes of the quorum {did}"), &reasons))
+        .hung_up(errors.iter().any(|(_, error)| error.is_hang_up()))
 }
 
 /// What failed, and why at each node: `what: a, b: why; c: why`.

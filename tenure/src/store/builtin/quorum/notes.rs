@@ -16,6 +16,7 @@ use super::members::View;
 use super::members::stored::{Membership, members_key};
 use super::voters::{Group, Voters};
 use super::{Inner, Quorum};
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::record::Permits;
@@ -155,7 +156,9 @@ impl Inner {
                 let is_needed = |node: &usize| self.node(*node).is_well() || (is_joined && staying.contains(node));
                 let (needed, dead): (Vec<usize>, Vec<usize>) = both.nodes().into_iter().partition(is_needed);
                 for node in dead {
-                    tracing::warn!(node = %self.node(node).name, "the notes of a node that does not answer were not copied");
+                    let (node, line) =
+                        (self.node(node).name.clone(), "the notes of a node that does not answer were not copied");
+                    env::log(tracing::Level::WARN, move || tracing::warn!(%node, "{line}"));
                 }
                 sources = all_of(needed);
             }

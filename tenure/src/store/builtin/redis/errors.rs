@@ -203,18 +203,21 @@ pub(super) fn has_code(reply: &Value, code: &str) -> bool {
 /// A command got no reply.
 pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
     if error.kind() == io::ErrorKind::NotConnected {
-        return Error::new(ErrorKind::Unavailable, format!("the connection to Redis at {server} was lost. Try again"));
+        return Error::new(ErrorKind::Unavailable, format!("the connection to Redis at {server} was lost. Try again"))
+            .hung_up(true);
     }
     let problem = match error.kind() {
         io::ErrorKind::TimedOut => format!("Redis at {server} sent no reply in time"),
         _ => format!("the connection to Redis at {server} was lost before the reply"),
     };
-    Error::new(ErrorKind::NoReply, format!("{problem}{PERHAPS}"))
+    Error::new(ErrorKind::NoReply, format!("{problem}{PERHAPS}")).hung_up(error.kind() != io::ErrorKind::TimedOut)
 }
 
 /// A command on a connection of the program got no reply.
 pub(super) fn no_reply_to_user(server: &str, error: RedisError) -> Error {
+    let is_hang_up = error.is_connection_dropped();
     Error::with_source(ErrorKind::NoReply, format!("Redis at {server} sent no reply: {error}{PERHAPS}"), error)
+        .hung_up(is_hang_up)
 }
 
 const PERHAPS: &str = ". The command may have been carried out";
@@ -222,7 +225,7 @@ const PERHAPS: &str = ". The command may have been carried out";
 /// Turns [`ErrorKind::NoReply`] into [`ErrorKind::Unavailable`] for a command that only reads: it has changed nothing.
 pub(super) fn of_reading(error: Error) -> Error {
     match error.is_ambiguous() {
-        true => Error::new(ErrorKind::Unavailable, error.to_string().replace(PERHAPS, "")),
+        true => Error::new(ErrorKind::Unavailable, error.to_string().replace(PERHAPS, "")).hung_up(error.is_hang_up()),
         false => error,
     }
 }

@@ -1,7 +1,7 @@
 //! The facts about Redis that both the driver and the store report.
 
 use crate::base::env::Executor;
-use crate::store::shared::{CHECK_THE_FENCE, Properties, Waiting, WallClock};
+use crate::store::shared::{CHECK_THE_FENCE, Load, Properties, Waiting, WallClock};
 
 pub(super) const PROPERTIES: Properties = Properties {
     has_queue: true,
@@ -9,7 +9,7 @@ pub(super) const PROPERTIES: Properties = Properties {
     max_passes: None,
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
-    node_timeout: None,
+    load: Load::USUAL,
     waiting: Waiting::USUAL,
     executor: Executor::Thread,
 };

@@ -23,6 +23,7 @@ use self::notifications::{Receiver, send};
 use self::thread::FileThread;
 use self::url::Options;
 use self::worker::{Request, Worker};
+use crate::base::env::unblock;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
@@ -140,7 +141,8 @@ impl Sqlite {
     /// The file may be created although the future was dropped.
     pub async fn connect(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
-        let (path, thread) = (options.path.clone(), FileThread::of(&options.path)?);
+        let path = options.path.clone();
+        let (thread, path) = unblock(move || FileThread::of(&path).map(|thread| (thread, path))).await?;
         let (reply_to, opened) = oneshot::channel();
         thread.send(move || drop(reply_to.send(Self::with(&options))));
         opened.await.map_err(|_| ended(&path))?

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use crate::base::error::{Error, ErrorKind};
-use crate::base::system;
+use crate::base::{env, system};
 
 pub(crate) mod dial;
 pub(crate) mod listener;
@@ -29,6 +29,7 @@ pub(crate) fn no_unix_sockets(instead: &str) -> Error {
 pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     /// A pipe, as from the shell's `<(command)`, has its contents only once, and each connection needs them. By device and inode.
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
+    env::check_may_block();
     let Some(id) = system::pipe_id(path)? else { return read(path, max) };
     let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(bytes) = pipes.get(&id) {

@@ -13,6 +13,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
 
 use super::verifier::{Trust, Verifier, public_key};
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::store::shared::url::{Options, short};
 
@@ -94,7 +95,13 @@ impl Tls {
     }
 
     /// Reads the files. Call it for each connection.
-    pub(crate) fn config(&self) -> Result<ClientConfig> {
+    pub(crate) async fn config(&self) -> Result<ClientConfig> {
+        let tls = self.clone();
+        env::unblock(move || tls.read_config()).await
+    }
+
+    fn read_config(&self) -> Result<ClientConfig> {
+        env::check_may_block();
         // If the program has installed a provider of cryptography, that one is used.
         #[allow(deprecated, reason = "it lacks post-quantum algorithms; a program that wants them installs its own")]
         let ours = || Arc::new(rustls::crypto::ring::default_provider());

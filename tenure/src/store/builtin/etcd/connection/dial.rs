@@ -21,6 +21,8 @@ use tonic::transport::{Endpoint, Uri};
 
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::lateness::Lateness;
+use crate::base::system;
 use crate::store::builtin::etcd::errors::{explain, needs_connection, needs_login, says};
 use crate::store::builtin::etcd::url::Config;
 use crate::store::shared::net::dial::{HEAD_START, tcp};
@@ -78,8 +80,11 @@ pub(crate) fn connect<'a>(
         let login = env.timeout(limit, login(config)).await.ok_or_else(|| silent("the password provider", limit))??;
         let mut attempts = FuturesUnordered::new();
         for address in &config.members {
-            let attempt = env.timeout(limit, member(config, address, login.clone()));
-            attempts.push(async move { attempt.await.unwrap_or_else(|| Err(silent(&name(address), limit))) });
+            let (name, config, address, login) = (name(address), config.clone(), address.clone(), login.clone());
+            let attempt = Box::pin(async move { member(&config, &address, login).await });
+            attempts.push(async move {
+                Lateness::connect(&name, limit, attempt).await.unwrap_or_else(|| Err(silent(&name, limit)))
+            });
         }
         // The members that have answered, by cluster.
         let (mut groups, mut failures) = (Vec::<Vec<Member>>::new(), Vec::new());
@@ -162,7 +167,7 @@ fn none_may_grant(config: &Config, groups: &[Vec<Member>], failures: Vec<Error>)
 
 /// Adds a member to the group of its cluster.
 async fn add(config: &Config, groups: &mut Vec<Vec<Member>>, member: Member) -> Result<()> {
-    let limit = config.connect_timeout;
+    let limit = Lateness::of(&member.name).limit(config.connect_timeout, Env::system().now());
     for group in groups.iter_mut() {
         let is_same = Env::system().timeout(limit, is_one_cluster(config, &group[0], &member)).await;
         if is_same.ok_or_else(|| silent(&format!("{} or {}", group[0].name, member.name), limit))?? {
@@ -228,7 +233,8 @@ async fn member(config: &Config, address: &Address, login: Option<(String, Strin
     let channel = Endpoint::from_static("http://etcd")
         .origin(origin)
         .http2_keep_alive_interval(Duration::from_secs(6))
-        .keep_alive_timeout(Duration::from_secs(2))
+        // This ends all requests, so it must outlast a slow member. The system notices a dead machine sooner.
+        .keep_alive_timeout(Duration::from_secs(20))
         .connect_with_connector_lazy(connector);
     let error = loop {
         match greet(etcd_client::Channel::Tonic(channel.clone()), login.clone(), config).await {
@@ -283,8 +289,9 @@ async fn stream(config: &Config, address: &Address) -> Result<Box<dyn Stream>> {
     };
     let stream = tcp(&Env::system(), &address.host, address.port).await;
     let stream = stream.map_err(|error| failed(error, "Start it, or correct the host and port"))?;
+    system::keep_alive(&stream, config.connect_timeout);
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
-    match TlsConnector::from(std::sync::Arc::new(tls.config()?)).connect(tls.name(&address.host)?, stream).await {
+    match TlsConnector::from(std::sync::Arc::new(tls.config().await?)).connect(tls.name(&address.host)?, stream).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(error) => {
             Err(tls.explain(&name(address), &error).unwrap_or_else(|| failed(error, "Use etcd:// if it has no TLS")))

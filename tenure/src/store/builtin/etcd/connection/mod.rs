@@ -11,11 +11,12 @@ use tokio::sync::{oneshot, watch};
 
 use self::dial::{Chosen, Cluster};
 use super::errors::{explain, needs_connection, needs_login, says};
+use super::locks::crowd::{Crowd, Crowds};
 use super::locks::stored::{LeaseTime, found, seconds};
-use super::locks::traffic::Traffic;
 use super::url::Config;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
 use crate::base::process::Process;
 use crate::record::Micros;
 use crate::store::shared::net::dial::HEAD_START;
@@ -23,7 +24,8 @@ use crate::store::shared::net::listener::Listener;
 
 pub(super) mod dial;
 
-/// A member that has answered no request for so long is left. The requests that it has go on.
+/// A member that has answered no request for so long is left. The requests that it has go on. If it answers
+/// one of them before another connection is open, it was only slow, and is used again.
 const SILENCE: Duration = Duration::from_secs(1);
 /// How many keys a listing reads at once.
 const PAGE: i64 = 2_000;
@@ -32,7 +34,6 @@ pub(super) struct Connection {
     pub(super) prefix: String,
     pub(super) executor: Executor,
     pub(super) process: Process,
-    pub(super) traffic: Traffic,
     /// `None` for a client of the program, which connects again by itself.
     target: Option<Arc<Target>>,
     current: Mutex<Connecting>,
@@ -42,13 +43,29 @@ pub(super) struct Connection {
 struct Target {
     config: Config,
     cluster: Mutex<Cluster>,
+    /// The last session, until a new one is open.
+    last: Mutex<Option<Arc<Session>>>,
 }
 
 impl Target {
+    fn last(&self) -> MutexGuard<'_, Option<Arc<Session>>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn connect(&self) -> Result<Arc<Session>> {
         let known = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         let before = known().clone();
-        let Chosen { member, cluster, .. } = dial::connect(&self.config, Some(&before), HEAD_START).await?;
+        let last = self.last().clone();
+        let answers_again = async {
+            let _ = last.as_ref()?.standing.subscribe().wait_for(|standing| *standing == Standing::Used).await;
+            last.clone()
+        };
+        let Chosen { member, cluster, .. } = tokio::select! {
+            biased;
+            Some(last) = answers_again => return Ok(last),
+            chosen = dial::connect(&self.config, Some(&before), HEAD_START) => chosen?,
+        };
+        self.last().take().inspect(|last| _ = last.standing.send_replace(Standing::Left));
         *known() = cluster;
         Ok(Session::new(member.client, member.name))
     }
@@ -61,12 +78,26 @@ struct Session {
     name: String,
     /// When the first request since the last reply was sent.
     unanswered: Mutex<Option<Moment>>,
-    is_left: watch::Sender<bool>,
+    standing: watch::Sender<Standing>,
+    crowds: Crowds,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Used,
+    Silent,
+    Left,
 }
 
 impl Session {
     fn new(client: Client, name: String) -> Arc<Self> {
-        Arc::new(Self { client, name, unanswered: Mutex::default(), is_left: watch::Sender::new(false) })
+        Arc::new(Self {
+            client,
+            name,
+            unanswered: Mutex::default(),
+            standing: watch::Sender::new(Standing::Used),
+            crowds: Crowds::default(),
+        })
     }
 
     fn unanswered(&self) -> MutexGuard<'_, Option<Moment>> {
@@ -75,9 +106,13 @@ impl Session {
 
     fn is_usable(&self) -> bool {
         if self.unanswered().is_some_and(|since| Env::system().now() - since > SILENCE) {
-            self.is_left.send_replace(true);
+            self.change(Standing::Used, Standing::Silent);
         }
-        !*self.is_left.borrow()
+        *self.standing.borrow() == Standing::Used
+    }
+
+    fn change(&self, from: Standing, to: Standing) {
+        self.standing.send_if_modified(|standing| (*standing == from).then(|| *standing = to).is_some());
     }
 }
 
@@ -87,19 +122,16 @@ impl Connection {
         let connect = async move { Ok((dial::connect(&config, None, HEAD_START).await?, config)) };
         let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;
         let connection = Self::over(member.client, member.name, config.prefix.clone());
-        Ok(Self { executor, target: Some(Target { config, cluster: cluster.into() }.into()), ..connection })
+        Ok(Self {
+            executor,
+            target: Some(Target { config, cluster: cluster.into(), last: Mutex::default() }.into()),
+            ..connection
+        })
     }
 
     pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
         let current = std::future::ready(Ok(Session::new(client, name))).boxed().shared();
-        Self {
-            prefix,
-            executor: Executor::Caller,
-            process: Process::default(),
-            traffic: Traffic::new(),
-            target: None,
-            current: current.into(),
-        }
+        Self { prefix, executor: Executor::Caller, process: Process::default(), target: None, current: current.into() }
     }
 
     fn session(&self) -> Connecting {
@@ -108,8 +140,10 @@ impl Connection {
         }
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(target) = self.target.clone()
-            && current.clone().now_or_never().is_some_and(|session| !session.is_ok_and(|session| session.is_usable()))
+            && let Some(last) = current.clone().now_or_never()
+            && !last.as_ref().is_ok_and(|session| session.is_usable())
         {
+            last.into_iter().for_each(|session| *target.last() = Some(session));
             // In a task, because it may take longer than any one caller waits.
             let (done, connected) = oneshot::channel();
             self.executor.spawn(async move { _ = done.send(target.connect().await) });
@@ -118,6 +152,18 @@ impl Connection {
             *current = connected.map(move |session| session.unwrap_or_else(ended)).boxed().shared();
         }
         current.clone()
+    }
+
+    pub(super) async fn crowd(&self, key: &Key) -> Result<Arc<Crowd>> {
+        Ok(self.session().await?.crowds.of(key))
+    }
+
+    /// Closes our own connection when its requests have ended. The next request connects again.
+    pub(super) fn disconnect(&self) {
+        let Some(target) = &self.target else { return };
+        let closed = std::future::ready(Err(Error::new(ErrorKind::Closed, "the connection to etcd was closed")));
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = closed.boxed().shared();
+        *target.last() = None;
     }
 
     /// Sends a request. `unclear` is the kind of an error after which nobody knows whether etcd has carried it out.
@@ -131,13 +177,16 @@ impl Connection {
         let answer = request.await;
         *session.unanswered() = None;
         let error = match answer {
-            Ok(answer) => return Ok(answer),
+            Ok(answer) => {
+                session.change(Standing::Silent, Standing::Used);
+                return Ok(answer);
+            }
             Err(error) => error,
         };
         match &self.target {
             // The server may have begun to ask for passwords.
             Some(_) if needs_connection(&error) || says(&error, "user name is empty") => {
-                _ = session.is_left.send_replace(true)
+                _ = session.standing.send_replace(Standing::Left)
             }
             None if needs_login(&error) => _ = session.client.refresh_token().await,
             _ => {}
@@ -158,7 +207,7 @@ impl Connection {
     pub(super) async fn read(&self, requests: Vec<TxnOp>) -> Result<TxnResponse> {
         let (session, transaction) = (self.session().await?, Txn::new().and_then(requests));
         let reply = self.transact(&session, transaction.clone(), ErrorKind::Unavailable).await;
-        if reply.is_ok() || !*session.is_left.borrow() {
+        if reply.is_ok() || *session.standing.borrow() == Standing::Used {
             return reply;
         }
         self.transact(&*self.session().await?, transaction, ErrorKind::Unavailable).await
@@ -224,7 +273,7 @@ impl Connection {
     /// Delivers what is put into the folder `inbox`, until the member is left or ends the watch.
     pub(super) async fn listen(self: Arc<Self>, inbox: String, listener: Listener) -> Result<()> {
         let session = self.session().await?;
-        let (mut client, mut is_left) = (session.client.watch_client(), session.is_left.subscribe());
+        let (mut client, mut standing) = (session.client.watch_client(), session.standing.subscribe());
         let deliver = async {
             let changes = client.watch(inbox, Some(WatchOptions::new().with_prefix())).boxed();
             let mut changes = self.ask(&session, changes, ErrorKind::Unavailable).await?;
@@ -239,7 +288,7 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            _ = is_left.wait_for(|is_left| *is_left) => Ok(()),
+            _ = standing.wait_for(|standing| *standing != Standing::Used) => Ok(()),
             ended = deliver => ended,
         }
     }

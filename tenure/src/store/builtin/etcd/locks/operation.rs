@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 
+use super::crowd::Crowd;
 use super::plan::{Basis, MAX_GRANTS, NOBODY, Plan, only_reads};
 use super::stored::{Keys, Lock, found, seconds};
-use super::traffic::Crowd;
 use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -52,9 +52,9 @@ struct Spare {
 }
 
 impl<'a> Operation<'a> {
-    pub(crate) fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Self {
-        let (keys, crowd) = (Keys::new(&connection.prefix, key), connection.traffic.crowd(key));
-        Self { connection, inbox, key, keys, crowd, spare: None, has_joined: false }
+    pub(crate) async fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Result<Self> {
+        let (keys, crowd) = (Keys::new(&connection.prefix, key), connection.crowd(key).await?);
+        Ok(Self { connection, inbox, key, keys, crowd, spare: None, has_joined: false })
     }
 
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
@@ -206,7 +206,11 @@ impl<'a> Operation<'a> {
     /// Grants the lock to all waiters that fit. Best effort: they also ask for themselves.
     async fn grant_waiters(&self) {
         let (connection, inbox, key) = (self.connection.clone(), self.inbox.clone(), self.key.clone());
-        let grants = async move { Operation::new(&connection, &inbox, &key).write_grants().await };
+        let grants = async move {
+            if let Ok(mut operation) = Operation::new(&connection, &inbox, &key).await {
+                operation.write_grants().await;
+            }
+        };
         if let Some(task) = self.connection.executor.spawn(grants) {
             Env::system().timeout(GRANTS_WAIT, task).await;
         }

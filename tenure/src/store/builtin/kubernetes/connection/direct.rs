@@ -1,6 +1,7 @@
 //! Our own connections to an API server: HTTP/1.1, with the token from a file.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use crate::store::shared::net::{dial, read_file};
 
 /// How long a token is used before its file is read again, and how long a connection may rest.
 const FRESH: Duration = Duration::from_secs(60);
+/// A connection that has not replied for so long may be dead, and so may those that have rested meanwhile.
+const SUSPECT: Duration = Duration::from_millis(500);
 
 type Sender = SendRequest<Full<Bytes>>;
 
@@ -36,7 +39,9 @@ struct Direct {
 /// It connects at the first request, which must run on tenure's thread.
 pub(in super::super) fn to(endpoint: Endpoint) -> Connection {
     let direct = Arc::new(Direct { endpoint, idle: Mutex::default(), token: Mutex::default() });
-    Connection::new(Box::new(move |request| Box::pin(direct.clone().send(request.map(Full::from)))))
+    let ours = direct.clone();
+    let connection = Connection::new(Box::new(move |request| Box::pin(ours.clone().send(request.map(Full::from)))));
+    Connection { disconnect: Box::new(move || lock(&direct.idle).clear()), ..connection }
 }
 
 impl Direct {
@@ -97,7 +102,15 @@ impl Direct {
     async fn send_on(&self, mut sender: Sender, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
         let mut attempt = Attempt { direct: self, is_served: false };
         sender.ready().await.map_err(|error| self.failed(error))?;
-        let response = collect(sender.send_request(request).await.map_err(|error| self.failed(error))?).await?;
+        let mut sent = pin!(sender.send_request(request));
+        let response = match Env::system().timeout(SUSPECT, &mut sent).await {
+            Some(response) => response,
+            None => {
+                lock(&self.idle).retain(|(_, since)| Env::system().now() - *since < SUSPECT);
+                sent.await
+            }
+        };
+        let response = collect(response.map_err(|error| self.failed(error))?).await?;
         // Behind a load balancer, a new connection may reach a server that does not refuse.
         attempt.is_served = !matches!(response.status().as_u16(), 401 | 429 | 500..);
         lock(&self.idle).push((sender, Env::system().now()));
@@ -109,7 +122,7 @@ impl Direct {
         let stream =
             dial::tcp(&Env::system(), &address.host, address.port).await.map_err(|error| self.failed(error))?;
         let Some(tls) = tls else { return start(stream).await };
-        let stream = TlsConnector::from(Arc::new(tls.config()?)).connect(tls.name(&address.host)?, stream).await;
+        let stream = TlsConnector::from(Arc::new(tls.config().await?)).connect(tls.name(&address.host)?, stream).await;
         start(stream.map_err(|error| self.failed(error))?).await
     }
 

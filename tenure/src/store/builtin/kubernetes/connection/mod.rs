@@ -11,7 +11,6 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Body;
 use jiff::fmt::rfc2822::DateTimeParser;
 use serde_json::Value;
-use tokio::sync::Semaphore;
 
 use super::errors::unanswered;
 use crate::base::env::{Env, Moment};
@@ -23,8 +22,6 @@ pub(super) mod direct;
 pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 type Transport = dyn Fn(Request<Vec<u8>>) -> BoxFuture<'static, Result<Response<Bytes>>> + Send + Sync;
 
-/// How many requests may be under way.
-pub(super) const REQUESTS: usize = 16;
 /// The largest reply, in bytes.
 const MAX_REPLY: usize = 64 << 20;
 /// An API server gives up on a request after this time.
@@ -36,7 +33,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 pub(super) struct Connection {
     transport: Box<Transport>,
-    room: Semaphore,
+    /// Closes our own connections that have no request.
+    pub(super) disconnect: Box<dyn Fn() + Send + Sync>,
     /// The [`Moment`] before which the server wants no request.
     paused_until: AtomicU64,
     has_succeeded: AtomicBool,
@@ -61,7 +59,7 @@ impl Answer {
 
 impl Connection {
     fn new(transport: Box<Transport>) -> Self {
-        Self { transport, room: Semaphore::new(REQUESTS), paused_until: 0.into(), has_succeeded: false.into() }
+        Self { transport, disconnect: Box::new(|| {}), paused_until: 0.into(), has_succeeded: false.into() }
     }
 
     pub(super) fn over<F, B, E>(send: impl Fn(Request<Vec<u8>>) -> F + Send + Sync + 'static) -> Self
@@ -109,7 +107,7 @@ impl Connection {
 
     /// Sends a request, and returns any answer as it is.
     pub(super) async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
-        let (env, _room) = (Env::system(), self.room.acquire().await);
+        let env = Env::system();
         let pause = Moment(self.paused_until.load(Relaxed)) - env.now();
         if pause > SHORT_PAUSE {
             let message = format!("the Kubernetes API server is overloaded (Retry-After). Try again in {pause:.0?}");

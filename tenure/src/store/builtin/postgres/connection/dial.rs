@@ -21,6 +21,7 @@ use super::standby::is_cancelled_wait;
 use super::user_connection::{first_column, typed};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::lateness::Lateness;
 use crate::base::system::{self, libpq};
 use crate::store::builtin::postgres::errors::explain;
 use crate::store::builtin::postgres::schema;
@@ -133,9 +134,9 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    pub(crate) fn new(options: Options) -> Self {
+    pub(crate) fn new(options: Options) -> Arc<Self> {
         let first = if options.starts_at_random { Env::system().bits() as usize % options.hosts.len() } else { 0 };
-        Self { options, first: first.into(), schema: OnceLock::new() }
+        Arc::new(Self { options, first: first.into(), schema: OnceLock::new() })
     }
 
     /// From now on, refuses a connection whose search path leads to another table for locks. It would grant the same locks.
@@ -155,9 +156,10 @@ impl Connector {
         2 * *self.options.config.get_connect_timeout().unwrap_or(&SILENCE)
     }
 
-    pub(crate) fn connect(&self) -> BoxFuture<'_, Result<Session>> {
+    pub(crate) fn connect(self: &Arc<Self>) -> BoxFuture<'_, Result<Session>> {
         Box::pin(async move {
-            let (count, has_other_kind, mut errors) = (self.options.hosts.len(), AtomicBool::new(false), Vec::new());
+            let (count, has_other_kind, mut errors) =
+                (self.options.hosts.len(), Arc::new(AtomicBool::new(false)), Vec::new());
             for target in self.options.targets {
                 let first = self.first.load(Relaxed);
                 let attempts =
@@ -175,45 +177,51 @@ impl Connector {
         })
     }
 
-    async fn try_host(&self, number: usize, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
-        let (host, env, limit) = (&self.options.hosts[number], Env::system(), self.limit());
+    async fn try_host(
+        self: &Arc<Self>,
+        number: usize,
+        target: Target,
+        has_other_kind: &Arc<AtomicBool>,
+    ) -> Result<Session> {
+        let (host, limit) = (&self.options.hosts[number], self.limit());
         let location = match number {
             0 => self.options.location.clone(),
             _ => format!("postgres://{}:{}", host.name, host.port),
         };
-        let unavailable = |why: String| Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
-        let attempt = async {
-            let addresses: Vec<_> = match host.address {
-                None if !host.name.starts_with('/') => tokio::net::lookup_host((&*host.name, host.port))
-                    .await
-                    .map_err(|error| unavailable(format!("cannot be reached: {error}. Correct the host")))?
-                    .map(|address| Some(address.ip()))
-                    .collect(),
-                address => vec![address],
-            };
-            let attempts = addresses.into_iter().map(|address| {
-                let (location, unavailable) = (&location, &unavailable);
-                async move {
-                    let session = self.log_in(host, address, location).await?;
-                    if session.is(target).await.map_err(|error| explain(location, error))? {
-                        return self.check_table(&session, location).await.map(|()| session);
-                    }
-                    has_other_kind.store(true, Relaxed);
-                    Err(unavailable(
-                        "is not the kind of server that target_session_attrs asks for. Locks need the primary".into(),
-                    ))
-                }
-            });
-            dial::first(&env, HEAD_START, attempts.collect()).await.map_err(|errors| self.clearest(errors))
-        };
-        let silent = || {
-            unavailable(format!(
-                "did not accept a connection within {limit:?}. Check the host and port, or raise connect_timeout"
-            ))
-        };
-        let session = env.timeout(limit, attempt).await.ok_or_else(silent)??;
+        let (ours, place, has_other_kind) = (self.clone(), location.clone(), has_other_kind.clone());
+        let attempt = async move { ours.reach(&ours.options.hosts[number], &place, target, &has_other_kind).await };
+        let session = Lateness::connect(&location, limit, Box::pin(attempt)).await.ok_or_else(|| {
+            let advice = "Check the host and port, or raise connect_timeout";
+            Error::new(
+                ErrorKind::Unavailable,
+                format!("{location} did not accept a connection within {limit:?}. {advice}"),
+            )
+        })??;
         self.first.store(number, Relaxed);
         Ok(session)
+    }
+
+    async fn reach(&self, host: &Host, location: &str, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
+        let unavailable = |why: String| Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
+        let addresses: Vec<_> = match host.address {
+            None if !host.name.starts_with('/') => tokio::net::lookup_host((&*host.name, host.port))
+                .await
+                .map_err(|error| unavailable(format!("cannot be reached: {error}. Correct the host")))?
+                .map(|address| Some(address.ip()))
+                .collect(),
+            address => vec![address],
+        };
+        let attempts = addresses.into_iter().map(|address| async move {
+            let session = self.log_in(host, address, location).await?;
+            if session.is(target).await.map_err(|error| explain(location, error))? {
+                return self.check_table(&session, location).await.map(|()| session);
+            }
+            has_other_kind.store(true, Relaxed);
+            Err(unavailable(
+                "is not the kind of server that target_session_attrs asks for. Locks need the primary".into(),
+            ))
+        });
+        dial::first(&Env::system(), HEAD_START, attempts.collect()).await.map_err(|errors| self.clearest(errors))
     }
 
     fn clearest(&self, errors: Vec<Error>) -> Error {
@@ -234,7 +242,7 @@ impl Connector {
         let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
         let mut errors = Vec::new();
         for mode in modes {
-            let (config, tls) = (config.ssl_mode(*mode).clone(), self.tls(*mode)?);
+            let (config, tls) = (config.ssl_mode(*mode).clone(), self.tls(*mode).await?);
             // A socket belongs to the runtime that has opened it.
             let failure = match Executor::Thread.run(async move { Ok(Session::open(&config, tls).await) }).await? {
                 Ok(session) => return Ok(session),
@@ -267,12 +275,14 @@ impl Connector {
             return Ok(format!("Correct the user, or the password in {}", self.options.password_source));
         }
         let Some(path) = &self.options.passfile else { return Ok(give()) };
-        let user = config.get_user().map_or_else(system::user_name, str::to_owned);
+        let user = match config.get_user() {
+            Some(user) => user.to_owned(),
+            None => env::unblock(system::user_name).await,
+        };
         let name = if host.name == libpq::default_host() { "localhost" } else { &host.name };
-        match parameters::saved_password(
-            path,
-            [name, &host.port.to_string(), config.get_dbname().unwrap_or(&user), &user],
-        ) {
+        let wanted = [name, &host.port.to_string(), config.get_dbname().unwrap_or(&user), &user].map(str::to_owned);
+        let file = path.clone();
+        match env::unblock(move || parameters::saved_password(&file, wanted.each_ref().map(String::as_str))).await {
             Ok(password) => {
                 config.password(password);
                 Ok(format!("Correct the user, or the password in {}", path.display()))
@@ -281,13 +291,14 @@ impl Connector {
         }
     }
 
-    fn tls(&self, mode: SslMode) -> Result<MakeRustlsConnect> {
+    async fn tls(&self, mode: SslMode) -> Result<MakeRustlsConnect> {
         let unused = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS) };
         let tls = if mode == SslMode::Disable { &unused } else { &self.options.tls };
-        let mut config = tls.config()?;
+        let mut config = tls.config().await?;
         config.enable_sni = self.options.sends_name;
         if let Some(key) = tls.key.as_ref().or(tls.cert.as_ref())
-            && key.metadata().is_ok_and(|file| !system::is_private_key(&file))
+            && let path = key.clone()
+            && env::unblock(move || path.metadata()).await.is_ok_and(|file| !system::is_private_key(&file))
         {
             let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";
             return Err(invalid(format!(

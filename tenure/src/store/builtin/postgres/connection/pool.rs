@@ -25,11 +25,13 @@ use super::user_connection::{PostgresError, first_column, typed};
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::Process;
-use crate::store::builtin::postgres::errors::explain;
+use crate::store::builtin::postgres::errors::{explain, is_away};
 use crate::store::builtin::postgres::url::{Options, SILENCE};
 
 /// A connection that has not replied for so long may be dead.
 pub(crate) const SUSPECT: Duration = Duration::from_millis(500);
+/// How long a statement may wait for a row: the `lock_timeout` of the functions in `sql/`.
+pub(crate) const ROW_WAIT: Duration = Duration::from_secs(3);
 /// How many statements in a second find the only connection busy before a second one opens.
 const RARE_WAITS: u32 = 4;
 
@@ -50,7 +52,7 @@ impl Class {
 }
 
 pub(crate) struct Pool {
-    pub(crate) connector: Connector,
+    pub(crate) connector: Arc<Connector>,
     process: Process,
     /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: other programs would get them too.
     settings: String,
@@ -77,6 +79,11 @@ struct State {
     shared: Vec<Weak<InUse>>,
     /// How many statements have found the only connection busy, and since when.
     waits: (u32, Moment),
+    /// How many renewals wait for a connection. They get the next idle one.
+    renewals: usize,
+    /// Until when the server counts as full, and its refusal of the last connection.
+    full: Option<(Moment, Error)>,
+    closes_idle: bool,
 }
 
 pub(crate) struct Pooled {
@@ -89,7 +96,7 @@ struct InUse {
     pool: Arc<Pool>,
     /// It is only `None` while this is dropped.
     pooled: Option<Pooled>,
-    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    permits: Mutex<Vec<OwnedSemaphorePermit>>,
     replied_at: Mutex<Moment>,
     is_broken: AtomicBool,
 }
@@ -97,7 +104,17 @@ struct InUse {
 /// The right to send a statement on a connection.
 pub(crate) struct Reserved {
     connection: Arc<InUse>,
-    _alone: Option<OwnedSemaphorePermit>,
+    is_renewal: bool,
+}
+
+/// A renewal counts as waiting until this is dropped.
+struct WaitingRenewal<'a>(&'a Pool);
+
+impl Drop for WaitingRenewal<'_> {
+    fn drop(&mut self) {
+        self.0.state().renewals -= 1;
+        self.0.changed.notify_waiters();
+    }
 }
 
 impl Pool {
@@ -133,17 +150,25 @@ impl Pool {
     /// than waiting.
     pub(crate) async fn reserve(self: &Arc<Self>, class: Class) -> Result<Reserved> {
         let is_alone = class.may_wait || !self.is_direct.load(Relaxed);
-        let _alone = if is_alone && !class.is_renewal { self.alone.clone().acquire_owned().await.ok() } else { None };
-        let reserved = |connection| Ok(Reserved { connection, _alone });
+        let alone = if is_alone && !class.is_renewal { self.alone.clone().acquire_owned().await.ok() } else { None };
+        let reserved = |connection: Arc<InUse>| {
+            connection.permits().extend(alone);
+            Ok(Reserved { connection, is_renewal: class.is_renewal })
+        };
+        self.state().renewals += usize::from(class.is_renewal);
+        let _waiting = class.is_renewal.then(|| WaitingRenewal(self));
+        let gives_way = || !class.is_renewal && self.state().renewals > 0;
         let (mut granted, mut opening) = (None, None);
         loop {
             let changed = self.changed.notified();
             let permit = granted.take().or_else(|| self.in_use.clone().try_acquire_owned().ok());
-            if let Some(pooled) = permit.as_ref().and_then(|_| self.take_idle()) {
+            // Attempts to connect may have all permits, and take long on a slow server.
+            let may_take = (permit.is_some() || class.is_renewal) && !gives_way();
+            if let Some(pooled) = may_take.then(|| self.take_idle()).flatten() {
                 return reserved(self.begin_use(pooled, permit, is_alone));
             }
             // A statement that may wait would end the sharing, so it prefers a new connection.
-            if (permit.is_none() || !is_alone)
+            if (permit.is_none() || !is_alone || self.refusal().is_some())
                 && let Some(connection) = self.least_busy(is_alone)
             {
                 permit.into_iter().for_each(|permit| self.grow(permit));
@@ -172,7 +197,13 @@ impl Pool {
 
     fn begin_use(self: &Arc<Self>, pooled: Pooled, permit: Option<OwnedSemaphorePermit>, is_alone: bool) -> Arc<InUse> {
         let (pool, pooled, replied_at) = (self.clone(), Some(pooled), Mutex::default());
-        let connection = Arc::new(InUse { pool, pooled, permit: permit.into(), replied_at, is_broken: false.into() });
+        let connection = Arc::new(InUse {
+            pool,
+            pooled,
+            permits: Vec::from_iter(permit).into(),
+            replied_at,
+            is_broken: false.into(),
+        });
         if !is_alone {
             self.state().shared.push(Arc::downgrade(&connection));
             self.changed.notify_waiters();
@@ -227,15 +258,29 @@ impl Pool {
         {
             return Ok(pooled);
         }
-        let error = match Box::pin(self.open()).await {
-            Ok(pooled) => return Ok(pooled),
-            Err(error) => error,
+        let error = match self.refusal() {
+            Some(refusal) => refusal,
+            None => match Box::pin(self.open()).await {
+                Err(error) if is_full(&error) => {
+                    self.state().full = Some((env.now() + SUSPECT, error.clone()));
+                    self.changed.notify_waiters();
+                    error
+                }
+                opened => return opened,
+            },
         };
-        let code = error.source().and_then(|source| source.downcast_ref::<tokio_postgres::Error>()?.code());
-        if code != Some(&SqlState::TOO_MANY_CONNECTIONS) {
-            return Err(error);
-        }
         env.timeout(2 * SUSPECT, self.next_idle()).await.ok_or(error)
+    }
+
+    /// The error, if the server has refused a connection a moment ago because it is full.
+    fn refusal(&self) -> Option<Error> {
+        self.state().full.clone().filter(|(until, _)| Env::system().now() < *until).map(|(_, error)| error)
+    }
+
+    pub(crate) fn keep_idle(&self, keeps: bool) {
+        let mut state = self.state();
+        state.closes_idle = !keeps;
+        state.idle.retain(|_| keeps);
     }
 
     /// Whether the only connection will do. Two statements that meet now and then are no reason for another server process.
@@ -267,7 +312,11 @@ impl Pool {
     }
 
     pub(crate) fn put_back(&self, pooled: Pooled) {
-        self.state().idle.push((pooled, Env::system().now()));
+        let mut state = self.state();
+        if !state.closes_idle {
+            state.idle.push((pooled, Env::system().now()));
+        }
+        drop(state);
         self.changed.notify_waiters();
     }
 
@@ -304,7 +353,13 @@ impl Reserved {
     pub(crate) async fn query(&self, statement: &str, parameters: &[&str], may_prepare: bool) -> Rows {
         let (reply_to, reply) = oneshot::channel();
         let (statement, parameters) = (statement.to_owned(), parameters.iter().map(ToString::to_string).collect());
-        Executor::Thread.spawn(self.connection.clone().serve(may_prepare, statement, parameters, reply_to));
+        Executor::Thread.spawn(self.connection.clone().serve(
+            self.is_renewal,
+            may_prepare,
+            statement,
+            parameters,
+            reply_to,
+        ));
         reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the task that sent it has panicked".into())))
     }
 }
@@ -316,6 +371,7 @@ impl InUse {
 
     async fn serve(
         self: Arc<Self>,
+        is_renewal: bool,
         may_prepare: bool,
         statement: String,
         parameters: Vec<String>,
@@ -328,12 +384,15 @@ impl InUse {
             self.stop_sharing();
             // A NAT that has forgotten this connection has forgotten the idle ones too. A retry needs a new one.
             self.pool.state().idle.retain(|(_, replied)| *replied > since);
+            // A caller that waits for a late reply also tries again, which needs room in the pool.
+            env.timeout(if is_renewal { Duration::ZERO } else { ROW_WAIT }, reply_to.closed()).await;
+            self.permits().clear();
             reply_to.closed().await;
         };
         tokio::select! {
             biased;
             rows = &mut run => return drop(reply_to.send(rows)),
-            () = is_given_up => drop(self.permit.lock().unwrap_or_else(PoisonError::into_inner).take()),
+            () = is_given_up => {}
         }
         if env.timeout(SILENCE, run).await.is_none() {
             let Pooled { session, task } = self.pooled();
@@ -361,13 +420,15 @@ impl InUse {
                 session.client.batch_execute("SET default_transaction_isolation = 'read committed'").await.is_ok()
             }
             // With this code, its server is a replica now. The next connection may reach the primary.
-            Err(PostgresError::Refused { code, .. }) => code != "25006",
+            Err(PostgresError::Refused { code, .. }) => code != "25006" && !is_away(code),
             // After another error it may still be busy.
             rows => rows.is_ok(),
         };
         if !is_usable {
             self.is_broken.store(true, Relaxed);
             self.stop_sharing();
+            // The others have probably met the same fate.
+            self.pool.state().idle.clear();
         }
         // The warning does not say which statement it is about, so it counts for all that were under way.
         match session.cancelled_waits() == cancelled_waits {
@@ -392,6 +453,10 @@ impl InUse {
         self.pool.state().shared.retain(|connection| !std::ptr::eq(connection.as_ptr(), self));
     }
 
+    fn permits(&self) -> MutexGuard<'_, Vec<OwnedSemaphorePermit>> {
+        self.permits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn replied_at(&self) -> MutexGuard<'_, Moment> {
         self.replied_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -404,6 +469,11 @@ impl Drop for InUse {
             self.pool.put_back(pooled);
         }
     }
+}
+
+fn is_full(error: &Error) -> bool {
+    let code = error.source().and_then(|source| source.downcast_ref::<tokio_postgres::Error>()?.code());
+    code == Some(&SqlState::TOO_MANY_CONNECTIONS)
 }
 
 /// Counts a connection until its task ends, and closes idle connections meanwhile.

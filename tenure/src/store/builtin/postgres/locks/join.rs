@@ -24,7 +24,7 @@ use super::statement::{self, KEPT, Operation};
 use crate::base::env::{self, Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::builtin::postgres::Inner;
-use crate::store::builtin::postgres::connection::pool::{Class, SUSPECT};
+use crate::store::builtin::postgres::connection::pool::{Class, ROW_WAIT, SUSPECT};
 
 /// The most operations in a statement. Their rows stay locked until it ends.
 const MOST: usize = 128;
@@ -34,8 +34,6 @@ const MOST_OF_ONE_LOCK: usize = 32;
 const SHARE: usize = 8;
 /// So many operations on one lock get a line of their own. They would delay the other locks in their statement.
 const CROWD: usize = 8;
-/// How long a statement may wait for a row: the `lock_timeout` of the functions in `sql/`.
-const ROW_WAIT: Duration = Duration::from_secs(3);
 
 /// The lines that have operations waiting or under way.
 pub(crate) struct Lines {
@@ -162,7 +160,7 @@ async fn run(sending: Sending, is_renewal: bool) {
 async fn exchange(sending: &Sending, is_renewal: bool) {
     let Sending { store, name, .. } = sending;
     let may_wait = matches!(name.kind, Kind::Lock(_));
-    let _waiting = if may_wait { store.lines.for_all_locks.acquire().await.ok() } else { None };
+    let waiting = if may_wait { store.lines.for_all_locks.acquire().await.ok() } else { None };
     let reserved = store.database.reserve(Class { is_renewal, may_wait }).await;
     let mut taken = sending.take();
     if !may_wait {
@@ -178,10 +176,17 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
         Ok(reserved) => reserved,
         Err(error) => return callers.into_iter().for_each(|caller| _ = caller.send(Err(error.clone()))),
     };
+    // By then it waits for no row, and its connection may be dead.
+    let make_room = async move {
+        let _waiting = waiting?;
+        Env::system().sleep(ROW_WAIT + SUSPECT).await;
+        None
+    };
     let answers = tokio::select! {
         biased;
         _ = join_all(callers.iter_mut().map(oneshot::Sender::closed)) => return,
         answers = statement::run(store, reserved, &operations, may_wait) => answers,
+        Some(()) = make_room => return,
     };
     // A lone caller sends its next operation as soon as it has the reply. If the store looks busy then, that operation gets the
     // joined statement, which the server has to plan each time.

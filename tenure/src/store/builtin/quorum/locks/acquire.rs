@@ -48,8 +48,8 @@ impl Inner {
         // The nodes have to remember the last fence.
         let op = &Acquire { retention: self.retention, ..op.clone() };
         let ttl = op.ttl.max(op.queue_ttl) + 2 * self.node_timeout;
-        self.requests().entry(op.id, self.env.now(), ttl).begin(op);
-        let gate_pass = self.pass_gate(&self.preferred(key).arriving).await;
+        let turn = self.requests().entry(op.id, self.env.now(), ttl).begin(op);
+        let _turn = turn.lock().await;
         let voters = self.voters_now(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
         let (notified, home, granted, has_deferred) = {
@@ -62,7 +62,7 @@ impl Inner {
             request.acquire.get_or_insert_with(|| op.clone());
             (request.take_notified(), request.home, request.fence, std::mem::take(&mut request.has_deferred))
         };
-        let mut ballot = Ballot { key, op, voters, nodes, home: None, gate_pass };
+        let mut ballot = Ballot { key, op, voters, nodes, home: None };
         let mut fence = match granted.max(op.fence) {
             // One node alone chooses the fence itself.
             0 if ballot.nodes.len() == 1 => 0,
@@ -177,7 +177,6 @@ impl Inner {
         let renews = bid == Bid::Drawn;
         let (first, mut others) = self.first_and_others(ballot);
         let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
-        pending.gate_pass = ballot.gate_pass.clone();
         let votes = vec![Vote::Pending; self.node_count()];
         let is_new = self.requests().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
         let may_defer = is_new && bid == Bid::First && !ballot.op.queue_ttl.is_zero();
@@ -218,8 +217,6 @@ impl Inner {
                 }
             }
         };
-        // A slow node must not hold up the next requests.
-        pending.gate_pass = None;
         if let Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) = &mut decision
             && round.defers()
         {
@@ -276,6 +273,8 @@ impl Inner {
     async fn lose(self: &Arc<Self>, ballot: &Ballot<'_>, waits: bool) -> (Option<State>, u32) {
         let (key, id) = (ballot.key, ballot.op.id);
         let (at_home, lost_rounds) = match self.requests().get(id) {
+            // An earlier call has won, and the client may use that reply.
+            Some(request) if request.held_until > self.env.now() && !request.is_over => return (None, 0),
             Some(request) => {
                 request.lost_rounds += 1;
                 (ballot.home.map(|home| request.state(home)), request.lost_rounds)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::requests::{State, longest};
@@ -16,7 +16,6 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Op, Outcome, Release, Reply, RequestId};
 use crate::store::builtin::quorum::Inner;
-use crate::store::builtin::quorum::node::weight;
 use crate::store::shared::{Snapshot, Store};
 
 /// The pauses before a node that failed is asked again to take a hold in: the first and the longest.
@@ -28,13 +27,8 @@ pub(super) type Answer = (usize, Result<Reply>);
 /// Operations under way, at one node each. Dropping it cancels none of them.
 pub(super) struct Pending {
     answers: FuturesUnordered<BoxFuture<'static, Answer>>,
-    /// A request that is cancelled keeps its pass until the nodes have answered.
-    pub(super) gate_pass: GatePass,
     executor: Executor,
 }
-
-/// A request may be under way while it has this; see [`Node::arriving`](super::node::Node::arriving).
-pub(super) type GatePass = Option<Arc<OwnedSemaphorePermit>>;
 
 impl Pending {
     /// The next answer; `None` when all nodes have answered.
@@ -66,23 +60,12 @@ impl Drop for Pending {
     fn drop(&mut self) {
         let mut answers = std::mem::take(&mut self.answers);
         if !answers.is_empty() {
-            let gate_pass = self.gate_pass.take();
-            self.executor.spawn(async move {
-                while answers.next().await.is_some() {}
-                drop(gate_pass);
-            });
+            self.executor.spawn(async move { while answers.next().await.is_some() {} });
         }
     }
 }
 
 impl Inner {
-    /// Waits until a gate has room for one more request. The gate is narrower while most nodes seem to be overloaded.
-    pub(super) async fn pass_gate(&self, gate: &Arc<Semaphore>) -> GatePass {
-        let (nodes, now) = (self.view().nodes(), self.env.now());
-        let silent = nodes.iter().filter(|node| self.node(**node).was_silent_lately(now)).count();
-        gate.clone().acquire_many_owned(weight(2 * silent > nodes.len())).await.ok().map(Arc::new)
-    }
-
     /// Sends each node its operation.
     pub(super) fn send(self: &Arc<Self>, key: &Key, ops: impl IntoIterator<Item = (usize, Op)>) -> Pending {
         let ask = |(node, op): (usize, Op)| {
@@ -93,7 +76,7 @@ impl Inner {
             };
             self.executor.bind(answer).boxed()
         };
-        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None, executor: self.executor }
+        Pending { answers: ops.into_iter().map(ask).collect(), executor: self.executor }
     }
 
     /// Sends each node its release. A node's answer only counts when the request's earlier attempts are released there, too.
@@ -108,7 +91,7 @@ impl Inner {
             };
             self.executor.bind(answer).boxed()
         };
-        Pending { answers: ops.into_iter().map(ask).collect(), gate_pass: None, executor: self.executor }
+        Pending { answers: ops.into_iter().map(ask).collect(), executor: self.executor }
     }
 
     /// Carries out an operation at one node.
@@ -123,11 +106,13 @@ impl Inner {
 
     /// Carries out an operation for a request of this process at one node, and notes what the answer says about it.
     pub(crate) async fn ask(self: &Arc<Self>, node: usize, key: &Key, op: &Op) -> Result<Reply> {
-        let apply = |store: Arc<dyn Store>| async move {
+        let apply = |store: Arc<dyn Store>| {
             self.watch_at(node, &*store, key, op.id());
-            store.apply(key, op).await
+            let (key, op) = (key.clone(), op.clone());
+            async move { store.apply(&key, &op).await }.boxed()
         };
-        let reply = self.query(node, apply).await;
+        let limit = || self.limit_at(node, || self.limit_of(op.id()));
+        let reply = self.node(node).query_to_the_end(&self.env, limit, apply).await;
         let is_wanted = match self.requests().get(op.id()) {
             // An answer to an earlier attempt says nothing about this one.
             Some(request) if request.id_at(node) == op.id() => {
@@ -176,6 +161,8 @@ impl Inner {
         }
         let (inner, key) = (self.clone(), key.clone());
         self.executor.spawn(async move {
+            // The caller gets its grant first. If it releases the lock at once, no further node is asked.
+            tokio::task::yield_now().await;
             while pending.next().await.is_some() {}
             let (mut asked_once, mut pause) = (Some(asked_once), Duration::ZERO);
             loop {

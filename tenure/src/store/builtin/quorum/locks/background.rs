@@ -101,8 +101,7 @@ impl Inner {
     /// Waits for the answers that are still to come, and then sends each unconfirmed release once more. It does not retry,
     /// because a node that is down must not keep the process from ending.
     pub(crate) async fn flush(&self) {
-        // A late answer may need a release. Each operation ends within `node_timeout`, so the limit only matters if
-        // other clients keep the quorum busy.
+        // A late answer may need a release. The limit only matters if the nodes are slow, or other clients keep them busy.
         self.env.timeout(2 * self.node_timeout, self.background.under_way.closed()).await;
         let places: Vec<Place> = self.background.releases().by_place.keys().copied().collect();
         for (node, ..) in &places {

@@ -126,7 +126,6 @@ impl Inner {
             Some(request) => (op.fence > 0 || request.fence > 0, request.is_lease, !request.nodes().is_empty()),
             None => (op.fence > 0, true, false),
         };
-        let _gate_pass = if is_holder { None } else { self.pass_gate(&self.preferred(key).leaving).await };
         if is_known && !is_lease {
             return Ok(self.release_at_all(key, op, is_holder, None).await?.0);
         }

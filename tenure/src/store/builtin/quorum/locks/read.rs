@@ -73,7 +73,11 @@ impl Inner {
         query: impl Fn(Arc<dyn Store>) -> F,
     ) -> Result<Vec<(usize, T)>> {
         let query = &query;
-        self.gather(voters, |node| async move { self.node(node).query(&self.env, node_timeout, query).await }).await
+        self.gather(voters, |node| async move {
+            let limit = node_timeout.max(self.limit_at(node, || Permits::ALL));
+            self.node(node).query(&self.env, limit, query).await
+        })
+        .await
     }
 
     /// The same for any way to ask a node that has a time limit.
@@ -122,7 +126,8 @@ impl Inner {
     pub(crate) async fn read(&self, key: &Key) -> Result<Snapshot> {
         let (view, read) = (self.view(), |store: Arc<dyn Store>| async move { store.read(key).await });
         let voters = self.voters(&view, key, Permits::ALL);
-        let snapshots = self.gather(&voters, |node| self.inspect(node, self.node_timeout, read)).await?;
+        let snapshots =
+            self.gather(&voters, |node| self.inspect(node, self.limit_at(node, || Permits::ALL), read)).await?;
         Ok(self.merge(&view, key, &snapshots))
     }
 

@@ -61,6 +61,7 @@ pub(crate) struct Request {
     /// Ends when the nodes that lacked it at its last grant or renewal have been asked once.
     pub(super) completing: Option<oneshot::Receiver<()>>,
     attempts: Vec<Attempt>,
+    turn: Arc<tokio::sync::Mutex<()>>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
     /// This process made it, and has not sent it to any node yet.
@@ -84,6 +85,7 @@ impl Request {
             is_lease: false,
             completing: None,
             attempts: Vec::new(),
+            turn: Arc::default(),
             is_over: false,
             is_unsent: false,
             keep_until: Moment(0),
@@ -91,12 +93,15 @@ impl Request {
     }
 
     /// Notes that this process asks for the lock. Until the grant, another task may go on with the request under its own terms.
-    pub(super) fn begin(&mut self, op: &Acquire) {
+    ///
+    /// A client repeats a call that is overdue. The calls take turns by the returned mutex, or one could give up the other's votes.
+    pub(super) fn begin(&mut self, op: &Acquire) -> Arc<tokio::sync::Mutex<()>> {
         self.is_over = false;
         self.is_unsent |= self.acquire.is_none() && self.attempts.is_empty();
         if self.fence == 0 {
             self.acquire = Some(op.clone());
         }
+        self.turn.clone()
     }
 
     /// Its present id at that node.

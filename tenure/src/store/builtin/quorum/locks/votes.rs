@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::ask::GatePass;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Acquire, Outcome, Refusal, Reply, Role, micros};
@@ -21,7 +20,6 @@ pub(super) struct Ballot<'a> {
     pub(crate) nodes: Vec<usize>,
     /// The node in whose queue all clients wait.
     pub(super) home: Option<usize>,
-    pub(super) gate_pass: GatePass,
 }
 
 /// The answer of one node to an acquisition or a renewal.

@@ -228,9 +228,8 @@ impl Inner {
             if view.read_at.is_some_and(|read_at| self.env.now() - read_at < age || read_at > called) {
                 return Ok(view);
             }
-            let (key, options_key) = (&members_key(), &options_key());
             let read = |store: Arc<dyn Store>| async move {
-                let records = try_join(store.read(key), store.read(options_key)).await?;
+                let records = try_join(store.read(&members_key()), store.read(&options_key())).await?;
                 // The marker tells each client later when the node lost its data. A client that may only read leaves it to others.
                 store
                     .mark(false)
@@ -238,9 +237,13 @@ impl Inner {
                     .or_else(|error| if error.kind() == ErrorKind::Denied { Ok(()) } else { Err(error) })?;
                 Ok(records)
             };
+            let ask = |node| async move {
+                let limit = || self.limit_at(node, || Permits::ALL);
+                self.node(node).query_to_the_end(&self.env, limit, |store| Box::pin(read(store))).await
+            };
             loop {
                 let asked_at = self.env.now();
-                let (records, enough) = self.gather_any(&view.majority(), |node| self.query(node, read)).await;
+                let (records, enough) = self.gather_any(&view.majority(), ask).await;
                 let (snapshots, options): (Vec<_>, Vec<_>) =
                     records.into_iter().map(|(node, (members, options))| ((node, members), (node, options))).unzip();
                 let entries = snapshots.iter().flat_map(|(_, snapshot)| &snapshot.record.holders);

@@ -8,9 +8,10 @@ use redis::{Cmd, ConnectionAddr, Value};
 use tokio_rustls::TlsConnector;
 
 use super::role::Identity;
-use super::socket::{OnPush, Socket, Stream};
+use super::socket::{OnPush, Socket, Stream, patiently};
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::lateness::Lateness;
 use crate::base::system;
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::url::Config;
@@ -25,8 +26,7 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
     let (config, env) = (config.clone(), env.clone());
     // A socket belongs to the runtime that has opened it.
     Box::pin(Executor::Thread.run(async move {
-        let (config, env) = (&config, &env);
-        let (limit, user) = (config.connect_timeout, config.login.user.as_deref());
+        let (limit, server) = (config.connect_timeout, config.server.clone());
         let password = match &config.login.password {
             Some(password) => Some(env.timeout(limit, password.get()).await.ok_or_else(|| {
                 let message = format!("the password provider did not answer within {limit:?}. Raise connect_timeout");
@@ -34,8 +34,11 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
             })??),
             None => None,
         };
-        let connected = async {
-            let mut socket = Socket::new(env.clone(), stream(config, env).await?, config.response_timeout, on_push);
+        let silent = errors::unreachable(&config, io::ErrorKind::TimedOut.into());
+        let connected = async move {
+            let (config, env, user) = (&config, &env, config.login.user.as_deref());
+            let mut socket =
+                Socket::new(env.clone(), &config.server, stream(config, env).await?, config.response_timeout, on_push);
             socket.has_pushes = !config.is_resp2;
             // The server expects a password with each user name, even if the user has none.
             let mut greeted = greet(&mut socket, config, user, password.as_deref().or(user.map(|_| ""))).await;
@@ -45,9 +48,7 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
             }
             Ok((socket, greeted?))
         };
-        env.timeout(limit, connected)
-            .await
-            .unwrap_or_else(|| Err(errors::unreachable(config, io::ErrorKind::TimedOut.into())))
+        Lateness::connect(&server, limit, Box::pin(patiently(true, connected))).await.unwrap_or(Err(silent))
     }))
 }
 
@@ -58,8 +59,13 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
 pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
     let greeting = if config.is_resp2 { &["INFO"][..] } else { &["HELLO", "3"] };
     let hangs_up = async {
-        let socket =
-            Socket::new(env.clone(), stream(config, env).await.ok()?, config.response_timeout, Box::new(|_| {}));
+        let socket = Socket::new(
+            env.clone(),
+            &config.server,
+            stream(config, env).await.ok()?,
+            config.response_timeout,
+            Box::new(|_| {}),
+        );
         // A server that turns all clients away also answers, but with another error.
         let pong = socket.send(&[redis::cmd("PING")]).await.ok()?.pop();
         pong.filter(|pong| !matches!(pong, Value::ServerError(_)) || errors::has_code(pong, "NOAUTH"))?;
@@ -136,9 +142,8 @@ async fn stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
         _ => return Err(net::no_unix_sockets("redis://host:port")),
     };
     let stream = net::dial::tcp(env, host, port).await.map_err(unreachable)?;
-    // The system then notices a dead server as soon as we give up a silent one.
     system::keep_alive(&stream, config.response_timeout);
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
-    let connector = TlsConnector::from(Arc::new(tls.config()?));
+    let connector = TlsConnector::from(Arc::new(tls.config().await?));
     Ok(Box::new(connector.connect(tls.name(host)?, stream).await.map_err(unreachable)?))
 }

@@ -19,12 +19,13 @@ use std::time::Duration;
 
 use redis::{Cmd, PushKind, Value};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tracing::Level;
 
 use super::join::{Batch, Part, Tasks};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
+use crate::base::lateness::Lateness;
 use crate::base::process::Process;
 
 /// Our side of a connection. Dropping it closes the connection.
@@ -40,6 +41,18 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the task that writes.
     wake: Notify,
+    lateness: Arc<Lateness>,
+    /// The server has owed a reply for too long. The socket takes no request until that reply comes.
+    is_silent: watch::Sender<bool>,
+}
+
+tokio::task_local! {
+    static IS_PATIENT: bool;
+}
+
+/// If `is_patient`, the requests of `work` wait for a silent server until the connection is closed. The caller sets their limit.
+pub(crate) fn patiently<F: Future>(is_patient: bool, work: F) -> impl Future<Output = F::Output> {
+    IS_PATIENT.scope(is_patient, work)
 }
 
 #[derive(Default)]
@@ -56,6 +69,8 @@ struct State {
     under_way: usize,
     /// Since when the server is silent although a reply is due.
     silent_since: Moment,
+    /// One request at a time is timed: when it was sent, and how many tasks get their replies up to and including it.
+    timed: Option<(Moment, usize)>,
     /// No further request is accepted.
     is_closed: bool,
     /// Why the connection has ended.
@@ -99,9 +114,11 @@ pub(crate) type Push = (PushKind, Vec<Value>);
 pub(super) type OnPush = Box<dyn Fn(Option<Push>) + Send + Sync>;
 
 impl Socket {
-    /// Uses a connection from now on. It ends if the server owes a reply and is silent for `limit`.
-    pub(crate) fn new(env: Env, stream: Box<dyn Stream>, limit: Duration, on_push: OnPush) -> Self {
-        let shared = Arc::new(Shared { env, state: Mutex::default(), wake: Notify::new() });
+    /// Uses a connection from now on. Requests fail if the server owes a reply and is silent for `limit`, or for longer
+    /// if it is known to be slow.
+    pub(crate) fn new(env: Env, server: &str, stream: Box<dyn Stream>, limit: Duration, on_push: OnPush) -> Self {
+        let (lateness, is_silent) = (Lateness::of(server), watch::Sender::new(false));
+        let shared = Arc::new(Shared { env, state: Mutex::default(), wake: Notify::new(), lateness, is_silent });
         let task = Task { shared: shared.clone(), on_push };
         Executor::Thread.spawn(async move {
             if let Err(error) = task.shared.exchange(stream, limit, &task.on_push).await {
@@ -166,25 +183,42 @@ impl Socket {
     }
 
     async fn request(&self, add: impl FnOnce(&mut State, Replies)) -> io::Result<Vec<Value>> {
-        let (task, replies) = oneshot::channel();
+        let ((task, replies), mut silence) = (oneshot::channel(), self.silence());
         {
             let mut state = self.shared.state();
-            if state.is_closed {
+            if state.is_closed || *silence.borrow_and_update() {
                 return Err(io::ErrorKind::NotConnected.into());
             }
-            if state.under_way == 0 {
-                state.silent_since = self.shared.env.now();
-            }
             state.under_way += 1;
+            if state.timed.is_none() {
+                let now = self.shared.env.now();
+                state.timed = Some((now, state.under_way));
+                state.silent_since = if state.under_way == 1 { now } else { state.silent_since };
+            }
             add(&mut state, task);
             if !state.write_now() {
                 self.shared.wake.notify_one();
             }
         }
-        replies.await.map_err(|_| {
+        let is_patient = IS_PATIENT.try_with(|is_patient| *is_patient).unwrap_or(false);
+        let replies = tokio::select! {
+            biased;
+            replies = replies => replies,
+            _ = silence.changed(), if !is_patient => return Err(io::ErrorKind::TimedOut.into()),
+        };
+        replies.map_err(|_| {
             let ended = self.shared.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
             ended.unwrap_or(io::ErrorKind::ConnectionReset).into()
         })
+    }
+
+    pub(crate) fn is_silent(&self) -> bool {
+        *self.shared.is_silent.borrow()
+    }
+
+    /// Changes when the server falls silent, and when it answers again.
+    pub(crate) fn silence(&self) -> watch::Receiver<bool> {
+        self.shared.is_silent.subscribe()
     }
 
     /// The error of TLS that ended the connection, if there was one.
@@ -316,7 +350,7 @@ impl Shared {
                         // TLS may keep the end of it.
                         writer.flush().await
                     };
-                    if let Err(error) = self.env.timeout(limit, written).await.ok_or(io::ErrorKind::TimedOut)? {
+                    if let Err(error) = self.env.timeout(self.lateness.limit(limit, self.env.now()), written).await.ok_or(io::ErrorKind::TimedOut)? {
                         // The server may have said why it hung up.
                         self.env.timeout(limit, reader.read_buf(&mut received)).await.transpose()?;
                         self.deliver(&received, on_push)?;
@@ -334,15 +368,15 @@ impl Shared {
                     (state.writer, state.is_watched) = (Some(writer), true);
                 }
                 () = &mut silence, if is_watching => {
-                    let mut state = self.state();
-                    let left = limit.saturating_sub(self.env.now() - state.silent_since);
+                    let (mut state, now) = (self.state(), self.env.now());
+                    let left = (state.silent_since + self.lateness.limit(limit, now)) - now;
                     is_watching = state.under_way > 0;
                     state.is_watched = is_watching;
                     if is_watching && left.is_zero() {
-                        return Err(io::ErrorKind::TimedOut.into());
+                        self.is_silent.send_if_modified(|is_silent| !std::mem::replace(is_silent, true));
                     }
                     drop(state);
-                    silence.set(self.env.sleep(left));
+                    silence.set(self.env.sleep(if left.is_zero() { limit } else { left.min(limit) }));
                 }
             }
         }
@@ -352,7 +386,9 @@ impl Shared {
     fn deliver(&self, received: &[u8], on_push: &OnPush) -> io::Result<usize> {
         let (mut length, mut pushes) = (0, Vec::new());
         let mut state = self.state();
-        state.silent_since = self.env.now();
+        let (now, before) = (self.env.now(), state.under_way);
+        state.silent_since = now;
+        self.is_silent.send_if_modified(std::mem::take);
         while let Some((value, next)) = parse(&received[length..])? {
             length += next;
             if let Value::Push { kind, data } = value {
@@ -375,6 +411,11 @@ impl Shared {
                     let _ = task.send(replies);
                 });
             }
+        }
+        match (state.timed.take(), before - state.under_way) {
+            (Some((sent, ahead)), answered) if ahead > answered => state.timed = Some((sent, ahead - answered)),
+            (Some((sent, _)), _) => self.lateness.answered(sent, now),
+            (None, _) => {}
         }
         drop(state);
         pushes.into_iter().for_each(|push| on_push(Some(push)));
@@ -430,7 +471,7 @@ mod tests {
         let ((ended, mut ends), shared) = (tokio::sync::mpsc::unbounded_channel(), Arc::new(Mutex::new(None)));
         let seen: Arc<Mutex<Option<Arc<Shared>>>> = shared.clone();
         let on_push = move |_| ended.send(seen.lock().unwrap().take().unwrap().state().is_closed).unwrap();
-        let socket = Socket::new(Env::steady(), Box::new(ours), Duration::from_secs(60), Box::new(on_push));
+        let socket = Socket::new(Env::steady(), "", Box::new(ours), Duration::from_secs(60), Box::new(on_push));
         *shared.lock().unwrap() = Some(socket.shared.clone());
         drop(theirs);
         assert_eq!(ends.recv().await, Some(false));

@@ -99,6 +99,13 @@ impl Cluster {
         self.map().masters.values().cloned().collect()
     }
 
+    pub(super) fn disconnect(&self) {
+        for master in self.masters() {
+            let replicas = master.replicas.lock().unwrap_or_else(PoisonError::into_inner);
+            replicas.iter().chain([&master.connection]).for_each(ServerConnection::disconnect);
+        }
+    }
+
     /// Each master that has slots, and one of them.
     pub(crate) fn shards(&self) -> Vec<(ServerConnection, u16)> {
         let map = self.map();

@@ -127,6 +127,13 @@ impl Servers {
         answers.map_err(errors::of_reading)
     }
 
+    pub(super) fn disconnect(&self) {
+        match self {
+            Self::One { master, replica } => replica.iter().chain([master]).for_each(ServerConnection::disconnect),
+            Self::Cluster(cluster) => cluster.disconnect(),
+        }
+    }
+
     /// Looks for a new master, because one has failed.
     pub(super) fn refresh(&self) {
         if let Self::Cluster(cluster) = self {

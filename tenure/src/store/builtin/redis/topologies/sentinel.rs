@@ -152,6 +152,10 @@ impl Sentinels {
         }
     }
 
+    pub(super) fn disconnect(&self) {
+        self.each.iter().for_each(|sentinel| sentinel.keep(None));
+    }
+
     async fn vote(&self, sentinel: &Sentinel) -> Vote {
         let command = |name: &str| redis::cmd("SENTINEL").arg(name).arg(&self.master).take();
         let commands = [command("GET-MASTER-ADDR-BY-NAME"), command("MASTER")];

@@ -10,6 +10,9 @@
 //! twice. A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 //! Then it fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the session ends before the reply,
 //! the command fails as [`NoReply`](ErrorKind::NoReply).
+//!
+//! A session whose server is silent may be dead or slow. It takes no commands, but stays open while a new one connects. The first
+//! of the two that answers is used.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -42,8 +45,10 @@ use crate::store::builtin::redis::url::{Address, Config};
 use crate::store::shared::Hub;
 use crate::store::shared::net::listener::keep_listening;
 
-/// How long a command waits for a session that is not the first one.
+/// How long a command waits for a session that is not the first one, unless half of `response_timeout` is longer.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// For how long the replies of a session are still awaited after it was replaced.
+const LINGER: Duration = Duration::from_secs(20);
 /// How long a replica may take before the master is asked.
 const REPLICA_LIMIT: Duration = Duration::from_millis(500);
 /// The shortest and the longest pause between two attempts to connect.
@@ -98,6 +103,12 @@ struct State {
     connector: Option<JoinHandle<()>>,
     /// The pause before the next attempt.
     pause: Duration,
+}
+
+impl State {
+    fn usable(&self) -> Option<&Arc<Session>> {
+        self.session.as_ref().filter(|session| !session.socket.is_silent())
+    }
 }
 
 struct Session {
@@ -241,6 +252,15 @@ impl ServerConnection {
         }
     }
 
+    /// Closes the connections when their commands have been answered. The next command connects again.
+    pub(super) fn disconnect(&self) {
+        self.0.subscribes.store(false, Ordering::Release);
+        self.0.state.send_modify(|state| _ = state.session.take().map(|session| session.ended.send_replace(true)));
+        if let Target::Master(sentinels) = &*self.0.target {
+            sentinels.disconnect();
+        }
+    }
+
     /// Whether [`subscribe`](Self::subscribe) was called.
     pub(super) fn is_subscribed(&self) -> bool {
         self.0.subscribes.load(Ordering::Relaxed)
@@ -282,7 +302,7 @@ impl ServerConnection {
     /// The present session, if commands would be sent on it at once and in their order.
     pub(crate) fn ready(&self) -> Option<Ready<'_>> {
         let is_ours = self.0.user.is_none() && !self.0.process.is_inherited();
-        let session = is_ours.then(|| self.0.state.borrow().session.clone())??;
+        let session = is_ours.then(|| self.0.state.borrow().usable().cloned())??;
         Some(Ready { connection: self, session })
     }
 
@@ -305,7 +325,7 @@ impl ServerConnection {
 
     /// The present session, or the next one if it comes soon.
     async fn session(&self) -> Result<Arc<Session>> {
-        let present = self.0.state.borrow().session.clone();
+        let present = self.0.state.borrow().usable().cloned();
         match present {
             Some(session) => Ok(session),
             // In a box, so that the futures of all operations are small.
@@ -318,12 +338,13 @@ impl ServerConnection {
         let mut changes = self.0.state.subscribe();
         let attempts = changes.borrow_and_update().attempts;
         self.0.reconnect();
-        let attempted = changes.wait_for(|state| state.session.is_some() || state.attempts > attempts);
+        let attempted = changes.wait_for(|state| state.usable().is_some() || state.attempts > attempts);
         let Config { connect_timeout, response_timeout, .. } = self.0.config;
-        let limit = if attempts == 0 { connect_timeout + response_timeout } else { CONNECT_WAIT };
+        let limit =
+            if attempts == 0 { connect_timeout + response_timeout } else { CONNECT_WAIT.max(response_timeout / 2) };
         let _ = self.0.env.timeout(limit, attempted).await.map(drop);
         let state = self.0.state.borrow();
-        state.session.clone().ok_or_else(|| state.error.clone())
+        state.usable().cloned().ok_or_else(|| state.error.clone())
     }
 }
 
@@ -501,12 +522,27 @@ impl Inner {
 
     fn connected(self: &Arc<Self>, session: Session) {
         let session = Arc::new(session);
-        self.state.send_modify(|state| {
+        let is_needed = self.state.send_if_modified(|state| {
+            state.connector = None;
+            if state.usable().is_some() {
+                return false;
+            }
             state.run = session.run.clone().after(&state.run);
             self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
-            state.session = Some(session.clone());
+            state.session.replace(session.clone()).map(|silent| Executor::Thread.spawn(linger(silent)));
             state.attempts += 1;
-            state.connector = None;
+            true
+        });
+        if !is_needed {
+            return;
+        }
+        let (inner, mut silence) = (Arc::downgrade(self), session.socket.silence());
+        Executor::Thread.spawn(async move {
+            while let (Ok(()), Some(inner)) = (silence.changed().await, inner.upgrade()) {
+                // This also wakes the commands that wait for a session.
+                inner.state.send_modify(|state| state.error = unavailable(&inner.config, "it sent no reply in time"));
+                inner.reconnect();
+            }
         });
         if self.subscribes.load(Ordering::Acquire) {
             self.subscribe(&session);
@@ -539,7 +575,7 @@ impl Inner {
     /// Connects in the background, unless that is under way.
     fn reconnect(self: &Arc<Self>) {
         self.state.send_if_modified(|state| {
-            if state.session.is_none() && state.connector.as_ref().is_none_or(JoinHandle::is_finished) {
+            if state.usable().is_none() && state.connector.as_ref().is_none_or(JoinHandle::is_finished) {
                 state.connector = Executor::Thread.spawn(connect_while_needed(Arc::downgrade(self)));
             }
             false
@@ -591,6 +627,13 @@ impl Inner {
     }
 }
 
+/// Keeps a session open that was replaced. A server may greet at once, and still be slow for locks.
+async fn linger(session: Arc<Session>) {
+    let mut ended = session.ended.subscribe();
+    Env::system().timeout(LINGER, async { ended.wait_for(|ended| *ended).await.is_ok() }).await;
+    session.socket.close();
+}
+
 async fn connect_while_needed(connection: Weak<Inner>) {
     let mut is_first = true;
     while let Some(inner) = connection.upgrade() {
@@ -603,7 +646,7 @@ async fn connect_while_needed(connection: Weak<Inner>) {
             // connection, no later command would connect again.
             let is_for_notifications = inner.user.is_some() && inner.subscribes.load(Ordering::Relaxed);
             let is_awaited = inner.state.receiver_count() > 0 || !inner.hub.is_empty() || is_for_notifications;
-            let is_unneeded = !is_first && !is_awaited;
+            let is_unneeded = (!is_first && !is_awaited) || state.usable().is_some();
             if is_unneeded {
                 state.connector = None;
             }

@@ -1,50 +1,30 @@
-//! Keeps the operations of one store from crowding each other out.
-//!
-//! They share a thread and a connection, and a read of a whole lock costs as much as the lock has requests. So renewals never wait
-//! behind a flood of other operations, and the operations on one lock do the dear steps together.
+//! A read of a whole lock costs as much as the lock has requests. So the operations on one lock do the dear steps together.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, Weak};
 
-use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::stored::Lock;
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::record::Op;
 
-/// How many renewals are under way at once. If more shared the thread, all of them could be late, rather than only the last ones.
-const RENEWALS: usize = 128;
-/// How many other operations are under way at once.
-const OTHERS: usize = 64;
-
-pub(crate) struct Traffic {
-    renewals: Semaphore,
-    others: Semaphore,
-    crowds: std::sync::Mutex<HashMap<Key, Weak<Crowd>>>,
-}
+/// Each connection has its own, so that an operation on a dead one holds up no others.
+#[derive(Default)]
+pub(crate) struct Crowds(std::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
 
 /// The state that the operations on one lock share.
 #[derive(Default)]
-pub(super) struct Crowd {
+pub(crate) struct Crowd {
     /// The last read of the whole lock, and when it began.
     latest: Mutex<Option<(Moment, Arc<Lock>)>>,
     granting: Mutex<()>,
 }
 
-impl Traffic {
-    pub(crate) fn new() -> Self {
-        Self { renewals: Semaphore::new(RENEWALS), others: Semaphore::new(OTHERS), crowds: Default::default() }
-    }
-
-    /// Waits until there is room for the operation. It is under way until the result is dropped.
-    pub(crate) async fn admit(&self, op: &Op) -> Option<SemaphorePermit<'_>> {
-        if let Op::Renew(_) = op { &self.renewals } else { &self.others }.acquire().await.ok()
-    }
-
-    pub(super) fn crowd(&self, key: &Key) -> Arc<Crowd> {
-        let mut crowds = self.crowds.lock().unwrap_or_else(PoisonError::into_inner);
+impl Crowds {
+    pub(crate) fn of(&self, key: &Key) -> Arc<Crowd> {
+        let mut crowds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         crowds.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let crowd = Arc::default();
             crowds.retain(|_, crowd| crowd.strong_count() > 0);
