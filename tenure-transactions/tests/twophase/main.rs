@@ -67,6 +67,8 @@ fn tests() -> ExitCode {
             println!("{}", soak::run(&arena::SERVERS, on, SMALL));
             Ok(())
         })
+        // Another weight gets another process, with its own journal. A bank ends by rolling back all that is running there.
+        .with_kind("ci, weight 2")
     };
     let trials = BANKS.into_iter().map(bank).chain(crashes).chain(late).chain(lost).collect();
     let mut arguments = Arguments::from_args();

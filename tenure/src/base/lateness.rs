@@ -15,6 +15,20 @@ use crate::base::process::PerProcess;
 /// How far a limit grows, and for how long a late answer is awaited and remembered.
 const LONGEST: Duration = Duration::from_secs(60);
 
+tokio::task_local! {
+    static IS_PATIENT: bool;
+}
+
+/// If `is_patient`, the caller of `work` uses a late answer, and sets its own limit. A connection then waits for a silent server.
+pub(crate) fn patiently<F: Future>(is_patient: bool, work: F) -> impl Future<Output = F::Output> {
+    IS_PATIENT.scope(is_patient, work)
+}
+
+#[cfg(feature = "redis")]
+pub(crate) fn is_patient() -> bool {
+    IS_PATIENT.try_with(|is_patient| *is_patient).unwrap_or(false)
+}
+
 /// How long the answers of one server have taken lately.
 #[derive(Debug, Default)]
 pub(crate) struct Lateness {

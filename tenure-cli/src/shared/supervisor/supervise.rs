@@ -126,7 +126,7 @@ impl<'a> Supervisor<'a> {
                 }
                 Some(event) = events.recv() => match event.kind {
                     EventKind::Suspect { error, .. } => renewal_error = Some(error),
-                    EventKind::Renewed { .. } => renewal_error = None,
+                    EventKind::Renewed { .. } => (renewal_error, check_at) = (None, clock::now()),
                     _ => {}
                 },
                 () = clock::sleep_until(check_at), if self.loss.is_none() && self.code != Some(LOST) => {

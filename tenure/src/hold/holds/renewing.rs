@@ -20,6 +20,7 @@ use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::health::Estimate;
+use crate::base::lateness::patiently;
 use crate::hold::hold::SharedHold;
 use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, State};
 use crate::record::{Op, Outcome, Renew, Reply};
@@ -51,13 +52,13 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
 async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
     let (store, sent) = (holds.store.clone(), holds.store.env.now());
     let ops: Vec<_> = batch.iter().map(|(attempt, hold)| (hold.terms.key.clone(), op(hold, attempt))).collect();
-    let mut answers: Answers = Box::pin(async move {
+    let mut answers: Answers = Box::pin(patiently(true, async move {
         match &ops[..] {
             // A store may send it together with other operations, and answer it alone.
             [(key, op)] => store.answer(key, op).await.map(|reply| vec![Ok(reply)]),
             _ => store.answers(&ops).await,
         }
-    });
+    }));
     let in_time = holds.store.env.timeout(limit, &mut answers).await;
     let is_overdue = in_time.is_none();
     let result = in_time.unwrap_or_else(|| Err(holds.store.timed_out(sent, limit)));

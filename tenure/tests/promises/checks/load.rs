@@ -55,7 +55,7 @@ pub(crate) async fn a_crowd_of_releases_starves_no_renewal(world: &World) -> Res
 }
 
 pub(crate) async fn futures_that_nobody_polls_hold_up_no_other_task(world: &World) -> Result<()> {
-    let client = world.builder().await.op_timeout(60 * LONG).build()?;
+    let client = world.builder().await.op_timeout(10 * LONG).build()?;
     let mut unpolled: Vec<_> = (0..100).map(|_| Box::pin(client.lock(world.name()).into_future())).collect();
     unpolled.retain_mut(|wait| unconstrained(wait).now_or_never().is_none());
     // These would use up the exception for a window that has stalled.

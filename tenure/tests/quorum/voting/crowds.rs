@@ -1,7 +1,7 @@
 //! Crowds: the work for each grant does not grow with them, and holders come first.
 
 use futures_util::future::join_all;
-use tenure::record::{Entry, Record, Refusal, Release};
+use tenure::record::{Entry, Record, Refusal};
 
 use crate::*;
 

@@ -318,12 +318,13 @@ impl fmt::Debug for Quorum {
 #[async_trait]
 impl Store for Quorum {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let sent = self.0.env.now();
         let reply = match op {
             Op::Acquire(op) => self.0.acquire(key, op).await,
             Op::Renew(op) => self.0.renew(key, op).await,
             Op::Release(op) => self.0.release(key, op).await,
         };
-        let has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up());
+        let has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
         reply.map_err(|error| if error.is_transient() { error.hung_up(has_hung_up()) } else { error })
     }
 

@@ -115,9 +115,9 @@ impl Node {
         self.failures.load(Relaxed) == 0
     }
 
-    /// Whether its only failure is that it has closed the connection.
-    pub(super) fn has_hung_up(&self) -> bool {
-        self.failures.load(Relaxed) == 1 && self.last_failure().as_ref().is_some_and(|(_, error)| error.is_hang_up())
+    /// Whether it has closed the connection since then.
+    pub(super) fn has_hung_up(&self, since: Moment) -> bool {
+        self.last_failure().as_ref().is_some_and(|(at, error)| *at >= since && error.is_hang_up())
     }
 
     /// Asks it, and waits for the answer no longer than `limit`.

@@ -22,6 +22,7 @@ use tracing::Level;
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::lateness::{is_patient, patiently};
 use crate::record::{Notification, Op, Outcome, Reply, RequestId, Txid};
 use crate::store::shared::commit::{Commit, CommitStore, Verdict};
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
@@ -46,7 +47,6 @@ mod url;
 pub use self::builder::RedisBuilder;
 use self::builder::Source;
 use self::connection::join::{self, Part};
-use self::connection::socket::patiently;
 use self::connection::transport::Transport;
 pub use self::connection::user_connection::RedisConnection;
 use self::keys::Keys;
@@ -524,11 +524,6 @@ impl Redis {
     }
 }
 
-/// A renewal waits for a silent server, because its hold may not have the time for another attempt.
-fn is_renewal(op: &Op) -> bool {
-    matches!(op, Op::Renew(_))
-}
-
 impl fmt::Debug for Redis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Redis").field("server", &self.0.server).field("hub", &self.0.hub).finish_non_exhaustive()
@@ -538,7 +533,7 @@ impl fmt::Debug for Redis {
 #[async_trait]
 impl Store for Redis {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        patiently(is_renewal(op), self.apply_one(key, op, true)).await
+        self.apply_one(key, op, true).await
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
@@ -548,13 +543,15 @@ impl Store for Redis {
             (_, Servers::Cluster(_)) => {
                 // On the thread of the sockets, none of them writes before all operations are ready to be joined.
                 let (store, all) = (self.clone(), ops.to_vec());
-                let replies = async move {
-                    Ok(join_all(all.iter().map(|(key, op)| patiently(is_renewal(op), store.apply_one(key, op, false))))
-                        .await)
-                };
-                self.0.executor.run(replies).await.unwrap_or_else(|error| vec![Err(error); ops.len()])
+                let replies =
+                    async move { Ok(join_all(all.iter().map(|(key, op)| store.apply_one(key, op, false))).await) };
+                self.0
+                    .executor
+                    .run(patiently(is_patient(), replies))
+                    .await
+                    .unwrap_or_else(|error| vec![Err(error); ops.len()])
             }
-            _ => patiently(ops.iter().all(|(_, op)| is_renewal(op)), self.apply_in_one_write(ops)).await,
+            _ => self.apply_in_one_write(ops).await,
         }
     }
 

@@ -8,10 +8,10 @@ use redis::{Cmd, ConnectionAddr, Value};
 use tokio_rustls::TlsConnector;
 
 use super::role::Identity;
-use super::socket::{OnPush, Socket, Stream, patiently};
+use super::socket::{OnPush, Socket, Stream};
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::lateness::Lateness;
+use crate::base::lateness::{Lateness, patiently};
 use crate::base::system;
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::url::Config;

@@ -25,7 +25,7 @@ use tracing::Level;
 use super::join::{Batch, Part, Tasks};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
-use crate::base::lateness::Lateness;
+use crate::base::lateness::{Lateness, is_patient};
 use crate::base::process::Process;
 
 /// Our side of a connection. Dropping it closes the connection.
@@ -44,15 +44,6 @@ struct Shared {
     lateness: Arc<Lateness>,
     /// The server has owed a reply for too long. The socket takes no request until that reply comes.
     is_silent: watch::Sender<bool>,
-}
-
-tokio::task_local! {
-    static IS_PATIENT: bool;
-}
-
-/// If `is_patient`, the requests of `work` wait for a silent server until the connection is closed. The caller sets their limit.
-pub(crate) fn patiently<F: Future>(is_patient: bool, work: F) -> impl Future<Output = F::Output> {
-    IS_PATIENT.scope(is_patient, work)
 }
 
 #[derive(Default)]
@@ -200,11 +191,10 @@ impl Socket {
                 self.shared.wake.notify_one();
             }
         }
-        let is_patient = IS_PATIENT.try_with(|is_patient| *is_patient).unwrap_or(false);
         let replies = tokio::select! {
             biased;
             replies = replies => replies,
-            _ = silence.changed(), if !is_patient => return Err(io::ErrorKind::TimedOut.into()),
+            _ = silence.changed(), if !is_patient() => return Err(io::ErrorKind::TimedOut.into()),
         };
         replies.map_err(|_| {
             let ended = self.shared.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
