@@ -299,7 +299,10 @@ impl StoreRequest {
             self.is_ambiguous = true;
             self.unanswered_since.get_or_insert(self.sent);
         }
-        self.state = State::Resting { until: now + self.backoff.failed(&self.holds.store.env) };
+        // On a store that is known to be slow, an early second operation would only get in the way of the first.
+        let (store, is_awaited) = (&self.holds.store, !matches!(self.late, MaybeDone::Gone));
+        let answered_by = if is_awaited { self.sent + store.patience(Duration::ZERO) } else { now };
+        self.state = State::Resting { until: answered_by.max(now + self.backoff.failed(&store.env)) };
         Answer::Failed(error)
     }
 

@@ -1,6 +1,6 @@
 //! Tells a slow server from a dead one. Both miss a time limit, but only a slow one answers afterwards.
 //!
-//! So a time limit only grows after a late answer. A dead server is noticed within the usual limit.
+//! So a time limit only grows after a late answer. A server that dies without one is noticed within the usual limit.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,7 +40,8 @@ pub(crate) struct Lateness {
 }
 
 impl Lateness {
-    /// One that forgets slowly, because quick reads must not hide slow writes. It suits a caller that has no connection to replace.
+    /// One that allows more and forgets slowly, because quick reads must not hide slow writes. It suits a caller that cannot use
+    /// a late answer, and has no connection to replace.
     pub(crate) fn lasting() -> Arc<Self> {
         Arc::new(Self { is_lasting: true, ..Self::default() })
     }
@@ -72,7 +73,9 @@ impl Lateness {
     /// The time limit to use in place of `usual`.
     pub(crate) fn limit(&self, usual: Duration, now: Moment) -> Duration {
         let slowest = self.slowest(now);
-        if slowest > usual / 2 { (4 * slowest).min(LONGEST).max(usual) } else { usual }
+        // If the connection dies next, a hold must have the time for another attempt.
+        let wanted = if self.is_lasting && slowest > usual / 2 { 4 * slowest } else { slowest * 3 / 2 };
+        wanted.min(LONGEST).max(usual)
     }
 
     /// The result of `attempt`, unless `limit` passes first. One attempt at a time then goes on in the background, to learn how

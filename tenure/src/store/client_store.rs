@@ -87,11 +87,9 @@ impl ClientStore {
         result
     }
 
-    /// Takes no new locks at that node for a while. In an outage they are still asked for, so that they fail.
+    /// Takes no new locks at that node for a while.
     pub(crate) fn pause_requests(&self, node: usize, time: Duration) {
-        if !self.health.is_down() {
-            self.admission.pause_requests(node, self.env.now() + time);
-        }
+        self.admission.pause_requests(node, self.env.now() + time);
     }
 
     /// Runs an operation on the executor, when its node has room.
@@ -201,6 +199,7 @@ impl ClientStore {
     }
 
     fn unanswered(&self, kind: ErrorKind, limit: Duration) -> Error {
+        let limit = Duration::from_millis(limit.as_millis() as u64);
         let doubt = if kind == ErrorKind::NoReply { "; it may have done what was asked" } else { "" };
         let (late, slowest) =
             (format!("did not answer within {limit:?}{doubt}"), self.lateness.slowest(self.env.now()));

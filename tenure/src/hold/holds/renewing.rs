@@ -34,6 +34,9 @@ const LATE_ATTEMPTS: u8 = 2;
 pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
     let now = holds.store.env.now();
     let limit = batch.iter().map(|hold| limit(hold, estimate, now)).min().unwrap_or_default();
+    // On a store that is known to be slow, an early second attempt would only get in the way of the first.
+    let left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
+    let limit = holds.store.patience(limit).min(left / 2).max(limit);
     renew(holds.clone(), batch.into_iter().map(|hold| (begin(holds, &hold, false), hold)).collect(), limit).await
 }
 

@@ -159,11 +159,11 @@ impl Schedule {
         node.heard_at = ended.unwrap_or(node.heard_at);
     }
 
-    /// The nodes at which a renewal still waits for room, although half of its ttl has passed.
+    /// The nodes at which a renewal still waits for room, although two fifths of its ttl have passed.
     pub(super) fn behind(&self, now: Moment) -> Vec<usize> {
         let is_behind = |node: &Node| {
             let first = node.renewals[Kind::Renewals as usize].first_key_value();
-            first.is_some_and(|((deadline, _), hold)| *deadline - now < hold.terms.ttl / 2)
+            first.is_some_and(|((deadline, _), hold)| *deadline - now < hold.terms.ttl * 3 / 5)
         };
         self.nodes.iter().filter(|(_, node)| is_behind(node)).map(|(number, _)| *number).collect()
     }

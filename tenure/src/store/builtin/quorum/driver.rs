@@ -8,8 +8,8 @@ use crate::store::builtin::redis::driver::DIALECT;
 use crate::store::shared::scheme::{Family, Replicas};
 use crate::store::shared::{Load, Properties, Waiting, WallClock};
 
-/// A node has only `node_timeout` for its answer, and the renewals of holders must not queue there behind a crowd.
-const LOAD: Load = Load { operations: 128, answer_within: super::NODE_TIMEOUT, ..Load::USUAL };
+/// A node has only `node_timeout` for its answer, which a queue at the node or on tenure's thread must not use up.
+const LOAD: Load = Load { operations: 128, renewals: 128, answer_within: super::NODE_TIMEOUT, ..Load::USUAL };
 
 pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
     kind: "redlock",

@@ -6,7 +6,8 @@
 //!                                      └─┘ further statements are sent behind the earlier ones
 //! ```
 //!
-//! No statement is sent behind one that [may wait](Class::may_wait), nor behind any statement if a pooler is in between.
+//! No statement is sent behind one that [may wait](Class::may_wait), nor behind any statement if a pooler is in between or the
+//! server is slow.
 
 use std::error::Error as _;
 use std::pin::pin;
@@ -24,6 +25,7 @@ use super::standby::unconfirmed;
 use super::user_connection::{PostgresError, first_column, typed};
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::lateness::Lateness;
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::{explain, is_away};
 use crate::store::builtin::postgres::url::{Options, SILENCE};
@@ -66,6 +68,7 @@ pub(crate) struct Pool {
     open: Arc<Semaphore>,
     /// A connection is being opened in the background, or that has just failed.
     is_growing: AtomicBool,
+    lateness: Lateness,
     state: Mutex<State>,
     /// A connection has become idle, or shared.
     changed: Notify,
@@ -129,6 +132,7 @@ impl Pool {
             alone: Semaphore::new((size - 1).max(1)).into(),
             open: Semaphore::new(2 * size).into(),
             is_growing: false.into(),
+            lateness: Lateness::default(),
             state: Mutex::default(),
             changed: Notify::new(),
         })
@@ -149,7 +153,9 @@ impl Pool {
     /// Waits for a connection on which a statement can be sent. An idle one is best, and one that is in use is better
     /// than waiting.
     pub(crate) async fn reserve(self: &Arc<Self>, class: Class) -> Result<Reserved> {
-        let is_alone = class.may_wait || !self.is_direct.load(Relaxed);
+        // Slow commits on one connection would add up.
+        let is_slow = self.lateness.slowest(Env::system().now()) > 2 * SUSPECT;
+        let is_alone = class.may_wait || is_slow || !self.is_direct.load(Relaxed);
         let alone = if is_alone && !class.is_renewal { self.alone.clone().acquire_owned().await.ok() } else { None };
         let reserved = |connection: Arc<InUse>| {
             connection.permits().extend(alone);
@@ -182,7 +188,11 @@ impl Pool {
                 biased;
                 Some(opened) = OptionFuture::from(opening.as_mut()) => {
                     let (pooled, permit) = opened?;
-                    return reserved(self.begin_use(pooled, Some(permit), is_alone));
+                    if !gives_way() {
+                        return reserved(self.begin_use(pooled, Some(permit), is_alone));
+                    }
+                    self.put_back(pooled);
+                    (granted, opening) = (Some(permit), None);
                 }
                 permit = self.permit(), if !is_opening => granted = permit,
                 () = changed => {}
@@ -382,6 +392,7 @@ impl InUse {
         let is_given_up = async {
             let since = self.until_silent().await;
             self.stop_sharing();
+            env.sleep_until(since + self.pool.lateness.limit(SUSPECT, env.now())).await;
             // A NAT that has forgotten this connection has forgotten the idle ones too. A retry needs a new one.
             self.pool.state().idle.retain(|(_, replied)| *replied > since);
             // A caller that waits for a late reply also tries again, which needs room in the pool.
@@ -407,13 +418,14 @@ impl InUse {
     async fn run(&self, may_prepare: bool, statement: &str, parameters: &[String]) -> Rows {
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
         let (session, is_direct) = (&self.pooled().session, self.pool.is_direct.load(Relaxed));
-        let cancelled_waits = session.cancelled_waits();
+        let (cancelled_waits, sent) = (session.cancelled_waits(), Env::system().now());
         let rows = first_column(match (is_direct, may_prepare) {
             (true, true) => session.query_prepared(statement, &parameters).await,
             (true, false) => session.query_with_lock_timeout(statement, &parameters).await,
             (false, _) => session.client.query_typed(statement, &typed(&parameters)).await,
         });
         *self.replied_at() = Env::system().now();
+        rows.iter().for_each(|_| self.pool.lateness.answered(sent, Env::system().now()));
         let is_usable = match &rows {
             // On a stricter level, a statement fails where it should wait for its turn.
             Err(PostgresError::Refused { code, .. }) if code == "40001" && is_direct => {

@@ -11,9 +11,9 @@
 //! An operation goes directly to the line of its lock if the store has nothing else to do. Except for a renewal, it also
 //! does if that line exists.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -42,6 +42,8 @@ pub(crate) struct Lines {
     for_each_lock: usize,
     /// One for each statement that may wait. They leave one connection for renewals, and one for other locks.
     for_all_locks: Semaphore,
+    /// The ids of the renewals in each statement that is under way.
+    renewals: Mutex<Vec<Weak<HashSet<String>>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -79,7 +81,20 @@ struct Statement {
 impl Lines {
     pub(crate) fn new(pool_size: usize) -> Self {
         let for_all_locks = Semaphore::new(pool_size.saturating_sub(2).max(1));
-        Self { lines: Mutex::default(), for_each_lock: if pool_size > 4 { 2 } else { 1 }, for_all_locks }
+        Self {
+            lines: Mutex::default(),
+            for_each_lock: if pool_size > 4 { 2 } else { 1 },
+            for_all_locks,
+            renewals: Mutex::default(),
+        }
+    }
+
+    /// Notes the renewals of a statement. Returns those of them that an earlier statement has under way.
+    fn begin_renewals(&self, ids: &Arc<HashSet<String>>) -> HashSet<String> {
+        let mut renewals = self.renewals.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier: Vec<_> = renewals.iter().filter_map(Weak::upgrade).collect();
+        *renewals = earlier.iter().chain([ids]).map(Arc::downgrade).collect();
+        earlier.iter().flat_map(|earlier| earlier.intersection(ids)).cloned().collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Name, Line>> {
@@ -176,6 +191,9 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
         Ok(reserved) => reserved,
         Err(error) => return callers.into_iter().for_each(|caller| _ = caller.send(Err(error.clone()))),
     };
+    let ids: Arc<HashSet<_>> =
+        Arc::new(operations.iter().filter(|one| one.is_renewal).map(|one| one.id.clone()).collect());
+    let repeated = if ids.is_empty() { HashSet::new() } else { store.lines.begin_renewals(&ids) };
     // By then it waits for no row, and its connection may be dead.
     let make_room = async move {
         let _waiting = waiting?;
@@ -199,6 +217,11 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
         let answer = answers.as_mut().map(|answers| answers.next().unwrap_or_default()).map_err(|error| error.clone());
         // If the server has refused a statement, it has done nothing. One of the locks may be the cause.
         match !may_wait && answer.as_ref().map_or_else(|error| !error.is_ambiguous(), |answer| answer == KEPT) {
+            // Its earlier attempt keeps the row. In the lines of their locks, such renewals would cost a slow commit each.
+            true if answer.is_ok() && repeated.contains(&operation.id) => {
+                _ = reply_to
+                    .send(Err(Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal")))
+            }
             true => skipped.push(Waiting { operation, reply_to }),
             false => _ = reply_to.send(answer),
         }
@@ -226,7 +249,12 @@ impl Sending {
         let mut lines = self.store.lines.lock();
         let Some(line) = lines.get_mut(&self.name) else { return Vec::new() };
         let wanted = std::iter::from_fn(|| line.waiting.pop_front()).filter(|waiting| !waiting.reply_to.is_closed());
-        let most = if let Kind::Lock(_) = self.name.kind { MOST_OF_ONE_LOCK } else { MOST };
+        let most = match self.name.kind {
+            Kind::Lock(_) => MOST_OF_ONE_LOCK,
+            // It has waited long for its connection, and the next one may come too late for the rest.
+            Kind::Renewals if line.under_way.iter().all(|statement| statement.number != self.number) => 32 * MOST,
+            _ => MOST,
+        };
         let mut taken: Vec<_> = wanted.take(most).collect();
         if let Some(statement) = line.under_way.iter_mut().find(|statement| statement.number == self.number) {
             statement.operations = taken.len().max(1);

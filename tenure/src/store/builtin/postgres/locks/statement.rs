@@ -36,7 +36,7 @@ pub(super) struct Operation {
     #[serde(skip)]
     pub(super) is_renewal: bool,
     fast: Fast,
-    id: String,
+    pub(super) id: String,
     ttl: u64,
     fence: u64,
     /// The column `data` of a lone holder.
