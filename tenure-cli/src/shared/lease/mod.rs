@@ -26,29 +26,32 @@ pub(crate) fn term(text: &str) -> Result<Duration, String> {
 
 /// Opens the store and does something there. It tries again through a short outage, such as a failover.
 pub(crate) async fn repeat<T>(store: &Choice, mut action: impl AsyncFnMut(&Client) -> tenure::Result<T>) -> Result<T> {
-    let (give_up, mut limit) = (clock::now() + OUTAGE.0, op_timeout::DEFAULT);
+    let Some(opened) = through_outage(async |_| store.open_existing().await).await? else {
+        let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
+        return Err(Failure::new(STORE, message));
+    };
+    // All tries share the store, which learns from late answers. `opened` keeps its connections open between them.
+    let result = through_outage(async |is_first| {
+        let limit = op_timeout::or(if is_first { op_timeout::DEFAULT } else { SLOW_REPLY });
+        let client = Client::builder(opened.store().clone()).op_timeout(limit).build()?;
+        let result = action(&client).await;
+        client.close().await;
+        result
+    });
+    let result = result.await;
+    opened.close().await;
+    Ok(result?)
+}
+
+/// Tries again while the store fails, and at least once. The argument of `attempt` says whether this is the first try.
+async fn through_outage<T>(mut attempt: impl AsyncFnMut(bool) -> tenure::Result<T>) -> tenure::Result<T> {
+    let (give_up, mut is_first) = (clock::now() + OUTAGE.0, true);
     loop {
-        let result = match store.open_existing().await {
-            Ok(Some(client)) => {
-                let client = Client::builder(client.store().clone()).op_timeout(op_timeout::or(limit)).build()?;
-                let result = action(&client).await;
-                client.close().await;
-                result
-            }
-            Ok(None) => {
-                let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
-                return Err(Failure::new(STORE, message));
-            }
-            Err(error) => Err(error),
-        };
-        match result {
-            // Connecting to a slow store may have used up the time, so there is always a second try.
-            Err(error) if error.is_transient() && (clock::now() < give_up || limit < SLOW_REPLY) => {
-                clock::sleep(OUTAGE.1).await
-            }
-            result => return Ok(result?),
+        match attempt(is_first).await {
+            Err(error) if error.is_transient() && (is_first || clock::now() < give_up) => clock::sleep(OUTAGE.1).await,
+            result => return result,
         }
-        limit = SLOW_REPLY;
+        is_first = false;
     }
 }
 

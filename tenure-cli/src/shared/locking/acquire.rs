@@ -26,6 +26,8 @@ const CONNECT: Duration = Duration::from_secs(1);
 const SILENT_START: Duration = Duration::from_secs(60);
 /// If connecting has failed for this long, we say so.
 const REPORT_AFTER: Duration = Duration::from_millis(1500);
+/// How long we look for a failure before we say that the store is back. It is twice the default node_timeout of a quorum.
+const PING: Duration = Duration::from_millis(500);
 /// The shortest and the longest pause before we connect again.
 const RECONNECT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The store gets this long to grant a free lock, even if connecting has used up --wait.
@@ -83,7 +85,10 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
                     cause.insert(failure.message)
                 }
                 Ok(client) if is_reported => {
-                    reporter.say(&Event::StoreUp);
+                    // A quorum opens even if its nodes are too slow. The client's events then report when it is back.
+                    if !matches!(clock::timeout(PING, client.store().ping()).await, Some(Err(_))) {
+                        reporter.say(&Event::StoreUp);
+                    }
                     return Ok(client);
                 }
                 opened => return opened,

@@ -14,6 +14,8 @@ const VARIABLE: &str = "TENURE_OP_TIMEOUT";
 pub(crate) const DEFAULT: Duration = Duration::from_secs(2);
 /// An attempt to connect that fails after this time was not refused, so its server may only be slow.
 pub(crate) const SILENCE: Duration = Duration::from_secs(1);
+/// What helps a slow quorum or ring.
+pub(crate) const GROUP_ADVICE: &str = "raise --op-timeout, and also node_timeout in the URL, as in ?node_timeout=10s";
 
 static GIVEN: OnceLock<Duration> = OnceLock::new();
 
@@ -71,11 +73,17 @@ pub(crate) async fn while_silent<T, F: Future<Output = tenure::Result<T>>>(
     }
 }
 
-/// Adds the way out to the message of a timeout. The kind of an error does not tell a timeout from a closed connection.
-pub(crate) fn with_advice(message: &str) -> String {
+/// Whether this is the message of a timeout. The kind of an error does not tell a timeout from a closed connection.
+pub(crate) fn is_timeout(message: &str) -> bool {
     let timeouts = ["did not answer within", "did not accept a connection within", "no answer within", " silent"];
-    match timeouts.iter().any(|words| message.contains(words)) {
-        true => format!("{message}. For a slow store, raise --op-timeout"),
-        false => message.to_owned(),
+    timeouts.iter().any(|words| message.contains(words))
+}
+
+/// Adds the way out to the message of a timeout. A quorum or a ring has a limit of its own for each node.
+pub(crate) fn with_advice(message: &str) -> String {
+    if !is_timeout(message) {
+        return message.to_owned();
     }
+    let is_group = ["too few nodes", "all nodes"].iter().any(|words| message.contains(words));
+    format!("{message}. For a slow store, {}", if is_group { GROUP_ADVICE } else { "raise --op-timeout" })
 }

@@ -16,7 +16,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         Ok(health) => health,
         Err(error) => {
             let is_up = !error.is_transient();
-            findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]);
+            findings.error("open", op_timeout::with_advice(&Failure::from(error).message), server::CANNOT_OPEN, &[]);
             return is_up;
         }
     };

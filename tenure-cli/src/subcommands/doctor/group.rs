@@ -10,6 +10,7 @@ use tenure::store::{Members, NodeStatus, Quorum, Store};
 use super::Seen;
 use super::finding::{Finding, Findings, Level};
 use crate::shared::duration;
+use crate::shared::store::op_timeout;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
@@ -20,7 +21,7 @@ pub(super) async fn check_quorum(
     servers: &[Seen],
     findings: &mut Findings,
 ) {
-    let quorum = Quorum::connect(url).await;
+    let quorum = op_timeout::connect(|| Quorum::connect(url)).await;
     let votes = quorum.as_ref().map_or(nodes.len() / 2 + 1, Quorum::votes);
     check_size(nodes.len(), votes, findings);
     let why = "This server has several votes, and the quorum depends on it.";
@@ -42,7 +43,7 @@ pub(super) async fn check_quorum(
         }
         Err(error) => {
             let why = "Without a majority no lock can be taken or renewed. Held locks expire.";
-            findings.error("majority", error.to_string(), why, &["start the nodes that are down"]);
+            findings.error("majority", error.to_string(), why, &[&fix_for(&error, "start the nodes that are down")]);
         }
     }
 }
@@ -50,13 +51,18 @@ pub(super) async fn check_quorum(
 pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[Seen], findings: &mut Findings) {
     let why = "The locks are spread over names, but not over servers.";
     check_distinct(Level::Warning, why, nodes.len(), servers, findings);
-    match Quorum::connect(url).await {
+    match op_timeout::connect(|| Quorum::connect(url)).await {
         Ok(ring) => {
             findings.ok("size", format!("{} nodes, each with a part of the locks", nodes.len()));
             check_members(ring.members().await, nodes, findings);
         }
         Err(error) => {
-            findings.error("open", error.to_string(), "No lock can be taken or renewed.", &["see the nodes above"]);
+            findings.error(
+                "open",
+                error.to_string(),
+                "No lock can be taken or renewed.",
+                &[&fix_for(&error, "see the nodes above")],
+            );
         }
     }
 }
@@ -78,9 +84,22 @@ pub(super) fn has_other_members(findings: &[Finding]) -> bool {
 
 /// Opens a quorum or a ring, and reads its members. Until then it only knows the nodes of the URL.
 pub(super) async fn open(url: &str) -> tenure::Result<Arc<dyn Store>> {
-    let group = Quorum::connect(url).await?;
+    let group = op_timeout::connect(|| Quorum::connect(url)).await?;
     group.members().await?;
     Ok(Arc::new(group))
+}
+
+/// The way out of an error: `usual`, unless it is a timeout.
+fn fix_for(error: &tenure::Error, usual: &str) -> String {
+    if op_timeout::is_timeout(&error.to_string()) { fix_for_silence() } else { usual.to_owned() }
+}
+
+fn fix_for_silence() -> String {
+    format!("nodes that do not answer are down or slow; if they run, {}", op_timeout::GROUP_ADVICE)
+}
+
+fn is_silent(node: &NodeStatus) -> bool {
+    node.error.as_deref().is_some_and(op_timeout::is_timeout)
 }
 
 fn check_size(nodes: usize, votes: usize, findings: &mut Findings) {
@@ -119,7 +138,7 @@ fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findin
         nodes.iter().filter(|node| is(node)).map(|node| node.name.as_str()).collect::<Vec<_>>()
     };
     let (voting, new) = (names(|node| node.up && node.votes), names(|node| node.up && !node.votes));
-    let down = names(|node| !node.up);
+    let (down, silent) = (names(|node| !node.up && !is_silent(node)), names(is_silent));
     let mut found = format!("{} of {} members vote", voting.len(), nodes.len());
     if !new.is_empty() {
         let time = duration::text(longest_ttl);
@@ -128,12 +147,18 @@ fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findin
     if !down.is_empty() {
         found += &format!("; down: {}", down.join(", "));
     }
-    let fix = [
+    let usual = [
         "start the nodes that are down; wait for those that were just started",
         "tenure quorum init    if nobody has used the quorum yet",
         "appendfsync always    so that a node can vote right after a restart",
         "ACL SETUSER USER +info +config|get    if the clients' user may not ask",
     ];
+    let mut fix = if new.is_empty() && down.is_empty() { Vec::new() } else { usual.to_vec() };
+    let for_silence = fix_for_silence();
+    if !silent.is_empty() {
+        found += &format!("; down or slow: {}", silent.join(", "));
+        fix.push(&for_silence);
+    }
     if voting.len() == nodes.len() {
         findings.ok("votes", found);
     } else if voting.len() >= votes {
@@ -155,7 +180,12 @@ fn check_members(members: tenure::Result<Members>, nodes: &[Node], findings: &mu
         Err(error) => {
             let why =
                 "Clients that cannot read the list of members soon stop granting locks (members_ttl, 10s by default).";
-            return findings.error("members", error.to_string(), why, &["start the members that are down"]);
+            return findings.error(
+                "members",
+                error.to_string(),
+                why,
+                &[&fix_for(&error, "start the members that are down")],
+            );
         }
     };
     let old = members.join(", ");

@@ -30,8 +30,12 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     if client.store().capabilities().notifications {
         findings.ok("notifications", "they arrive");
     } else {
-        let why = "Waiters ask again every 5 to 100 ms instead. A connection pooler in transaction mode delivers none.";
-        let fix = ["add ?listen_url=URL to the store's URL, with a direct connection and percent-encoded"];
+        let why = "Waiters ask again every 5 to 100 ms instead. A connection pooler in transaction mode delivers none. \
+                   The server may also be slow: a client gives up if it cannot start to listen within 10s.";
+        let fix = [
+            "behind a pooler, add ?listen_url=URL to the store's URL, with a direct connection and percent-encoded",
+            "otherwise, look for what delays the server or the network",
+        ];
         findings.note("notifications", "they do not arrive", why, &fix);
     }
     for (name, value) in settings(&mut server).await {

@@ -112,9 +112,12 @@ pub(super) fn skipped(
 }
 
 pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
+    let fix = match op_timeout::is_timeout(&error.to_string()) {
+        true => "the server is down or slow; try `redis-cli -h HOST PING` from this machine, or --op-timeout 10s",
+        false => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
+    };
     // Other errors have their own way out.
-    let fix = (error.is_transient() && !error.to_string().contains("has too many clients. "))
-        .then_some("start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine");
+    let fix = (error.is_transient() && !error.to_string().contains("has too many clients. ")).then_some(fix);
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
     findings.error("connection", op_timeout::with_advice(&error.to_string()), why, fix.as_slice());
 }

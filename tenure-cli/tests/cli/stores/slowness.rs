@@ -110,3 +110,48 @@ fn the_doctor_warns_if_answers_come_near_the_op_timeout() {
         assert_eq!(text(&output.stdout).contains("TENURE_OP_TIMEOUT"), warns, "{output:?}");
     }
 }
+
+/// A quorum or a ring whose nodes are slower than the default node_timeout, and its URL. The file `ticket` has a lease.
+fn slow_group(scheme: &str) -> (Store, String, [Link; 3], [Redis; 3]) {
+    let servers = [(); 3].map(|()| Redis::start());
+    let links = servers.each_ref().map(|server| Link::to(server.port()));
+    let hosts = links.each_ref().map(|link| format!("127.0.0.1:{}", link.port())).join(",");
+    let url = format!("{scheme}://{hosts}?longest_ttl=10m");
+    let store = Store::at(url.clone());
+    let (tenure, ticket) = (format!("tenure --store '{url}&node_timeout=10s'"), store.path("ticket"));
+    let script = format!("{tenure} quorum init; {tenure} acquire -w 20 x --for 5m --ticket-file {}", ticket.display());
+    let output = store.shell(&script);
+    assert!(output.status.success(), "{output:?}");
+    for link in &links {
+        link.delay(Duration::from_millis(200));
+    }
+    (store, url, links, servers)
+}
+
+#[test]
+fn the_advice_for_a_slow_quorum_or_ring_works() {
+    for scheme in ["redlock", "ring"] {
+        let (store, url, _links, _servers) = slow_group(scheme);
+        let output = store.output(&["run", "-n", "free", "--", "true"]);
+        assert!(text(&output.stderr).contains("node_timeout=10s"), "{output:?}");
+        check(&store, &[(&format!("--store {url}&node_timeout=10s --op-timeout 20s run -n other -- true"), 0)]);
+    }
+}
+
+#[test]
+fn a_lease_on_a_slow_quorum_is_extended_and_released() {
+    let (store, _, _links, _servers) = slow_group("redlock");
+    for subcommand in ["extend", "release"] {
+        check(&store, &[(&format!("{subcommand} --ticket-file {}", store.path("ticket").display()), 0)]);
+    }
+}
+
+#[test]
+fn the_doctor_does_not_call_silent_nodes_down() {
+    let (store, _, links, _servers) = slow_group("redlock");
+    for link in &links {
+        link.cut(false, true);
+    }
+    let said = text(&store.output(&["doctor", "--json"]).stdout);
+    assert!(said.contains("down or slow") && said.contains("node_timeout") && !said.contains("start the"), "{said}");
+}
