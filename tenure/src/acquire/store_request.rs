@@ -130,8 +130,7 @@ impl StoreRequest {
         tokio::select! {
             biased;
             answer = self.send_and_receive(if_busy) => return answer,
-            // A reply that is due at the same moment comes first.
-            () = async { env.sleep_until(give_up_at).await; tokio::task::yield_now().await }, if give_up_at < NEVER => {}
+            () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;

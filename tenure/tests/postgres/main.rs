@@ -11,6 +11,7 @@ mod connections;
 mod crowd;
 mod joined;
 mod migration;
+mod slow;
 mod standby;
 mod store;
 mod twins;

@@ -63,7 +63,7 @@ async fn a_far_crowd_gets_free_permits_in_few_round_trips() {
     let (client, store) = client();
     store.delay(ms(20));
     let lock = client.semaphore("a", 500).build().unwrap();
-    let guards = join_all((0..500).map(|_| lock.lock().timeout(ms(4 * 20)).into_future())).await;
+    let guards = join_all((0..500).map(|_| lock.lock().timeout(ms(4 * 20 + 1)).into_future())).await;
     assert!(guards.iter().all(Result::is_ok));
 }
 
