@@ -71,7 +71,7 @@ impl ClientStore {
 
     /// Begins an operation, which then runs on the [executor](Self::executor).
     pub(crate) fn start<T: Send + 'static>(&self, work: BoxFuture<'static, Result<T>>) -> Started<T> {
-        env::start_on(self.executor(), work)
+        env::start_on((self.executor() == Executor::Thread).then(|| Executor::Thread.runtime()).flatten(), work)
     }
 
     /// Waits until the node of that key has room for an operation, or for several. Their time limit begins afterwards.

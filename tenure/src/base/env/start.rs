@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::{Executor, Trace};
+use super::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// The result of work in a task. Dropping it ends the task. If the work panics, so does this future.
@@ -40,11 +40,11 @@ pub(crate) fn with_result<T>(work: impl Future<Output = Result<T>>) -> (impl Fut
     (task, Started(result))
 }
 
-/// Takes the first step of `work` now, and the others on that executor. So a request is sent before this returns, and tenure's
-/// thread only wakes up for the reply.
-pub(crate) fn start_on<T: Send + 'static>(executor: Executor, work: BoxFuture<'static, Result<T>>) -> Started<T> {
+/// Takes the first step of `work` now, and the others on tenure's `thread`, or else in the caller's runtime. So a request is sent
+/// before this returns, and the thread only wakes up for the reply.
+pub(crate) fn start_on<T: Send + 'static>(thread: Option<Handle>, work: BoxFuture<'static, Result<T>>) -> Started<T> {
     let (task, result) = with_result(work);
-    let Some(runtime) = (executor == Executor::Thread).then(|| executor.runtime()).flatten() else {
+    let Some(runtime) = thread else {
         super::start(task);
         return result;
     };
