@@ -199,3 +199,24 @@ async fn clients_that_join_the_same_locks_in_opposite_orders_get_each_lock_once(
         assert!(!std::fs::read_to_string(server.dir().join("log")).unwrap().contains("deadlock"), "{isolation}");
     }
 }
+
+#[tokio::test]
+async fn renewals_of_one_hold_wait_for_a_kept_row_together() {
+    let server = server_without_lock_timeout();
+    let (store, admin) = (store(&server.url()).await, database(&server).await);
+    hold(&store, "a", 1).await;
+    admin.batch_execute("BEGIN; SELECT FROM tenure_lock WHERE name = 'a' FOR UPDATE").await.unwrap();
+    let until_waiting = async |count: usize| {
+        let waiting = format!("SELECT count(*) >= {count} FROM pg_stat_activity WHERE wait_event_type = 'Lock'");
+        until("renewals wait for the row", async || server.psql(&waiting) == "t").await;
+    };
+    let renewal = async |earlier| {
+        until_waiting(earlier).await;
+        assert!(is_held(done(&store, "a", renew(1)).await));
+    };
+    let commit = async {
+        until_waiting(2).await;
+        admin.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(renewal(0), renewal(1), commit);
+}

@@ -42,9 +42,12 @@ pub(crate) struct Lines {
     for_each_lock: usize,
     /// One for each statement that may wait. They leave one connection for renewals, and one for other locks.
     for_all_locks: Semaphore,
-    /// The ids of the renewals in each statement that is under way.
-    renewals: Mutex<Vec<Weak<HashSet<String>>>>,
+    /// The joined statements of renewals that are under way, and when each was sent.
+    renewals: Mutex<Vec<(Moment, Weak<Holds>)>>,
 }
+
+/// By the lock and the id.
+type Holds = HashSet<(Arc<str>, String)>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Name {
@@ -89,12 +92,13 @@ impl Lines {
         }
     }
 
-    /// Notes the renewals of a statement. Returns those of them that an earlier statement has under way.
-    fn begin_renewals(&self, ids: &Arc<HashSet<String>>) -> HashSet<String> {
-        let mut renewals = self.renewals.lock().unwrap_or_else(PoisonError::into_inner);
-        let earlier: Vec<_> = renewals.iter().filter_map(Weak::upgrade).collect();
-        *renewals = earlier.iter().chain([ids]).map(Arc::downgrade).collect();
-        earlier.iter().flat_map(|earlier| earlier.intersection(ids)).cloned().collect()
+    /// Notes the renewals of a statement. Returns those of them that a slow statement has under way already.
+    fn begin_renewals(&self, holds: &Arc<Holds>) -> Holds {
+        let (mut renewals, now) = (self.renewals.lock().unwrap_or_else(PoisonError::into_inner), Env::system().now());
+        renewals.retain(|(_, earlier)| earlier.strong_count() > 0);
+        renewals.push((now, Arc::downgrade(holds)));
+        let slow = renewals.iter().filter(|(sent, _)| now - *sent > 2 * SUSPECT);
+        slow.filter_map(|(_, earlier)| earlier.upgrade()).flat_map(|earlier| &*earlier & &**holds).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Name, Line>> {
@@ -191,9 +195,9 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
         Ok(reserved) => reserved,
         Err(error) => return callers.into_iter().for_each(|caller| _ = caller.send(Err(error.clone()))),
     };
-    let ids: Arc<HashSet<_>> =
-        Arc::new(operations.iter().filter(|one| one.is_renewal).map(|one| one.id.clone()).collect());
-    let repeated = if ids.is_empty() { HashSet::new() } else { store.lines.begin_renewals(&ids) };
+    let hold_of = |operation: &Operation| (operation.name.clone(), operation.id.clone());
+    let holds = (name.kind == Kind::Renewals).then(|| Arc::new(operations.iter().map(hold_of).collect()));
+    let repeated = holds.as_ref().map(|holds| store.lines.begin_renewals(holds)).unwrap_or_default();
     // By then it waits for no row, and its connection may be dead.
     let make_room = async move {
         let _waiting = waiting?;
@@ -218,7 +222,7 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
         // If the server has refused a statement, it has done nothing. One of the locks may be the cause.
         match !may_wait && answer.as_ref().map_or_else(|error| !error.is_ambiguous(), |answer| answer == KEPT) {
             // Its earlier attempt keeps the row. In the lines of their locks, such renewals would cost a slow commit each.
-            true if answer.is_ok() && repeated.contains(&operation.id) => {
+            true if answer.is_ok() && repeated.contains(&hold_of(&operation)) => {
                 _ = reply_to
                     .send(Err(Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal")))
             }
