@@ -341,7 +341,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             outages::a_request_is_sent_again_if_its_idle_connection_was_closed:
                 "`try_lock`, a read and `refresh` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
             slowness::a_slow_store_costs_no_hold_and_grants_a_free_lock:
-                "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock.", except NO_NETWORK;
+                "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock. `keep_for` and `retry` [narrow this](locks.md#a-slow-store).", except NO_NETWORK;
             slowness::a_waiter_that_gets_no_answers_says_so_and_leaves_the_lock_to_others:
                 "A waiter whose requests arrive, but get no answers, reports that and leaves the lock to others.", except NO_NETWORK;
         },
