@@ -14,7 +14,7 @@ const VARIABLE: &str = "TENURE_OP_TIMEOUT";
 pub(crate) const DEFAULT: Duration = Duration::from_secs(2);
 /// An attempt to connect that fails after this time was not refused, so its server may only be slow.
 pub(crate) const SILENCE: Duration = Duration::from_secs(1);
-/// What helps a slow quorum or ring.
+/// The advice for a user whose quorum or ring is slow.
 pub(crate) const GROUP_ADVICE: &str = "raise --op-timeout, and also node_timeout in the URL, as in ?node_timeout=10s";
 
 static GIVEN: OnceLock<Duration> = OnceLock::new();

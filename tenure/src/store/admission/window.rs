@@ -40,7 +40,7 @@ pub(super) struct Sample {
     pub(super) was_full: bool,
 }
 
-/// What an operation does that finds no room.
+/// The next step of an operation if the window is full.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Blocked {
     /// It waits for room, and asks again after this time.
