@@ -60,7 +60,8 @@ pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
 /// Explains an unexpected word. Most often it is the command to run, without `--` before it, or the URL of a store, without
 /// `--store` and with its password.
 fn explain_word(error: &mut clap::Error) {
-    let takes_command = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("-- <CMD>"));
+    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let takes_command = usage.contains("-- <CMD>");
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
         let Some(ContextValue::String(word)) = error.get(kind) else { continue };
         let is_ticket = word.starts_with('{');
@@ -75,11 +76,47 @@ fn explain_word(error: &mut clap::Error) {
             ErrorKind::UnknownArgument if takes_command && !word.starts_with('-') => {
                 Some(format!("write `--` before the command: `-- {word} …`"))
             }
+            ErrorKind::UnknownArgument if takes_command => {
+                Some("`-h` lists the usual options. Those of your command belong after `--`".to_owned())
+            }
+            ErrorKind::UnknownArgument if usage.contains(" release ") && !word.starts_with('-') => Some(
+                "`release` needs the ticket of `acquire`. To free a lock by its name, use `tenure break NAME`"
+                    .to_owned(),
+            ),
+            ErrorKind::InvalidSubcommand => meant(&usage, &word).map(|meant| format!("did you mean {meant}?")),
             _ => None,
         };
         if let Some(tip) = tip {
+            error.remove(ContextKind::SuggestedSubcommand);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
         }
         error.insert(kind, ContextValue::String(word));
     }
+}
+
+/// The subcommand for a word that other tools have. `usage` is that of the command which lacks the word.
+fn meant(usage: &str, word: &str) -> Option<String> {
+    let parent = usage.split_whitespace().nth(2).filter(|word| !word.starts_with(['[', '<', '-']));
+    let meant = match (parent, word) {
+        (None | Some("jobs"), "history" | "log" | "logs" | "show" | "info") => "`tenure jobs history NAME`",
+        (None, "trigger" | "retry" | "pause" | "resume" | "forget") => &format!("`tenure jobs {word} NAME`"),
+        (None, "status" | "list" | "ps" | "locks") => "`tenure ls` for the locks, or `tenure jobs` for the jobs",
+        (None, "unlock" | "rm" | "delete" | "kill") => {
+            "`tenure break NAME`, or `tenure release` after `tenure acquire`"
+        }
+        (None, "lock" | "exec") => "`tenure run NAME -- CMD`, or `tenure acquire NAME` for a lock across commands",
+        (None, "renew" | "refresh") => "`tenure extend`",
+        (None, "job") => "`tenure run --every DUR NAME -- CMD`, or `tenure jobs`",
+        (None, "version") => "`tenure --version`",
+        (None, "elect") => "`tenure lead NAME -- CMD`",
+        (None, "check" | "ping" | "health") => "`tenure doctor`",
+        (Some("jobs"), "run" | "start" | "exec") => "`tenure jobs trigger NAME`",
+        (Some("jobs"), "ls" | "list" | "status") => "`tenure jobs`, without a subcommand",
+        (Some("jobs"), "stop" | "disable" | "suspend") => "`tenure jobs pause NAME`",
+        (Some("jobs"), "enable" | "unpause") => "`tenure jobs resume NAME`",
+        (Some("jobs"), "rm" | "delete" | "remove") => "`tenure jobs forget NAME`",
+        (Some("jobs"), "check") => "`tenure jobs --check`",
+        _ => return None,
+    };
+    Some(meant.to_owned())
 }

@@ -1,6 +1,6 @@
 //! Crowds on one lock, on every store, beside tokio's semaphore, Redisson, etcd's own mutex and the advisory locks of Postgres.
 //!
-//! `STORES=redis,postgres` limits the stores. A run on all of them draws `dev/benchmarks/crowds.svg` again.
+//! `STORES=redis,postgres` limits the stores. A run on all of them draws the chart `crowds.svg` in cargo's `target/tmp`.
 
 #![allow(clippy::disallowed_methods, reason = "benchmarks live in real time")]
 
@@ -47,8 +47,8 @@ async fn main() {
         lines.extend(peers::waiters(&servers, redisson.as_ref()).await);
     }
     if only.is_none() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/benchmarks/crowds.svg");
-        std::fs::write(file, chart::draw(&lines)).expect("the sources can be written");
+        let file = concat!(env!("CARGO_TARGET_TMPDIR"), "/crowds.svg");
+        std::fs::write(file, chart::draw(&lines)).expect("the folder can be written");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Free locks in a second on each store, near and 20 ms away, with 1, 128 and 1,000 tasks. Each lock has a new name.
+//! Free locks in a second on each store, near and 20 ms away, and on Redis also 1 ms away, with 1, 128 and 1,000 tasks. Each lock has a new name.
 //!
 //! The peers are the cheapest locks of each server: `SET NX` and a script that deletes the key, an `INSERT` and a `DELETE` that are
 //! pipelined over eight connections, and etcd's own mutex. Postgres and etcd write to a disk.
@@ -18,9 +18,9 @@ use testkit::Link;
 use testkit::bench::{Limit, figure, median};
 use tokio::time::sleep;
 
-const ROUNDS: usize = 3;
-const WARM_UP: Duration = Duration::from_millis(700);
-const MEASURED: Duration = Duration::from_millis(1_500);
+const ROUNDS: usize = 9;
+const WARM_UP: Duration = Duration::from_millis(300);
+const MEASURED: Duration = Duration::from_millis(1_000);
 
 /// Takes and releases the lock with that number. It panics if that fails.
 type Locker = Arc<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -33,17 +33,24 @@ async fn main() {
         let server = testkit::Postgres::start_on_disk();
         server.psql(tenure::store::Postgres::MIGRATION);
         server.psql("CREATE TABLE bare (name text PRIMARY KEY, until timestamptz)");
-        let limit = |is_near, tasks| if is_near && tasks > 1 { 1.0 } else { 0.8 };
+        let limit = |is_near, tasks| if is_near && tasks > 1 { 1.0 } else { 0.85 };
         compare("Postgres", server.port(), |port| server.url_through(port), bare_postgres, 1_000, limit).await;
     }
     if is_wanted("etcd") {
         let server = testkit::Etcd::start();
-        compare("etcd", server.port(), |port| format!("etcd://127.0.0.1:{port}"), etcd_mutex, 128, |_, _| 0.1).await;
+        compare("etcd", server.port(), |port| format!("etcd://127.0.0.1:{port}"), etcd_mutex, 128, |_, _| 0.6).await;
     }
     if is_wanted("redis") {
         let server = testkit::Redis::start();
-        compare("Redis", server.port(), |port| format!("redis://127.0.0.1:{port}"), bare_redis, 1_000, |_, _| 0.4)
-            .await;
+        compare(
+            "Redis",
+            server.port(),
+            |port| format!("redis://127.0.0.1:{port}"),
+            bare_redis,
+            1_000,
+            |is_near, _| if is_near { 0.4 } else { 0.95 },
+        )
+        .await;
     }
 }
 
@@ -57,10 +64,12 @@ async fn compare(
     limit: impl Fn(bool, usize) -> f64,
 ) {
     let link = Link::to(port);
-    link.delay(Duration::from_millis(10));
-    for (place, url) in [("near", url(port)), ("20 ms away", url(link.port()))] {
+    let places = [("near", 0), ("1 ms away", 500), ("20 ms away", 10_000)];
+    for (place, one_way) in places.into_iter().filter(|(_, one_way)| *one_way != 500 || store == "Redis") {
+        link.delay(Duration::from_micros(one_way));
+        let url = url(if one_way == 0 { port } else { link.port() });
         let sides = [with_tenure(&url).await, peer(&url).await];
-        for tasks in [1, 128, 1_000] {
+        for tasks in [1_000, 128, 1] {
             let [ours, theirs] = in_turns([(&sides[0], tasks), (&sides[1], tasks)]).await;
             let name = format!("free locks on {store}, {place}, {tasks} tasks, against its cheapest lock");
             report(&name, &ours, &theirs, limit(place == "near", tasks));

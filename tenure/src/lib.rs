@@ -1,5 +1,5 @@
 //! A distributed lock. Of all processes on all your machines, one at a time holds it. The locks are in Redis, in a quorum of Redis
-//! servers, in Postgres, in etcd, or in a SQLite file.
+//! servers, in Postgres, in etcd, in Kubernetes, or in a SQLite file.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -25,7 +25,7 @@
 //! | get a guard, with or without waiting | [`Client::lock`], with [`timeout`](LockBuilder::timeout) or [`try_lock`](LockBuilder::try_lock) |
 //! | share a lock | [`Client::read`] and [`write`](Client::write), [`Client::semaphore`] |
 //! | acquire a lock again that you hold | [`Client::owner`] |
-//! | take several locks, all or none | [`Client::lock_all`] |
+//! | take several locks, all or none | [`Client::lock_names`], [`Client::lock_all`] |
 //! | learn that a lock is lost | [`Guard::protect`], [`Guard::lost`] |
 //! | keep a lock after the process ends | [`Lease`] |
 //! | run a job once per period, or elect a leader | [`Client::job`] or [`Client::leader`], and then [`start`](job::Job::start) |
@@ -47,6 +47,7 @@
 //! | `sqlx-09`, `sqlx` | the same over a pool and in transactions of sqlx 0.9 or 0.8 |
 //! | `calendar` | jobs by a cron expression, and in a time zone |
 //! | `etcd` | etcd. The build needs `protoc`, the compiler of Protocol Buffers |
+//! | `kubernetes` | the Leases of a Kubernetes cluster |
 //! | `sqlite` | SQLite files, for the processes of one machine. It compiles SQLite, and excludes other versions of `libsqlite3-sys` |
 //! | `metrics` | the metrics for the crate `metrics`, and so for its exporters |
 //! | `conformance` | tests for a store of your own |
@@ -125,7 +126,9 @@ pub mod internals {
     };
     pub use crate::store::builtin::secrets::{has_secrets, with_absolute_files, without_secrets};
     #[cfg(all(feature = "sqlite", unix))]
-    pub use crate::store::builtin::sqlite::{sqlite_create, sqlite_explain, sqlite_options};
+    pub use crate::store::builtin::sqlite::{
+        SQLITE_SCHEMA, SqliteOpenFile, sqlite_create, sqlite_explain, sqlite_options,
+    };
     pub use crate::store::shared::url::short;
     use crate::{EventKind, Guard};
 
@@ -137,6 +140,11 @@ pub mod internals {
     /// The default `queue_ttl` of the store's locks.
     pub fn default_queue_ttl(store: &dyn crate::store::Store) -> std::time::Duration {
         crate::store::properties(store).waiting.queue_ttl
+    }
+
+    /// Says that the store has only just come back, so that runs which it has cut off may still record their ends.
+    pub fn opened_after_outage(client: &crate::Client) {
+        client.client.store.health.recovered(client.client.store.env.now());
     }
 
     /// The clock and randomness of the guard's client.

@@ -53,7 +53,7 @@ pub struct TestStore {
 impl TestStore {
     /// An empty store that is up.
     pub fn new() -> Self {
-        let env = Env::steady();
+        let env = Env::steady(0);
         let store = Arc::new(Switched { memory: Memory::on(env.clone()), is_down: AtomicBool::new(false) });
         let mut builder = Client::builder(store.clone());
         builder.env = env;

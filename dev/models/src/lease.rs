@@ -3,18 +3,21 @@
 //! **What it models.** Both operations read any of three nodes, one at a time. If the *writer* finds the lease at a majority, the
 //! other nodes take it in, unless the time is over for which the majority vouched. The *reader* calls the lease lost if a majority
 //! lacks it in two surveys. Meanwhile the lease expires at any node, or another process releases it at any majority. An extension
-//! needs no step: it only decides at which node the lease expires first.
+//! needs no step: it only decides at which node the lease expires first. A *waiter* is first in the queue of node 0, its home.
+//! It votes if the lock is free there, or at enough other nodes.
 //!
-//! **What it leaves out.** Other holders, who can only come after the end. Nodes that lose their data, and changes of members.
+//! **What it leaves out.** The votes of the waiter, which `ballot.rs` has. Nodes that lose their data, and changes of members.
 //! A release that reaches only a minority. Two assumptions about time are needed, and `NoTimeLimit` and `ShortCopies` show what
 //! happens without them.
 
 use stateright::{Model, Property};
 
-use crate::node::{Id, Node};
+use crate::node::{Answer, Id, Node};
 use crate::{majorities, must_fail, must_hold};
 
 const LEASE: Id = 0;
+const WAITER: Id = 1;
+const HOME: usize = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
@@ -32,6 +35,8 @@ enum Bug {
     ShortCopies,
     /// The reader releases what is left of a lease that it has called lost.
     ReaderReleases,
+    /// The waiter only votes when its home has granted the lock.
+    OnlyTheHome,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -47,6 +52,7 @@ struct State {
     was_called_lost: bool,
     was_taken_in: bool,
     was_ended_by_reader: bool,
+    was_kept_waiting: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +64,7 @@ enum Action {
     SecondSurvey,
     CallLost,
     ReaderReleases(usize),
+    WaiterAsks,
     Expire(usize),
     ReleaseExcept(usize),
 }
@@ -108,7 +115,7 @@ impl Model for Lease {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let vouches = |node: usize| state.vouching[node];
         let is_vouched = majority(vouches) || (self.has(Bug::OneVouches) && (0..3).any(vouches));
-        actions.push(Action::ReaderBegins);
+        actions.extend([Action::ReaderBegins, Action::WaiterAsks]);
         for node in 0..3 {
             actions.extend([Action::WriterReads(node), Action::ReaderReads(node), Action::ReleaseExcept(node)]);
             if !state.is_between_reads(node) || self.has(Bug::ShortCopies) {
@@ -147,6 +154,12 @@ impl Model for Lease {
                 next.nodes[node].release(LEASE, false);
                 next.was_ended_by_reader |= state.lasts() && !next.lasts();
             }
+            Action::WaiterAsks => {
+                let would_grant = |node: usize| { state.nodes[node] }.acquire(WAITER, 2) != Answer::Out;
+                let asks_others = !self.has(Bug::OnlyTheHome);
+                let votes = would_grant(HOME) || (asks_others && majority(|node| node != HOME && would_grant(node)));
+                next.was_kept_waiting |= !votes && state.has_ended;
+            }
             Action::Expire(node) => {
                 next.nodes[node].expire();
                 // The writer knows for how long each node has the lease.
@@ -170,6 +183,7 @@ impl Model for Lease {
         vec![
             Property::always("what has ended stays ended", |_, state: &State| !(state.has_ended && state.lasts())),
             Property::always("lost only after its end", |_, state: &State| state.has_ended || !state.was_called_lost),
+            Property::always("the rest of a lease keeps nobody waiting", |_, state: &State| !state.was_kept_waiting),
             Property::sometimes("a node takes it in", |_, state: &State| state.was_taken_in && !state.has_ended),
         ]
     }
@@ -183,7 +197,7 @@ fn a_lease_that_has_ended_stays_ended_and_no_other_is_called_lost() {
 #[test]
 fn every_shortcut_is_found() {
     use Bug::*;
-    for bug in [OneVouches, SilenceDenies, NoTimeLimit, NoTombstone, OneSurvey, ShortCopies] {
+    for bug in [OneVouches, SilenceDenies, NoTimeLimit, NoTombstone, OneSurvey, ShortCopies, OnlyTheHome] {
         must_fail(&format!("lease, {bug:?}"), Lease(vec![bug]));
     }
 }

@@ -169,6 +169,11 @@ impl Etcd {
         self.port
     }
 
+    /// The process id.
+    pub fn pid(&self) -> u32 {
+        self.server.id()
+    }
+
     /// `etcd://127.0.0.1:port`.
     pub fn url(&self) -> String {
         format!("etcd://127.0.0.1:{}", self.port)
@@ -190,6 +195,16 @@ impl Etcd {
         let metrics = self.get("/metrics").expect("etcd answers");
         let bytes = metrics.lines().find_map(|line| line.strip_prefix("etcd_network_client_grpc_sent_bytes_total "));
         bytes.and_then(|bytes| bytes.parse().ok()).expect("etcd has this metric")
+    }
+
+    /// How many calls of that gRPC method it has received.
+    pub fn calls(&self, method: &str) -> u64 {
+        let (metrics, name) = (
+            self.get("/metrics").expect("etcd answers"),
+            format!("grpc_server_started_total{{grpc_method=\"{method}\""),
+        );
+        let count = metrics.lines().find_map(|line| line.strip_prefix(&name)?.rsplit(' ').next()?.parse().ok());
+        count.expect("etcd has this metric")
     }
 
     /// Stops the process from running (SIGSTOP); it keeps its connections.
@@ -216,10 +231,32 @@ impl Etcd {
 
     /// Kills it if it still runs and starts it again, with the same ports and files.
     pub fn restart(&mut self) {
+        self.relaunch();
+        self.wait();
+    }
+
+    /// Kills all members, and starts them again with the data of a file from `etcdctl snapshot save`.
+    pub fn restore(members: &mut [Self], snapshot: &str) {
+        members.iter_mut().for_each(Self::kill);
+        for member in &mut *members {
+            std::fs::remove_dir_all(member.dir.path().join("data")).expect("it has data");
+            let is_needed =
+                |option: &&str| ["--name", "--data-dir", "--initial-"].iter().any(|name| option.starts_with(name));
+            let options = member.options.iter().map(String::as_str).filter(is_needed);
+            let args: Vec<_> = ["snapshot", "restore", snapshot].into_iter().chain(options).collect();
+            // etcd 3.6 has this command only in a program that etcd 3.4 lacks.
+            if !Command::new("etcdutl").args(&args).output().is_ok_and(|output| output.status.success()) {
+                member.etcdctl(&args);
+            }
+            member.relaunch();
+        }
+        members.iter().for_each(Self::wait);
+    }
+
+    fn relaunch(&mut self) {
         self.kill();
         self.server = launch(&self.options);
         self.watchman = watch(self.server.id(), self.dir.path());
-        self.wait();
     }
 
     fn run_etcdctl(&self, args: &[&str]) -> Output {

@@ -79,7 +79,7 @@ impl Kubernetes {
         let start = || {
             let this = Self::start();
             // A static is never dropped, so a watchman removes the files.
-            let watchman = watch(this.server.as_ref().expect("it runs").child.id(), this.files.path("").as_ref());
+            let watchman = watch(this.pid(), this.files.path("").as_ref());
             (this, watchman)
         };
         &SHARED.get_or_init(start).0
@@ -132,6 +132,16 @@ impl Kubernetes {
     /// The port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// The process id.
+    pub fn pid(&self) -> u32 {
+        self.server.as_ref().expect("it runs").child.id()
+    }
+
+    /// The etcd that has its data.
+    pub fn etcd(&self) -> &Etcd {
+        &self.etcd
     }
 
     /// Creates the namespace, and applies the manifests of the manual in it.

@@ -20,6 +20,7 @@ use crate::{Clock, TIMEOUT, eventually, free_port};
 
 mod bouncer;
 mod program;
+mod replica;
 mod standby;
 
 pub use bouncer::PgBouncer;
@@ -147,6 +148,16 @@ impl Postgres {
         self.watchman = watch(self.server.id(), self.dir.path());
     }
 
+    /// Stops all its processes (SIGSTOP). It keeps its connections.
+    pub fn pause(&self) {
+        self.signal_all(Signal::STOP);
+    }
+
+    /// Lets them go on (SIGCONT).
+    pub fn resume(&self) {
+        self.signal_all(Signal::CONT);
+    }
+
     /// What `psql` prints for statements, a line for each row, with `|` between its values.
     ///
     /// # Panics
@@ -160,7 +171,7 @@ impl Postgres {
     }
 
     /// A program of Postgres that connects to this server.
-    fn client(&self, name: &str) -> Command {
+    pub fn client(&self, name: &str) -> Command {
         let mut command = Command::new(postgres_bin().join(name));
         command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &self.port.to_string()]);
         command.env("PGPASSWORD", self.password()).stdin(Stdio::null());
@@ -180,6 +191,11 @@ impl Postgres {
     fn signal(&self, signal: Signal) {
         let pid = Pid::from_raw(self.server.id() as i32).expect("a child has a pid");
         let _ = kill_process(pid, signal);
+    }
+
+    fn signal_all(&self, signal: Signal) {
+        self.signal(signal);
+        children(self.server.id()).into_iter().for_each(|pid| _ = kill_process(pid, signal));
     }
 
     fn end(&mut self, signal: Signal) {

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -249,6 +250,17 @@ pub(crate) fn in_memory() -> PathBuf {
     if shm.is_dir() { shm.to_owned() } else { std::env::temp_dir() }
 }
 
+/// From version 7 on, `DEBUG` needs an option that older servers refuse.
+fn allow_debug() -> &'static [&'static str] {
+    static IS_OLD: LazyLock<bool> = LazyLock::new(|| {
+        let version = Command::new(redis_server()).arg("--version").output().map(|output| output.stdout);
+        [" v=5.", " v=6."]
+            .iter()
+            .any(|old| String::from_utf8_lossy(version.as_deref().unwrap_or_default()).contains(old))
+    });
+    if *IS_OLD { &[] } else { &["--enable-debug-command", "local"] }
+}
+
 fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static str, PathBuf)]) -> Option<Child> {
     let log = std::fs::File::create(dir.join("log")).expect("the log can be created");
     let socket = dir.join("socket");
@@ -257,6 +269,7 @@ fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static st
     state.iter().for_each(|file| std::fs::write(file, "").expect("the folder can be written"));
     let mut child = Command::new(redis_server())
         .args(state)
+        .args(allow_debug())
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"])
         .arg(dir)
         .arg("--unixsocket")

@@ -8,8 +8,8 @@ use std::time::Instant;
 use crate::run::{command, output, read, run, target_folder};
 use crate::test::{self, Tier};
 use crate::{
-    NOT_RUN, Outcome, compat, kubernetes, layers, lint, package, peers, servers, simulate, subcommands, systems, tree,
-    versions,
+    NOT_RUN, Outcome, compat, kubernetes, layers, lint, package, peers, publish, servers, simulate, subcommands,
+    systems, tree, versions,
 };
 
 /// A step returns a remark about what it checked, or could not check.
@@ -25,9 +25,7 @@ const OF_A_CHANGE: &[Step] = &[
     ("test", || test::tier(Tier::Quick)),
     ("build", test::build),
     ("clippy", lint::clippy),
-    ("features", lint::features),
     ("docs", lint::docs),
-    ("systems", systems::check),
     ("loom", test::loom),
     ("slow", || test::tier(Tier::Ci)),
     ("kubernetes", || test::tier(Tier::Kubernetes)),
@@ -38,9 +36,11 @@ const OF_A_CHANGE: &[Step] = &[
 
 const OF_A_RELEASE: &[Step] = &[
     ("long", || test::tier(Tier::Long)),
+    ("features", lint::features),
+    ("systems", systems::check),
     ("msrv", lint::msrv),
     ("cfg", kubernetes::kubeconfig_by_cfg),
-    ("crates", lint::crates),
+    ("crates", publish::crates),
     ("servers", versions::main),
     ("compat", || compat::main(&[])),
     ("semver", compat::semver),
@@ -48,11 +48,11 @@ const OF_A_RELEASE: &[Step] = &[
     ("simulate", || simulate::main(&["--seeds", "5000"])),
     ("bugs", || simulate::main(&["--bugs"])),
     ("deb", package::check),
-    ("package", package::main),
+    ("package", package::release),
 ];
 
 /// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each group in one process.
-const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "features", "docs"], &["systems", "loom"]];
+const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "docs"], &["loom"]];
 
 /// Runs the steps of a change, or those named.
 pub(crate) fn main(args: &[&str]) -> Outcome {
@@ -84,6 +84,7 @@ pub(crate) fn release(args: &[&str]) -> Outcome {
         return Err(format!("a release runs all steps. Use `cargo xtask ci {name}`, or `--skip {name}`"));
     }
     servers::ensure_protoc()?;
+    let _ = std::fs::remove_dir_all(package::dist()?);
     let mut table = Table { skipped, is_release: true, ..Table::default() };
     steps().for_each(|step| table.run(step));
     table.outcome()

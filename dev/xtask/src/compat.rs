@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf, absolute};
 
+use crate::bugs::copy_tree;
 use crate::run::{cargo, command, output, read, run, run_some_tests};
-use crate::simulate::copy_tree;
 use crate::workspace::{LIBRARIES, cargo_test, features_in};
 use crate::{NOT_RUN, Outcome, kubernetes, servers};
 

@@ -92,10 +92,3 @@ pub(crate) fn msrv() -> Outcome {
     run(toolchain.cargo("check --lib").args(packages))?;
     Ok(format!("with Rust {version}"))
 }
-
-/// Packs the published crates. `cargo package` also builds each from its package, which takes minutes: do that before publishing.
-pub(crate) fn crates() -> Outcome {
-    let packages = LIBRARIES.iter().chain(&["tenure-cli"]).flat_map(|name| ["--package", name]);
-    run(cargo("package --quiet --allow-dirty --no-verify").args(packages))?;
-    Ok(String::new())
-}

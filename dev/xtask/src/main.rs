@@ -6,15 +6,17 @@
 //! | `ci.rs` | `ci` and `release`, with steps in `lint.rs`, `tree.rs`, `subcommands.rs`, `systems.rs` and `kubernetes.rs` |
 //! | `layers.rs` | `layers`; `imports.rs` reads the imports |
 //! | `simulate.rs`, `chaos.rs`, `compat.rs`, `tx_soak.rs`, `bench.rs` | the command of that name |
+//! | `bugs.rs` | `simulate --bugs`, `chaos --bugs` |
 //! | `peers.rs` | `bench --peers`, `interop` |
 //! | `versions.rs` | `servers` |
-//! | `package.rs` | `package` |
+//! | `package.rs`, `publish.rs` | `package`, `publish` |
 //!
 //! `run.rs` runs other programs, `workspace.rs` knows the crates, and `toolchain.rs` finds other compilers.
 
 #![allow(clippy::disallowed_methods, reason = "this program runs in real time")]
 
 mod bench;
+mod bugs;
 mod chaos;
 mod ci;
 mod compat;
@@ -24,6 +26,7 @@ mod layers;
 mod lint;
 mod package;
 mod peers;
+mod publish;
 mod run;
 mod servers;
 mod simulate;
@@ -48,10 +51,10 @@ cargo xtask: tests, checks and benchmarks of tenure
       with --no-install it only says what is missing.
   cargo xtask ci [STEP…] [--skip STEP…]
       Runs all checks that a change must pass, or the named steps, which may also be those of a release. A change has:
-      tree layers fmt python deny advisories test build clippy features docs systems loom slow kubernetes page examples kubeconfig.
+      tree layers fmt python deny advisories test build clippy docs loom slow kubernetes page examples kubeconfig.
   cargo xtask release [--skip STEP…]
-      Also runs long msrv cfg crates servers compat semver wine simulate bugs deb package, and ends with one table. A step that
-      cannot run on this machine fails, unless it is skipped.
+      Also runs long features systems msrv cfg crates servers compat semver wine simulate bugs deb package, and ends with one
+      table. A step that cannot run on this machine fails, unless it is skipped.
   cargo xtask compat [api] [fixtures] [fleet] [--record]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
@@ -62,15 +65,20 @@ cargo xtask: tests, checks and benchmarks of tenure
       Runs the client in a simulated network, for N seeds from S on (20000 from 0). For a seed that breaks a guarantee it
       prints the history, and the command to repeat it. With --bugs it plants known bugs, one after the other, in a
       copy of the sources, and checks that the simulation finds each.
-  cargo xtask chaos [--topology T]… [--nemesis N]… [--seconds S] [--seed X] [--json] [--keep] [--list]
+  cargo xtask chaos [--topology T]… [--nemesis N]… [--seconds S | --minutes M] [--seed X] [--json] [--keep] [--list]
       Breaks real servers for S seconds (10) while clients use them, and checks what the clients saw. Without names it
       runs every fault on every topology that has it; --list shows them. --keep keeps the recorded histories.
+      --minutes shares that time among the faults of each topology.
+  cargo xtask chaos --bugs [NAME…]
+      Plants the bugs of tenure/tests/chaos/bugs, one after the other. The runs must find each.
   cargo xtask tx-soak [--on redis|postgres|both|saga] [--transfers N] [--processes P] [--kills K]
       Transfers money between accounts N times (100000) by P processes (16), of which K are killed (200), and then checks
       every account.
   cargo xtask package
       Builds the command as a static binary, and a Debian package with it, its manual pages and its completions. Installs
-      the package into a folder, and runs the command there.
+      the package into a folder, and runs the command there. Both are then in target/dist.
+  cargo xtask publish
+      Uploads the four crates to crates.io. CONTRIBUTING.md has the steps before and after that.
   cargo xtask servers
       Runs the conformance tests on the oldest and the newest Redis, Valkey and Postgres that conda-forge has.
   cargo xtask interop [NAME…]
@@ -79,8 +87,8 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask bench [NAME…]
       Runs the benchmarks and prints their results as one table.
   cargo xtask bench --peers [NAME,NAME…] [--scenarios ABC…] [--rounds N] [--seconds S]
-      Compares tenure with other lock libraries, N times (5), and writes the results to docs/benchmarks.md. This takes about
-      half an hour; names, scenarios, rounds and shorter runs limit it. With --rounds 0 it only writes the page again.
+      Compares tenure with other lock libraries, N times (9), and writes the results to docs/benchmarks.md. This takes about
+      an hour; names, scenarios, rounds and shorter runs limit it. With --rounds 0 it only writes the page again.
 
 Examples:
   cargo xtask test -- fence                                      the tests with `fence` in their name
@@ -113,13 +121,14 @@ fn main() -> ExitCode {
         ["tx-soak", rest @ ..] => tx_soak::main(rest),
         ["bench", args @ ..] if args.contains(&"--peers") => peers::main("drive.py", args),
         ["servers"] => versions::main(),
+        ["publish"] => publish::main(),
         ["package"] => package::main(),
         ["interop", names @ ..] => peers::main("interop.py", names),
         ["bench", names @ ..] => bench::main(names),
-        [name @ ("servers" | "package"), ..] => Err(format!("`cargo xtask {name}` takes no arguments")),
+        [name @ ("servers" | "package" | "publish"), ..] => Err(format!("`cargo xtask {name}` takes no arguments")),
         [] => Err(HELP.trim_end().to_owned()),
         [other, ..] => Err(format!(
-            "there is no `cargo xtask {other}`; there are test, ci, release, compat, layers, simulate, chaos, tx-soak, package, servers, interop and bench: see --help"
+            "there is no `cargo xtask {other}`; there are test, ci, release, compat, layers, simulate, chaos, tx-soak, package, publish, servers, interop and bench: see --help"
         )),
     };
     match outcome {

@@ -1,47 +1,109 @@
 //! `cargo xtask package`: the command `tenure` as a static binary, and as a Debian package.
 
+use std::env::consts::ARCH;
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use crate::run::{cargo, command, output, read, run, target_folder};
 use crate::workspace::cargo_test;
-use crate::{NOT_RUN, Outcome, servers, toolchain};
+use crate::{NOT_RUN, Outcome, peers, servers, toolchain};
 
 const SUMMARY: &str = "runs a command under a distributed lock, and shows who holds which lock";
 /// The systemd units in [`FILES`]. The package enables none of them.
 const UNITS: [&str; 2] = ["tenure-cron.service", "tenure-ui.service"];
 const FILES: &str = "tenure-cli/debian";
 
+/// The processors, by the names of Rust and of Debian.
+const PROCESSORS: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
+
+/// Builds for this machine's processor.
 pub(crate) fn main() -> Outcome {
-    let target = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
-    servers::ensure_musl()?;
-    servers::ensure_protoc()?;
-    toolchain::add_target(&target)?;
-    run(&mut cargo(&format!("build --release --package tenure-cli --features etcd,kubeconfig --target {target}")))?;
-    package(&target_folder().join(target).join("release/tenure"))
+    let binary = build(own_processor()?)?;
+    package(&binary, &dist()?)
+}
+
+/// Builds for all processors, tries each binary, and writes the checksums of [`dist`].
+pub(crate) fn release() -> Outcome {
+    let (own, dist) = (own_processor()?, dist()?);
+    servers::ensure(true)?;
+    servers::ensure_qemu()?;
+    let native = build(own)?;
+    package(&native, &dist)?;
+    try_in_empty_root(&native, "")?;
+    for other in PROCESSORS.into_iter().filter(|other| *other != own) {
+        let binary = build(other)?;
+        try_in_empty_root(&binary, &format!("qemu-{}-static", other.0))?;
+        pack(&binary, &native, &dist, other.1)?;
+    }
+    run(command("sh").args(["-c", "sha256sum tenure* > SHA256SUMS"]).current_dir(&dist))?;
+    Ok(format!("in {}", dist.display()))
 }
 
 /// Packs and installs the binary that the tests have built: a static one takes minutes.
 pub(crate) fn check() -> Outcome {
     run(&mut cargo_test("--no-run --test cli"))?;
-    package(&target_folder().join("debug/tenure"))
+    package(&target_folder().join("debug/tenure"), &target_folder().join("deb"))
 }
 
-fn package(binary: &Path) -> Outcome {
+/// The folder with the files of a release.
+pub(crate) fn dist() -> Result<PathBuf, String> {
+    let folder = target_folder().join("dist");
+    fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    Ok(folder)
+}
+
+/// A text that all manifests inherit.
+pub(crate) fn setting(name: &str) -> Result<String, String> {
+    let manifest = read("Cargo.toml")?;
+    let value = manifest.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = \"")?.strip_suffix('"'));
+    value.map(str::to_owned).ok_or_else(|| format!("Cargo.toml has no {name}"))
+}
+
+fn own_processor() -> Result<(&'static str, &'static str), String> {
+    Ok(PROCESSORS.into_iter().find(|own| own.0 == ARCH).ok_or("there are only packages for x86-64 and arm64")?)
+}
+
+/// Builds a static binary into [`dist`]. Zig compiles the C code for another processor, because it comes with musl for each.
+fn build((processor, architecture): (&str, &str)) -> Result<PathBuf, String> {
+    let (target, binary) =
+        (format!("{processor}-unknown-linux-musl"), dist()?.join(format!("tenure-linux-{architecture}")));
+    servers::ensure_protoc()?;
+    toolchain::add_target(&target)?;
+    let mut build = if processor == ARCH {
+        servers::ensure_musl()?;
+        cargo("build")
+    } else {
+        let (_, python) = peers::environment(&["cargo-zigbuild==0.24.1", "ziglang==0.15.2"])?;
+        let mut build = command(python.with_file_name("cargo-zigbuild"));
+        build.arg("zigbuild").env("CARGO_ZIGBUILD_PYTHON_PATH", python);
+        build
+    };
+    run(build
+        .args("--release --locked --package tenure-cli --features etcd,kubeconfig --target".split(' '))
+        .arg(&target))?;
+    run(command("cp").arg(target_folder().join(target).join("release/tenure")).arg(&binary))?;
+    Ok(binary)
+}
+
+fn try_in_empty_root(binary: &Path, emulator: &str) -> Result<(), String> {
+    let free =
+        TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).map_err(|error| error.to_string())?;
+    run(command("sh").arg("dev/xtask/src/empty-root.sh").arg(binary).args([&free.port().to_string(), emulator]))
+}
+
+fn package(binary: &Path, to: &Path) -> Outcome {
     let Some(architecture) = output(command("dpkg").arg("--print-architecture")) else {
         return Ok(format!("{NOT_RUN}: dpkg is missing, so there is only {}", binary.display()));
     };
-    let folder = target_folder().join("package");
-    let package = pack(binary, &folder, architecture.trim())?;
-    let version = install(&package, &folder.join("installed"))?;
+    let package = pack(binary, binary, to, architecture.trim())?;
+    let version = install(&package, &target_folder().join("deb/installed"))?;
     Ok(format!("{} and {}: {version}", binary.display(), package.display()))
 }
 
-/// Builds the package from a folder that has its files at their places.
-fn pack(binary: &Path, folder: &Path, architecture: &str) -> Result<PathBuf, String> {
-    let manifest = read("Cargo.toml")?;
-    let version = manifest.lines().find_map(|line| line.strip_prefix("version = \"")?.strip_suffix('"'));
-    let version = version.ok_or("Cargo.toml has no version")?;
+/// Builds the package from a folder that has its files at their places. The `native` binary writes the manual and the completions.
+fn pack(binary: &Path, native: &Path, to: &Path, architecture: &str) -> Result<PathBuf, String> {
+    let (version, folder) = (setting("version")?, &target_folder().join("deb"));
     let _ = fs::remove_dir_all(folder);
     let root = folder.join("root");
     let place = |path: &str| -> Result<PathBuf, String> {
@@ -55,14 +117,14 @@ fn pack(binary: &Path, folder: &Path, architecture: &str) -> Result<PathBuf, Str
     let copied = fs::copy(binary, place("usr/bin/tenure")?);
     copied.map_err(|error| format!("{} cannot be copied: {error}", binary.display()))?;
     let man = place("usr/share/man/man1/tenure.1")?;
-    run(command(binary).arg("manual").args(man.parent()))?;
+    run(command(native).arg("manual").args(man.parent()))?;
     run(command("sh").args(["-c", "gzip --best --no-name \"$1\"/*", "gzip"]).args(man.parent()))?;
     for (shell, path) in [
         ("bash", "usr/share/bash-completion/completions/tenure"),
         ("zsh", "usr/share/zsh/vendor-completions/_tenure"),
         ("fish", "usr/share/fish/vendor_completions.d/tenure.fish"),
     ] {
-        let script = output(command(binary).args(["completions", shell]));
+        let script = output(command(native).args(["completions", shell]));
         write(path, &script.ok_or("the command prints no completions")?)?;
     }
     for unit in UNITS {
@@ -80,7 +142,7 @@ fn pack(binary: &Path, folder: &Path, architecture: &str) -> Result<PathBuf, Str
              Priority: optional\nDescription: {SUMMARY}\n"
         ),
     )?;
-    let package = folder.join(format!("tenure_{version}_{architecture}.deb"));
+    let package = to.join(format!("tenure_{version}_{architecture}.deb"));
     run(command("dpkg-deb").args(["--root-owner-group", "--build"]).args([&root, &package]))?;
     Ok(package)
 }

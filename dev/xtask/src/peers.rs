@@ -34,7 +34,7 @@ fn has_venv() -> bool {
 }
 
 /// Installs packages into a virtual environment. Returns the folder for builds, and the environment's Python.
-fn environment(packages: &[&str]) -> Result<(PathBuf, PathBuf), String> {
+pub(crate) fn environment(packages: &[&str]) -> Result<(PathBuf, PathBuf), String> {
     if !has_venv() {
         let install = "apt-get install --no-install-recommends python3-venv";
         return Err(format!("This needs Python 3 with its module venv. Install it as root:\n    {install}"));

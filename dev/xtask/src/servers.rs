@@ -108,6 +108,16 @@ const MUSL: Server = Server {
     service: "",
 };
 
+/// Runs the binaries for other processors.
+const QEMU: Server = Server {
+    program: "qemu-aarch64-static",
+    version: &["--version"],
+    variable: "",
+    oldest: (5, 0),
+    package: "qemu-user-static",
+    service: "",
+};
+
 /// Counts the instructions of a server.
 const VALGRIND: Server = Server {
     program: "valgrind",
@@ -189,6 +199,11 @@ pub(crate) fn ensure_protoc() -> Result<(), String> {
 /// The same for the C compiler for a static binary.
 pub(crate) fn ensure_musl() -> Result<(), String> {
     ensure_all(&[MUSL], true)
+}
+
+/// The same for qemu.
+pub(crate) fn ensure_qemu() -> Result<(), String> {
+    ensure_all(&[QEMU], true)
 }
 
 /// The same for valgrind.

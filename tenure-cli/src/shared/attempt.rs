@@ -1,6 +1,7 @@
 //! An attempt at a job, as `tenure run` announces it to `tenure cron`.
 //!
-//! The announcement is the first line of the run's stdout. So `tenure run --from-cron` must start no command and no hook before it.
+//! The announcement is the first line of the run's stdout. So `tenure run --from-cron` must start no command before it.
+//! A run that fails before its attempt writes its error there, as a JSON string.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,4 @@
-//! `--on-failure`: tells somebody that an attempt has failed.
+//! `--on-failure`: tells somebody that an attempt has failed or a slot was missed.
 
 use std::io;
 use std::process::{Child, Command, Stdio};
@@ -26,9 +26,9 @@ pub(crate) struct FailedAttempt {
     pub(crate) cause: String,
 }
 
-impl From<Alert> for FailedAttempt {
-    fn from(Alert { slot, attempt, attempts, cause, .. }: Alert) -> Self {
-        Self { slot, attempt, attempts, cause }
+impl From<&Alert> for FailedAttempt {
+    fn from(alert: &Alert) -> Self {
+        Self { slot: alert.slot, attempt: alert.attempt, attempts: alert.attempts, cause: alert.cause.clone() }
     }
 }
 

@@ -26,6 +26,7 @@ pub(crate) mod locking;
 pub(crate) mod output;
 pub(crate) mod process;
 pub(crate) mod reader;
+pub(crate) mod schema;
 pub(crate) mod store;
 pub(crate) mod supervisor;
 pub(crate) mod view;

@@ -90,17 +90,19 @@ fn record_fixtures() {
 
 /// Reads the flags of a subcommand, and of those below it, from the help.
 fn flags(program: &Path, subcommand: &str, facts: &mut BTreeSet<String>) {
-    let help = text(&Command::new(program).args(subcommand.split_whitespace()).arg("-h").output().unwrap().stdout);
-    for section in help.split("\n\n") {
-        for line in section.lines().skip(1).filter(|line| !line.starts_with("       ")) {
-            let mut words = line.split_whitespace().map(|word| word.trim_end_matches(','));
-            if section.starts_with("Commands:") && !line.starts_with("  help") {
-                flags(program, &format!("{subcommand}{} ", words.next().unwrap()), facts);
-            } else if section.starts_with("Options") && !line.contains(", --help") && !line.contains(", --version") {
-                facts.extend(
-                    words.take_while(|word| word.starts_with('-')).map(|flag| format!("flag: {subcommand}{flag}")),
-                );
-            }
+    let help = text(&Command::new(program).args(subcommand.split_whitespace()).arg("--help").output().unwrap().stdout);
+    let mut section = "";
+    for line in help.lines().filter(|line| !line.is_empty() && !line.starts_with("       ")) {
+        let mut words = line.split_whitespace().map(|word| word.trim_end_matches(','));
+        if !line.starts_with(' ') {
+            section = line;
+        } else if section == "Examples:" {
+            return;
+        } else if section == "Commands:" && !line.starts_with("  help") {
+            flags(program, &format!("{subcommand}{} ", words.next().unwrap()), facts);
+        } else if !line.contains(", --help") && !line.contains(", --version") {
+            facts
+                .extend(words.take_while(|word| word.starts_with('-')).map(|flag| format!("flag: {subcommand}{flag}")));
         }
     }
 }

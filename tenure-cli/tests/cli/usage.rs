@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::{Store, code, text};
+use crate::support::{Store, code, eventually, text};
 
 #[test]
 fn completions_and_help_are_there() {
@@ -133,5 +133,50 @@ fn a_time_in_a_url_is_written_as_in_a_flag_but_needs_its_unit() {
         }
         // Many clients count milliseconds. libpq has a unit for each of its options.
         assert_eq!(is_valid(url, "50"), url.starts_with("postgres"), "{url}");
+    }
+}
+
+#[test]
+fn a_wrong_guess_is_answered_with_what_was_meant() {
+    let store = Store::sqlite();
+    store.line("run --every 1h invoices -- true").output().unwrap();
+    for (guess, meant) in [
+        ("history invoices", "`tenure jobs history NAME`"),
+        ("--json status", "`tenure ls`"),
+        ("unlock deploy", "`tenure break NAME`"),
+        ("jobs logs invoices", "`tenure jobs history NAME`"),
+        ("jobs run invoices", "`tenure jobs trigger NAME`"),
+        ("release deploy", "`tenure break NAME`"),
+        ("run x --limit 3 -- true", "`-h` lists"),
+        ("jobs ls", "`tenure jobs`, without"),
+        ("jobs pause invoics", "Did you mean \"invoices\""),
+        ("jobs forget inovices", "Did you mean \"invoices\""),
+        ("run x -- date|wc", " -c 'LINE'"),
+        ("--store reddis://127.0.0.1 ls", "Did you mean \"redis\""),
+        ("--store localhost:6379 ls", "Did you mean redis://"),
+        ("--store 127.0.0.1:5432/shop ls", "Did you mean postgres://"),
+        ("cron --check /dev/null", "has no jobs"),
+    ] {
+        let said = text(&store.line(guess).output().unwrap().stderr);
+        assert!(said.contains(meant), "{guess}: {said}");
+    }
+}
+
+#[test]
+fn the_listing_shows_a_leader_as_one() {
+    let store = Store::sqlite();
+    let _leader = store.start(&["lead", "x", "--", "sleep", "600"]);
+    eventually("it leads", || store.counts("x").0 == 1);
+    let listing = text(&store.output(&["ls"]).stdout);
+    assert_eq!(listing.lines().nth(1).and_then(|row| row.split_whitespace().nth(1)), Some("leader"), "{listing}");
+}
+
+#[test]
+fn the_short_help_of_run_fits_on_a_screen_and_has_real_options() {
+    let [short, long] = ["-h", "--help"].map(|help| text(&Store::sqlite().output(&["run", help]).stdout));
+    assert!(short.starts_with("Examples:") && short.lines().count() < 24, "{short}");
+    assert!(short.lines().all(|line| line.len() <= 80) && long.contains("\nIf the lock is busy:"), "{short}{long}");
+    for option in short.lines().map(str::trim).filter(|line| line.starts_with('-')) {
+        assert!(long.contains(option.split("  ").next().unwrap()), "{option}");
     }
 }

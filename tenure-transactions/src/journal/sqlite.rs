@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Row, TransactionBehavior, params, params_from_iter};
-use tenure::internals::{Env, spawn_thread, sqlite_create, sqlite_explain, sqlite_options};
+use tenure::internals::{Env, SqliteOpenFile, spawn_thread, sqlite_create, sqlite_explain, sqlite_options};
 use tenure::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
@@ -57,8 +57,8 @@ impl SqliteJournal {
         let file = path.clone();
         let work = move || {
             let created = if create { sqlite_create(&file) } else { Ok(()) };
-            match created.and_then(|()| open(&file, busy_timeout)) {
-                Ok(mut connection) => {
+            match created.and_then(|()| Ok((SqliteOpenFile::new(&file)?, open(&file, busy_timeout)?))) {
+                Ok((_open, mut connection)) => {
                     let _ = tell.send(Ok(()));
                     queue.into_iter().for_each(|job| job(&mut connection));
                 }
@@ -157,7 +157,8 @@ impl Journal for SqliteJournal {
                 return Ok(Ok(Written::Conflict));
             }
             let version = present.unwrap_or(0) + 1;
-            let put = "INSERT OR REPLACE INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)";
+            let put = "INSERT INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)
+                       ON CONFLICT (id) DO UPDATE SET version = ?2, value = ?3, expires = ?4";
             tx.execute(put, params![id, version, value, expires])?;
             Ok(tx.commit().map(|()| Written::Done(version as u64)))
         };

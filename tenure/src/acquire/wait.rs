@@ -243,7 +243,7 @@ impl<'a> Acquisition<'a> {
         let answer = self.ensure_store_request().ask(if_busy, give_up_at).await?;
         self.now = client.store.env.now();
         self.was_busy |= matches!(answer, Answer::Busy { .. });
-        self.track_outage(&answer);
+        self.track_outage(&answer, give_up_at);
         Ok(answer)
     }
 
@@ -344,15 +344,17 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Outages: notes whether the store has answered.
-    fn track_outage(&mut self, answer: &Answer) {
+    fn track_outage(&mut self, answer: &Answer, give_up_at: Moment) {
         if matches!(answer, Answer::Granted(_) | Answer::Busy { .. }) {
             self.outage = Outage::default();
             return;
         }
         self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
+        // If our own timeout has cut the request off, an earlier error says more about the cause.
+        let earlier = self.outage.lasted(self.now).filter(|_| self.now >= give_up_at).map(|(_, error)| error.clone());
         if let Answer::Failed(error) = answer
-            && let Some(event) = self.outage.add(error, sent, self.now)
+            && let Some(event) = self.outage.add(earlier.as_ref().unwrap_or(error), sent, self.now)
         {
             self.report.event(event);
         }

@@ -88,8 +88,8 @@ impl Env {
     }
 
     /// Simulated clocks that nobody shifts. A sleep need not look at them, so months pass quickly.
-    pub(crate) fn steady() -> Self {
-        Self::with_slice(0, Duration::from_secs(86_400))
+    pub fn steady(seed: u64) -> Self {
+        Self::with_slice(seed, Duration::from_secs(86_400))
     }
 
     fn with_slice(seed: u64, slice: Duration) -> Self {
@@ -136,7 +136,7 @@ impl Env {
     /// The wall clock: microseconds since the Unix epoch.
     pub fn wall(&self) -> Micros {
         match &self.0 {
-            Kind::System => system::wall(),
+            Kind::System => std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as Micros,
             Kind::Simulated(simulated) => {
                 (SIMULATED_EPOCH + simulated.elapsed()).saturating_add_signed(simulated.skew.load(Relaxed))
             }

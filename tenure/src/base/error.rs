@@ -98,6 +98,7 @@ impl Error {
     }
 
     /// Whether the same operation may succeed later.
+    #[doc(alias("is_unavailable", "is_retryable"))]
     pub fn is_transient(&self) -> bool {
         matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::NoReply)
     }

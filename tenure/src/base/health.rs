@@ -72,6 +72,7 @@ struct Samples {
     /// The sum of the waits since the last answer that were too short to count as failures.
     short_waits: Duration,
     down: bool,
+    recovered_at: Option<Moment>,
 }
 
 /// In seconds.
@@ -117,6 +118,7 @@ impl Health {
         RoundTrip::sample(&mut samples.round_trip, now - sent);
         RoundTrip::sample(&mut samples.answer, now - sent);
         samples.failure_rate -= samples.failure_rate / 8.0;
+        samples.recovered_at = (samples.failures > 0).then_some(now).or(samples.recovered_at);
         (samples.failures, samples.short_waits) = (0, Duration::ZERO);
         std::mem::take(&mut samples.down).then_some(NodeChange::Up)
     }
@@ -149,6 +151,17 @@ impl Health {
 
     pub(crate) fn is_down(&self) -> bool {
         self.samples().down
+    }
+
+    /// When the node last answered after a failure.
+    pub(crate) fn recovered_at(&self) -> Option<Moment> {
+        self.samples().recovered_at
+    }
+
+    /// Notes a failure that has ended just before this client was built.
+    #[cfg(feature = "internals")]
+    pub(crate) fn recovered(&self, now: Moment) {
+        self.samples().recovered_at = Some(now);
     }
 
     /// The longest time that an answer usually takes; `None` before the first one.

@@ -43,6 +43,13 @@ impl<T: Default> PerProcess<T> {
         Self(OnceLock::new())
     }
 
+    /// The values of this process's ancestors, as they were at each fork.
+    #[cfg(all(feature = "sqlite", unix))]
+    pub(crate) fn inherited(&self) -> impl Iterator<Item = &T> {
+        let all = std::iter::successors(self.0.get(), |one| one.2.0.get());
+        all.filter(|one| one.0.is_inherited()).map(|one| &one.1)
+    }
+
     pub(crate) fn get(&self) -> &T {
         let (process, value, of_children) =
             &**self.0.get_or_init(|| (Process::default(), T::default(), Self::new()).into());

@@ -32,6 +32,7 @@ use crate::telemetry::{Export, Telemetry};
 /// # Cancel safety
 ///
 /// Nothing is left behind.
+#[doc(alias("connect"))]
 pub async fn open(url: &str) -> Result<Client> {
     Client::builder(crate::store::open(url).await?).build()
 }
@@ -49,6 +50,7 @@ pub async fn open(url: &str) -> Result<Client> {
 /// # }
 /// ```
 #[derive(Clone)]
+#[doc(alias("LockManager", "Redsync", "RedissonClient"))]
 pub struct Client {
     pub(crate) client: Arc<ClientCore>,
     pub(crate) options: Arc<Options>,
@@ -72,6 +74,7 @@ impl Client {
     }
 
     /// A lock that has one holder at a time.
+    #[doc(alias("mutex", "new_mutex", "get_lock", "get_fair_lock", "get_fenced_lock", "acquire"))]
     pub fn lock(&self, name: impl Into<Arc<str>>) -> LockBuilder {
         self.describe(name, Permits::ALL, Permits::ALL)
     }
@@ -80,11 +83,13 @@ impl Client {
     ///
     /// Readers of one process may share a hold, and then have the same fence. Other readers have other fences. A resource that
     /// refuses old fences would refuse all readers but the last one, so let it check the fences of writers only.
+    #[doc(alias("rwlock", "rw_lock", "read_lock", "get_read_write_lock"))]
     pub fn read(&self, name: impl Into<Arc<str>>) -> LockBuilder {
         self.describe(name, 1, Permits::ALL)
     }
 
     /// The writing side of a reader-writer lock. It is the same as [`lock`](Self::lock).
+    #[doc(alias("write_lock"))]
     pub fn write(&self, name: impl Into<Arc<str>>) -> LockBuilder {
         self.describe(name, Permits::ALL, Permits::ALL)
     }
@@ -105,6 +110,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias("get_semaphore"))]
     pub fn semaphore(&self, name: impl Into<Arc<str>>, limit: u32) -> LockBuilder {
         self.describe(name, 1, limit)
     }
@@ -186,6 +192,7 @@ impl Client {
     /// # Cancel safety
     ///
     /// Some of the holders may have lost the lock.
+    #[doc(alias("force_unlock"))]
     pub async fn break_lock(&self, name: &str) -> Result<Vec<Holder>> {
         self.break_holders(name, None).await
     }
@@ -337,6 +344,7 @@ impl Client {
     /// # Cancel safety
     ///
     /// The client is closed. The releases go on in the background.
+    #[doc(alias("shutdown"))]
     pub async fn close(&self) {
         self.client.close().await;
     }

@@ -53,6 +53,7 @@ use tenure_fence::Fence;
 /// are renewed and released in the runtime that took the client's first lock, and only while that runtime has a free thread. If
 /// it ends, the next runtime that uses the client takes over.
 #[must_use = "the lock is released when the guard is dropped"]
+#[doc(alias("LockGuard", "MutexGuard", "SemaphorePermit"))]
 pub struct Guard {
     pub(crate) held: HeldLock,
     /// It holds another lock, which a fallback handler named.
@@ -83,6 +84,7 @@ impl Guard {
     /// The fence, to be sent with every access to what the lock protects; see [`Fence`].
     ///
     /// It is [`Fence::NONE`] if the guard is [degraded](Self::is_degraded).
+    #[doc(alias("token", "fencing_token", "get_token"))]
     pub fn fence(&self) -> Fence {
         if self.is_elsewhere { Fence::NONE } else { self.held.hold.fence }
     }
@@ -124,6 +126,7 @@ impl Guard {
     }
 
     /// Whether the lock is certainly still held. Does not ask the store.
+    #[doc(alias("valid", "is_valid", "is_owner"))]
     pub fn is_held(&self) -> bool {
         !self.remaining().is_zero()
     }
@@ -134,6 +137,7 @@ impl Guard {
     }
 
     /// How long the hold is certain without a further renewal. Zero if it is over.
+    #[doc(alias("validity_time", "remain_time_to_live"))]
     pub fn remaining(&self) -> Duration {
         if self.store().process.is_inherited() {
             return Duration::ZERO;
@@ -203,6 +207,7 @@ impl Guard {
     /// # Cancel safety
     ///
     /// A renewal that was sent may still be carried out.
+    #[doc(alias("extend", "renew", "keep_alive"))]
     pub async fn refresh(&self) -> Result<()> {
         self.check()?;
         if self.held.is_unlocked() {
@@ -232,6 +237,11 @@ impl Guard {
     /// Acquire the lock before you begin the transaction: tasks that wait for a lock while they keep a connection can use up a pool.
     /// Do not roll back to a savepoint from before this call, which would undo it. A process that stops inside the transaction keeps
     /// the lock until the server ends the transaction: set `idle_in_transaction_session_timeout`.
+    /// `tenure show` names a transaction that has outlasted its hold, for up to 32 of its locks.
+    ///
+    /// Under `REPEATABLE READ` and `SERIALIZABLE`, this fails with [`ErrorKind::Unavailable`] if others have held the lock since
+    /// the transaction's snapshot. It may also succeed although the lock has expired or was broken. The transaction then still
+    /// keeps others from getting the lock.
     ///
     /// # Errors
     ///
@@ -286,6 +296,7 @@ impl Guard {
     /// # Cancel safety
     ///
     /// When the future is dropped, the release goes on in the background.
+    #[doc(alias("unlock"))]
     pub async fn release(self) -> Result<()> {
         self.held.release().await
     }

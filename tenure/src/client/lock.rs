@@ -71,6 +71,7 @@ impl Lock {
     /// # Cancel safety
     ///
     /// When the future is dropped, the client undoes in the background what the store may have done.
+    #[doc(alias("try_acquire"))]
     pub async fn try_lock(&self) -> Result<Option<Guard>> {
         match self.try_once().await {
             Ok(held) => Ok(held.map(Guard::new)),
@@ -109,6 +110,7 @@ impl Lock {
     ///
     /// When the future is dropped, its place in the queue goes to the next task of this process, or is given up in the background. So
     /// does a grant that was on its way.
+    #[doc(alias("acquire"))]
     pub fn lock(&self) -> Wait<Guard> {
         let lock = self.clone();
         Wait::new(async move |timeout| lock.acquire(timeout).await)
@@ -279,6 +281,7 @@ impl LockBuilder {
     option_setters!();
 
     /// How many of a semaphore's permits are requested: one by default.
+    #[doc(alias("acquire_many"))]
     pub fn permits(mut self, permits: u32) -> Self {
         // Zero is refused: an exclusive lock with fewer permits would be a shared one.
         self.permits = if self.limit == Permits::ALL { 0 } else { permits };
@@ -286,6 +289,7 @@ impl LockBuilder {
     }
 
     /// Waits until the lock is granted, for `timeout` at most: `build()?.lock().timeout(timeout)`.
+    #[doc(alias("acquire", "acquire_owned", "acquire_timeout", "wait_time"))]
     pub fn timeout(self, timeout: Duration) -> Wait<Guard> {
         Wait::new(async move |timeout| self.build()?.acquire(timeout).await).timeout(timeout)
     }
@@ -299,6 +303,7 @@ impl LockBuilder {
     /// # Cancel safety
     ///
     /// As [`Lock::try_lock`].
+    #[doc(alias("try_acquire", "try_acquire_owned"))]
     pub async fn try_lock(self) -> Result<Option<Guard>> {
         self.build()?.try_lock().await
     }

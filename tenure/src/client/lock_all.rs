@@ -61,7 +61,7 @@ impl Client {
         missing.into_iter().find(Result::is_err).map_or(Ok(None), |failed| failed.map(|_| None))
     }
 
-    /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait.
+    /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes plain names.
     ///
     /// It takes one after the other. If all are probably free, [`try_lock_all`](Self::try_lock_all) is faster.
     ///
@@ -78,6 +78,22 @@ impl Client {
     pub fn lock_all(&self, locks: &[Lock]) -> Wait<Guards> {
         let (client, locks) = (self.client.clone(), locks.to_vec());
         Wait::new(async move |timeout| lock_all(&client, &locks, timeout).await)
+    }
+
+    /// [`lock_all`](Self::lock_all) for the exclusive locks of these names, with the client's options.
+    ///
+    /// # Errors
+    ///
+    /// As [`lock_all`](Self::lock_all), and [`ErrorKind::Invalid`] for an invalid name.
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`lock_all`](Self::lock_all).
+    #[doc(alias("multi_lock", "get_multi_lock", "lock_many"))]
+    pub fn lock_names(&self, names: impl IntoIterator<Item: AsRef<str>>) -> Wait<Guards> {
+        // A generic `lock_all` would break the programs that rely on the type of its argument.
+        let locks: Result<Vec<Lock>> = names.into_iter().map(|name| self.lock(name.as_ref()).build()).collect();
+        locks.map_or_else(|error| Wait::new(async move |_| Err(error)), |locks| self.lock_all(&locks))
     }
 }
 

@@ -59,6 +59,7 @@ impl LockBuilder {
     /// # Cancel safety
     ///
     /// Dropping the future drops the work, and then releases the lock in the background.
+    #[doc(alias("with_lock"))]
     pub async fn run<T, E, F>(self, work: impl FnOnce(Arc<Guard>) -> F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,

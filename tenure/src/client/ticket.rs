@@ -58,6 +58,12 @@ struct Written {
 }
 
 impl Ticket {
+    #[doc(hidden)]
+    #[cfg(feature = "internals")]
+    pub fn id(&self) -> RequestId {
+        self.id
+    }
+
     /// The lock's name.
     pub fn name(&self) -> &str {
         self.key.as_str()

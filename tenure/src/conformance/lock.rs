@@ -261,6 +261,6 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
         }
         assert!(env.now() < deadline, "not within {PATIENCE:?}: {what}");
         // This sleep follows the clock of the runtime, so its steps are exact if that is paused.
-        Env::steady().sleep(Duration::from_millis(2)).await;
+        Env::steady(0).sleep(Duration::from_millis(2)).await;
     }
 }

@@ -1,168 +1,172 @@
-//! Notices that a job is overdue or was interrupted, and lets one machine report it.
-//!
-//! A machine claims an alert in a [companion](super::companion). If that write fails, the machine reports the alert all the same,
-//! because several reports are better than none.
+//! An alert is an entry of the history that nobody has reported yet. Nothing here reads the store or a clock.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
 use std::time::{Duration, SystemTime};
 
-use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Part, Purpose};
-use super::gaps::GapReason;
-use super::info::observe_run;
-use super::pause::Pause;
-use super::plan::Plan;
-use super::state::{INTERRUPTED, Record, State};
-use crate::base::error::Result;
-use crate::client::info::time;
+use super::clock::{micros, text};
+use super::gaps::{Gap, GapReason};
+use super::history::History;
+use super::info::{RunInfo, RunResult};
+use crate::base::key::Key;
 use crate::record::Micros;
 
-/// A slot raises no alert before it is so many microseconds old. On a busy machine, a start can take longer than a short period.
-const LEAST_DELAY: Micros = 5_000_000;
+/// The pauses after each try but the last, if the hook fails.
+pub const RETRIES: [Duration; 4] =
+    [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(180), Duration::from_secs(900)];
+/// After so many microseconds, a hook without a result has died with its machine. It may run for a minute.
+const HOOK: Micros = 75_000_000;
+/// For so many microseconds, a failure is left to its own machine, whose hook may want to read local files.
+const HEAD_START: Micros = 15_000_000;
+/// So many unfinished alerts fit into a note. Further ones wait in the history.
+const MAX_OPEN: usize = 16;
 
-/// A failure that no attempt reports. Only one machine gets it.
+/// The kind of an entry, and its place among those of that kind.
+type Id = (usize, (u64, u32));
+const ATTEMPT: usize = 0;
+const GAP: usize = 1;
+const BLOCKED: usize = 2;
+
+/// A failed or interrupted attempt, or missed slots in a row.
 #[derive(Clone, Debug)]
 #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "the command passes these to its hook"))]
 pub struct Alert {
-    /// The first slot that has not begun, or that of the interrupted attempt.
+    /// The attempt's slot, or the first missed one.
     pub slot: SystemTime,
-    /// The number of the interrupted attempt; 0 if the job is overdue.
+    /// The number of the attempt; 0 for missed slots.
     pub attempt: u32,
     /// The number of attempts that the slot may get.
     pub attempts: u32,
     /// The cause, in words.
     pub cause: String,
-    /// A line for the log.
-    pub message: String,
-    /// The fence of the job's latest attempt. Each kind of alert is raised once for each fence.
-    fence: u64,
+    /// The attempt.
+    pub run: Option<RunInfo>,
+    /// A line for the log. A failed attempt has none, because its own machine has logged it.
+    pub message: Option<String>,
+    pub(super) id: Id,
 }
 
 impl Alert {
-    pub(super) fn interrupted(plan: &Plan, run: &Record) -> Self {
-        let ((slot, attempt, attempts), key, host) = (run.shown(), &plan.key, &run.host);
-        let message = format!("the job {key:?} was interrupted on {host:?}, in the slot {}: {INTERRUPTED}", text(slot));
-        Self { slot: time(slot), attempt, attempts, cause: INTERRUPTED.to_owned(), message, fence: run.fence }
-    }
-
-    fn overdue(plan: &Plan, state: &State, cause: String) -> Self {
-        let (fence, message) = (latest_fence(state), format!("the job {:?} is {cause}", plan.key));
-        Self { slot: time(state.timetable.next), attempt: 0, attempts: plan.attempts, cause, message, fence }
-    }
-
-    /// 0 if the job is overdue, and 1 if it was interrupted.
-    fn kind(&self) -> usize {
-        usize::from(self.attempt > 0)
-    }
-
-    /// Whether the caller is to report it. A call with the same `claimant` gives the same answer.
-    pub(super) async fn claim(&self, Plan { client, key, .. }: &Plan, claimant: u64) -> bool {
-        let ours = Some(Claim { fence: self.fence, claimant });
-        // A job without an attempt may find the claims of a forgotten job of the same name.
-        let is_taken = |claim: Claim| claim.fence == self.fence || (claim.fence > self.fence && self.fence > 0);
-        let with_ours = |claims: &[Option<Claim>; 2]| {
-            let mut claims = *claims;
-            (!std::mem::replace(&mut claims[self.kind()], ours).is_some_and(is_taken)).then_some(claims)
+    /// All entries of the history that need a report, the oldest of each kind first. `blocked` is a run in the future.
+    pub(super) fn all(key: &Key, attempts: u32, history: &History, blocked: Option<&RunInfo>) -> Vec<Self> {
+        let overdue = |slot, id, cause: String| {
+            let message = Some(format!("the job {key:?} is {cause}"));
+            Self { slot, attempt: 0, attempts, cause, run: None, message, id }
         };
-        let Ok(mut claims) = Companion::read(client, key, Part::Alerts, Purpose::Decide).await else { return true };
-        claims.update(client, key, with_ours).await.is_err() || claims.data[self.kind()] == ours
+        let missed = |gap: &Gap| {
+            let more = if gap.last > gap.first {
+                format!(" and those up to {}", text(micros(gap.last)))
+            } else {
+                String::new()
+            };
+            let cause =
+                format!("overdue: the slot {}{more} did not begin in time: {}", text(micros(gap.first)), gap.cause());
+            overdue(gap.first, (GAP, (micros(gap.first), 0)), cause)
+        };
+        let failed = |run: &RunInfo| {
+            let (RunInfo { slot, attempt, attempts, ref host, .. }, cause) = (run.clone(), run.cause()?.to_owned());
+            let message =
+                format!("the job {key:?} was interrupted on {host:?}, in the slot {}: {cause}", text(micros(slot)));
+            let message = (run.result == RunResult::Interrupted).then_some(message);
+            Some(Self { slot, attempt, attempts, cause, run: Some(run.clone()), message, id: (ATTEMPT, place(run)) })
+        };
+        let ahead = |run: &RunInfo| {
+            overdue(run.slot, (BLOCKED, place(run)), "overdue: its last run had a clock that was far ahead".to_owned())
+        };
+        let gaps = history.gaps.iter().filter(|gap| !gap.reason.is_skipped() && gap.reason != GapReason::Various);
+        let runs = history.runs.iter().chain(&history.last_failure).filter_map(failed);
+        let mut all: Vec<_> = runs.chain(gaps.map(missed)).chain(blocked.map(ahead)).collect();
+        all.sort_by_key(|alert| alert.id);
+        all
+    }
+
+    /// The time from which a machine of that name may report it.
+    fn free_at(&self, host: &str) -> Micros {
+        let ended = self.run.as_ref().filter(|run| run.host != host).and_then(|run| Some(run.started + run.duration?));
+        ended.map_or(0, |ended| micros(ended) + HEAD_START)
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-struct Claim {
-    fence: u64,
-    /// A random number of the machine that reports the alert.
-    claimant: u64,
+fn place(run: &RunInfo) -> (u64, u32) {
+    (run.fence.get(), run.attempt)
 }
 
-fn latest_fence(state: &State) -> u64 {
-    state.run.as_ref().map_or(0, |run| run.fence)
+/// Which entries have been reported.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Marks {
+    /// For each kind, the entries up to this place are reported, unless they are open.
+    seen: [(u64, u32); 3],
+    open: Vec<Open>,
 }
 
-fn text(time: Micros) -> Timestamp {
-    Timestamp::from_microsecond(time as i64).unwrap_or(Timestamp::MAX)
-}
+/// An alert, the number of tries that have begun, and the time of the next one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Open(Id, usize, Micros);
 
-/// The alerts of one scheduler.
-#[derive(Debug)]
-pub(super) struct Alerts<'a> {
-    plan: &'a Plan,
-    claimant: u64,
-    /// For each kind, the fence of the last alert that some machine has reported.
-    reported: [Option<u64>; 2],
-    /// The alert that is being claimed. It stays here if the future is dropped, because the claim may have succeeded.
-    pending: Option<Alert>,
-    /// The time at which the job was due to become overdue, and the time since which we have seen it so without an outage of the store.
-    pub(super) seen_overdue: Option<(Micros, Micros)>,
-}
-
-impl<'a> Alerts<'a> {
-    pub(super) fn new(plan: &'a Plan) -> Self {
-        Self { plan, claimant: plan.env().bits() as u64, reported: [None; 2], pending: None, seen_overdue: None }
+impl Marks {
+    /// The attempts before that fence and the slots up to that time count as reported.
+    pub(super) fn new(fence: u64, slot: Micros) -> Self {
+        Self { seen: [(fence, 0), (slot, 0), (0, 0)], open: Vec::new() }
     }
 
-    /// The time from which the state raises an alert. With other zone data, our slot may come later than the stored one.
-    pub(super) fn time_of(&self, state: &State) -> Result<Micros> {
-        let (next, is_ours) = (state.timetable.next, self.plan.disagreement(state).is_none());
-        let shift = if is_ours { self.plan.schedule.nearest(next)?.saturating_sub(next) } else { 0 };
-        Ok(state.timetable.overdue.max(next.saturating_add(LEAST_DELAY)).saturating_add(shift))
+    /// Whether this attempt or an earlier one may still need a report.
+    pub(super) fn lacks(&self, run: &RunInfo) -> bool {
+        place(run) > self.seen[ATTEMPT] || self.open.iter().any(|open| open.0.0 == ATTEMPT)
     }
 
-    /// The alert, if the job is overdue and no other machine reports that.
-    pub(super) async fn overdue(&mut self, state: &State, clock: &Clock, obstacle: GapReason) -> Result<Option<Alert>> {
-        if self.pending.is_none() && self.reported[0] != Some(latest_fence(state)) {
-            let cause = self.why_overdue(state, clock, obstacle).await?;
-            self.pending = cause.map(|cause| Alert::overdue(self.plan, state, cause));
-        }
-        Ok(self.claim_pending().await)
+    /// Whether the alert is about an attempt without an end, and no machine has seen it yet.
+    pub(super) fn is_new_interruption(&self, alert: &Alert) -> bool {
+        alert.run.as_ref().is_some_and(|run| run.result == RunResult::Interrupted && place(run) > self.seen[ATTEMPT])
     }
 
-    async fn why_overdue(&mut self, state: &State, clock: &Clock, obstacle: GapReason) -> Result<Option<String>> {
-        let (Plan { client, key, schedule, late, .. }, now) = (self.plan, clock.now());
-        if !state.is_blocked(now) && now <= self.time_of(state)? {
-            return Ok(None);
+    /// Opens the new alerts. It drops those that were open `before` the history was read, and that the history no longer has.
+    pub(super) fn take_in(&mut self, alerts: &[Alert], before: &Self) {
+        self.open.retain(|open| !before.open.contains(open) || alerts.iter().any(|alert| alert.id == open.0));
+        for (kind, place) in alerts.iter().map(|alert| alert.id) {
+            if place <= self.seen[kind] {
+                continue;
+            }
+            if self.open.len() >= MAX_OPEN {
+                let Some(tried) = self.open.iter().position(|open| open.1 > 0) else { return };
+                self.open.remove(tried);
+            }
+            self.seen[kind] = place;
+            self.open.push(Open((kind, place), 0, 0));
         }
-        if !Pause::read(client, key, state, Purpose::Decide).await?.leaves_overdue(state, now) {
-            return Ok(None);
-        }
-        if state.is_blocked(now) {
-            return Ok(Some("overdue: its last run had a clock that was far ahead".to_owned()));
-        }
-        // `late` excuses the slots that it skips, but not a job that a running scheduler never gets to start.
-        let due = state.timetable.overdue;
-        let since = self.seen_overdue.filter(|seen| seen.0 == due).map_or(now, |seen| seen.1);
-        self.seen_overdue = Some((due, since));
-        let excused = late.map_or(Ok(Duration::ZERO), |_| {
-            schedule.around(since).map(|(_, next)| Duration::from_micros(next - since) + MAX_SKEW)
-        })?;
-        let cause =
-            format!("overdue: the slot {} did not begin in time, because {obstacle}", text(state.timetable.next));
-        let open = state.run.as_ref().filter(|run| run.ended.is_none() && obstacle == GapReason::Busy);
-        let open =
-            open.map(|run| format!(". The run that began at {:.0} on {:?} has not ended", text(run.started), run.host));
-        Ok((clock.since(since) >= excused).then(|| cause + &open.unwrap_or_default()))
     }
 
-    /// The alert, if the latest attempt was interrupted and no other machine reports that.
-    pub(super) async fn interrupted(&mut self, state: State) -> Result<Option<Alert>> {
-        if self.pending.is_none()
-            && self.reported[1] != Some(latest_fence(&state))
-            && let Some((state, true)) = observe_run(&self.plan.client, &self.plan.key, state).await?
-        {
-            self.pending = state.run.map(|run| Alert::interrupted(self.plan, &run));
+    /// A mark after that time was set with a wrong clock, and would hide all gaps before it.
+    pub(super) fn cut_at(&mut self, time: Micros, latest_run: Micros) {
+        if self.seen[GAP].0 > time {
+            self.seen[GAP].0 = latest_run;
         }
-        Ok(self.claim_pending().await)
     }
 
-    async fn claim_pending(&mut self) -> Option<Alert> {
-        let alert = self.pending.as_ref()?;
-        let is_ours = alert.claim(self.plan, self.claimant).await;
-        self.reported[alert.kind()] = Some(alert.fence);
-        self.pending.take().filter(|_| is_ours)
+    /// Begins a try at the alert that has had the fewest. Otherwise it returns the time at which one is due, if any is open.
+    /// `salt` is a random number of microseconds, so that two machines never write the same note.
+    pub(super) fn claim(
+        &mut self,
+        alerts: &[Alert],
+        host: &str,
+        now: Micros,
+        salt: Micros,
+    ) -> Result<Alert, Option<Micros>> {
+        self.open.retain(|open| open.1 <= RETRIES.len() || open.2 > now);
+        let alert = |open: &Open| alerts.iter().find(|alert| alert.id == open.0);
+        let time = |open: &Open| alert(open).map_or(now + HOOK, |alert| open.2.max(alert.free_at(host)));
+        let soonest = self.open.iter().map(time).min();
+        let open = self.open.iter_mut().filter(|open| time(open) <= now).min_by_key(|open| open.1).ok_or(soonest)?;
+        (open.1, open.2) = (open.1 + 1, now + HOOK + salt);
+        alert(open).cloned().ok_or(soonest)
+    }
+
+    /// Ends a try, which has failed at that time or has succeeded.
+    pub(super) fn settle(&mut self, alert: &Alert, failed_at: Option<Micros>) {
+        self.open.retain_mut(|Open(id, tries, next)| {
+            let retry = failed_at.zip(RETRIES.get(tries.saturating_sub(1)));
+            *id != alert.id || retry.map(|(now, pause)| *next = now + pause.as_micros() as Micros).is_some()
+        });
     }
 }

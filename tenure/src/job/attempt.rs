@@ -47,7 +47,7 @@ impl Attempt<'_> {
         self.run.is_triggered()
     }
 
-    /// The attempt before this one, if it recorded no end and no other machine has reported that.
+    /// The attempt before this one, if it recorded no end.
     pub fn interrupted(&self) -> Option<RunInfo> {
         self.interrupted.clone().map(|run| RunInfo::new(run, true))
     }
@@ -58,7 +58,8 @@ impl Attempt<'_> {
     }
 
     /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. The end of
-    /// `output` is kept with a failure. If the job was forgotten during the run, it records nothing.
+    /// `output` is kept with a failure. If the job was forgotten during the run, it records nothing. Returns the error
+    /// of a history that could not be written.
     ///
     /// # Errors
     ///
@@ -67,7 +68,7 @@ impl Attempt<'_> {
     /// # Cancel safety
     ///
     /// The end may have been recorded.
-    pub async fn end(self, error: Option<&str>, exit_code: Option<u8>, output: Option<&str>) -> Result<()> {
+    pub async fn end(self, error: Option<&str>, exit_code: Option<u8>, output: Option<&str>) -> Result<Option<Error>> {
         let Self { plan: Plan { client, key, .. }, clock, run, state, mut history, .. } = self;
         let (ended, error) = (Some(clock.now()), error.map(|error| shorten(error, MAX_TEXT)));
         let run = Record { ended, exit_code, error, ..run };
@@ -88,14 +89,13 @@ impl Attempt<'_> {
             ErrorKind::Denied => Error::with_source(ErrorKind::Unavailable, error.to_string(), error),
             _ => error,
         };
-        let Some(is_new) = repeat(client, RECORD, || record().map_err(passing)).await? else { return Ok(()) };
+        let Some(is_new) = repeat(client, RECORD, || record().map_err(passing)).await? else { return Ok(None) };
         if is_new {
             // The job was forgotten and scheduled again. Writing the pages that we read before would restore its history.
             history = Pages::default();
         }
-        if let Err(error) = history.add(client, key, &run, output).await {
-            tracing::warn!(lock = key.as_str(), %error, "the next attempt will add this one to the job's history");
-        }
-        Ok(())
+        let error = history.add(client, key, &run, output).await.err();
+        Ok(error
+            .inspect(|error| tracing::warn!(lock = key.as_str(), %error, "this attempt is not in the job's history")))
     }
 }

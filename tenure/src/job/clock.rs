@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
+
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -38,11 +40,26 @@ impl Clock {
             return Ok(own);
         }
         let snapshot = store.for_job(key, client.options.op_timeout, |store, key| store.read(key)).await?;
-        Ok(Self::at(&store.env, snapshot.now))
+        let clock = Self::at(&store.env, snapshot.now);
+        if store.properties.wall_clock == WallClock::Common {
+            store.wall_clock.send_replace(Some((clock.time, clock.read_at)));
+        }
+        Ok(clock)
+    }
+
+    /// The same without a request, if the client has read it for some job in the last half minute.
+    pub(super) fn recent(client: &Client) -> Option<Self> {
+        let (env, (time, read_at)) = (client.client.store.env.clone(), (*client.client.store.wall_clock.borrow())?);
+        (env.now() - read_at < Duration::from_secs(30)).then_some(Self { env, time, read_at })
     }
 
     pub(super) fn now(&self) -> Micros {
         self.time + (self.env.now() - self.read_at).as_micros() as Micros
+    }
+
+    /// Its time at an earlier moment, or now if the moment is still to come.
+    pub(super) fn time_of(&self, moment: Moment) -> Micros {
+        self.now().saturating_sub((self.env.now() - moment).as_micros() as Micros)
     }
 
     /// Zero if that time has passed.
@@ -58,4 +75,8 @@ impl Clock {
 
 pub(super) fn micros(time: SystemTime) -> Micros {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as Micros
+}
+
+pub(super) fn text(time: Micros) -> Timestamp {
+    Timestamp::from_microsecond(time as i64).unwrap_or(Timestamp::MAX)
 }

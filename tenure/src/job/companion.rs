@@ -3,6 +3,8 @@
 //! Their version counts their writes, so a write only succeeds if nobody has written since the note was read. Clients of 5b34e3f
 //! list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,7 +29,12 @@ pub(super) enum Part {
     Failure,
     Page(usize),
     Gaps,
-    Alerts,
+    /// The claims of a8ea089 to alerts. This version only reads them.
+    Claims,
+    /// The alerts that a hook has reported, or else a log.
+    Reported {
+        by_hook: bool,
+    },
     Source,
     /// The one note that all jobs share.
     Changes,
@@ -42,7 +49,8 @@ impl Part {
             Self::Failure => "failure".to_owned(),
             Self::Page(number) => format!("runs{number}"),
             Self::Gaps => "gaps".to_owned(),
-            Self::Alerts => "alerts".to_owned(),
+            Self::Claims => "alerts".to_owned(),
+            Self::Reported { by_hook } => if by_hook { "reported" } else { "logged" }.to_owned(),
             Self::Source => "source".to_owned(),
             Self::Changes => "changes".to_owned(),
         };
@@ -61,7 +69,8 @@ pub(super) fn is_companion(key: &Key) -> bool {
 }
 
 pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
-    let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Alerts, Part::Source];
+    let [reported, logged] = [true, false].map(|by_hook| Part::Reported { by_hook });
+    let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Claims, reported, logged, Part::Source];
     let keys: Vec<Key> = parts.into_iter().chain((0..PAGES).map(Part::Page)).map(|part| part.key(job)).collect();
     try_join_all(keys.iter().map(|key| remove(client, key))).await.map(drop)
 }
@@ -208,5 +217,46 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         let stored = raise(client, &self.key, note.clone()).await?;
         self.decode(&stored);
         Ok(stored == note)
+    }
+}
+
+/// A companion's version, its data, and whether the store lacks our changes to that data. They stay until somebody writes the note.
+#[derive(Debug, Default)]
+pub(super) struct Kept<T>(Mutex<(u128, T, bool)>);
+
+impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
+    pub(super) fn get(&self) -> T {
+        self.lock().1.clone()
+    }
+
+    /// Reads the note, changes it, and writes it if it differs. Of several calls of `change`, the last one counts.
+    pub(super) async fn change(
+        &self,
+        client: &Client,
+        job: &Key,
+        part: Part,
+        mut change: impl FnMut(&mut T),
+    ) -> Result<()> {
+        let stored = Companion::<T>::read(client, job, part, Purpose::Decide).await;
+        let mut stored = stored.inspect_err(|_| {
+            let (_, data, is_unwritten) = &mut *self.lock();
+            change(data);
+            *is_unwritten = true;
+        })?;
+        for _ in 0..ROUNDS {
+            let (version, ours, is_unwritten) = self.lock().clone();
+            let mut new = if is_unwritten && version == stored.version { ours } else { stored.data.clone() };
+            change(&mut new);
+            *self.lock() = (stored.version, new.clone(), true);
+            if new == stored.data || stored.replace(client, &new).await? {
+                *self.lock() = (stored.version, new, false);
+                return Ok(());
+            }
+        }
+        Err(contended(job))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (u128, T, bool)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,19 +6,15 @@
 //! The latest slot of a gap may still run, as after a resume. Each reader and writer takes it out of the gap then.
 
 use std::fmt;
+use std::ops::Range;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::clock::MAX_SKEW;
-use super::companion::{Companion, Part, Purpose, fits, write_history};
-use super::pause::Pause;
-use super::plan::Plan;
+use super::companion::fits;
 use super::schedule::Schedule;
-use super::state::{Record, State};
+use super::state::{MAX_TEXT, Record, shorten};
 use crate::base::error::Result;
-use crate::base::key::Key;
-use crate::client::client::Client;
 use crate::client::info::time;
 use crate::record::Micros;
 
@@ -32,8 +28,17 @@ pub struct Gap {
     pub last: SystemTime,
     /// Their number; `None` if a cron expression had more than 1,000 of them at once.
     pub slots: Option<u64>,
-    /// Why they did not run, as far as the machine that noticed it could tell.
+    /// Why they did not run.
     pub reason: GapReason,
+    /// More about the reason, such as the store's error. Only the latest gaps keep it.
+    pub detail: Option<String>,
+}
+
+impl Gap {
+    /// The reason and the detail, in words.
+    pub fn cause(&self) -> String {
+        self.detail.iter().fold(self.reason.to_string(), |reason, detail| format!("{reason}: {detail}"))
+    }
 }
 
 /// Why slots did not run.
@@ -52,23 +57,26 @@ pub enum GapReason {
     StoreFailed,
     /// `tenure cron` ran as many other jobs as `--parallel` allows.
     NoRoom,
-    /// No machine kept the schedule, or none could start the job.
+    /// The cause is unknown. Perhaps no machine kept the schedule, or the machine that tried could not record why it failed.
     #[default]
     NotStarted,
     /// Old gaps with different reasons were joined to save space. Some slots between them may have run.
     Various,
+    /// A machine could not start a process for the job.
+    CannotStart,
 }
 
 /// Each reason, its name in the store and in JSON, and its words.
-const REASONS: [(GapReason, &str, &str); 8] = [
+const REASONS: [(GapReason, &str, &str); 9] = [
     (GapReason::Paused, "paused", "the job was paused"),
     (GapReason::TooLate, "too-late", "it was later than the job allows"),
     (GapReason::ScheduleChanged, "schedule-changed", "the schedule was changed"),
     (GapReason::Busy, "busy", "an earlier run or another holder had the job's lock"),
     (GapReason::StoreFailed, "store-failed", "the store failed"),
     (GapReason::NoRoom, "no-room", "other jobs used all of --parallel"),
-    (GapReason::NotStarted, "not-started", "no machine started the job"),
+    (GapReason::NotStarted, "not-started", "the cause is unknown"),
     (GapReason::Various, "various", "older gaps, whose reasons are no longer kept"),
+    (GapReason::CannotStart, "cannot-start", "a machine could not start it"),
 ];
 
 impl GapReason {
@@ -89,9 +97,9 @@ impl fmt::Display for GapReason {
     }
 }
 
-/// A gap as it is stored, with short names.
+/// A gap as it is stored, with short names. It also serves as the cause of all slots between two times.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Entry {
+pub(super) struct Entry {
     #[serde(rename = "f")]
     first: Micros,
     #[serde(rename = "l")]
@@ -100,26 +108,36 @@ struct Entry {
     slots: Option<u64>,
     #[serde(rename = "r")]
     reason: String,
+    #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
+    detail: Option<String>,
 }
 
 impl Entry {
+    pub(super) fn cause(time: Range<Micros>, reason: GapReason, detail: Option<&str>) -> Self {
+        let (reason, detail) = (reason.as_str().to_owned(), detail.map(|detail| shorten(detail, MAX_TEXT)));
+        Self { first: time.start, last: time.end.saturating_sub(1), slots: None, reason, detail }
+    }
+
     fn extend(&mut self, later: &Self) {
-        self.last = later.last;
+        (self.last, self.detail) = (later.last, later.detail.clone().or(self.detail.take()));
         self.slots = self.slots.zip(later.slots).map(|(ours, theirs)| ours.saturating_add(theirs));
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Gaps {
+pub(super) struct Gaps {
     /// The oldest first.
     entries: Vec<Entry>,
     /// The slot before the latest one of the newest gap. With it, a reader needs no calendar.
     before_last: Micros,
+    /// Why a machine could not start the present slot. That machine may be gone by the time that the slot is missed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tried: Option<Entry>,
 }
 
 impl Gaps {
     /// Takes out the slot of the latest attempt.
-    fn without(mut self, run: Option<&Record>) -> Self {
+    pub(super) fn without(mut self, run: Option<&Record>) -> Self {
         let Some(at) = self.entries.iter().position(|entry| Some(entry.last) == run.map(Record::slot)) else {
             return self;
         };
@@ -132,81 +150,78 @@ impl Gaps {
         self
     }
 
-    /// Adds the slots from `first` on that are before `end`, unless they are there.
-    fn add(&mut self, schedule: &Schedule, mut first: Micros, end: Micros, reason: GapReason) -> Result<()> {
-        let after_newest = self.entries.last().map(|newest| schedule.around(newest.last)).transpose()?;
-        first = first.max(after_newest.map_or(0, |(_, next)| next));
-        if first >= end {
-            return Ok(());
-        }
-        let last = schedule.around(end - 1)?.0;
-        let entry = Entry { first, last, slots: schedule.count(first, last), reason: reason.as_str().to_owned() };
-        self.before_last = schedule.around(last.saturating_sub(1))?.0;
-        match self.entries.last_mut() {
-            Some(newest) if newest.reason == entry.reason && after_newest == Some((newest.last, first)) => {
-                newest.extend(&entry);
+    /// Drops the gaps after that time. They were recorded with a wrong clock, and would hide all gaps before them.
+    pub(super) fn cut_at(&mut self, time: Micros) {
+        self.entries.retain(|entry| entry.last <= time);
+    }
+
+    /// Adds the slots in a range that begins with one, unless they are there. Each gets the first of the causes that covers it.
+    pub(super) fn add(
+        &mut self,
+        schedule: &Schedule,
+        slots: Range<Micros>,
+        causes: &[Entry],
+        otherwise: Option<(GapReason, Option<&str>)>,
+    ) -> Result<()> {
+        let (reason, detail) = otherwise.unwrap_or_default();
+        let (tried, unknown) = (self.tried.clone(), Entry::cause(slots.clone(), reason, detail));
+        let causes = || causes.iter().chain(&tried);
+        loop {
+            let newest = self.entries.last().map(|newest| schedule.around(newest.last)).transpose()?;
+            let first = slots.start.max(newest.map_or(0, |(_, next)| next));
+            if first >= slots.end {
+                return Ok(());
             }
-            _ => self.entries.push(entry),
+            let cause = causes().find(|cause| (cause.first..=cause.last).contains(&first)).unwrap_or(&unknown);
+            let end = causes().map(|other| other.first).filter(|start| *start > first).fold(slots.end, Micros::min);
+            let last = schedule.around(cause.last.min(end - 1))?.0.max(first);
+            let entry = Entry { first, last, slots: schedule.count(first, last), ..cause.clone() };
+            self.before_last = schedule.around(last.saturating_sub(1))?.0;
+            // During a roll-out, the gap may end with a slot of another schedule. If that is in the range, nothing has run since.
+            let is_continued = |gap: &Entry| gap.last >= slots.start || newest == Some((gap.last, first));
+            match self.entries.last_mut() {
+                Some(gap) if gap.reason == entry.reason && is_continued(gap) => gap.extend(&entry),
+                _ => self.entries.push(entry),
+            }
+            self.tried.take_if(|tried| tried.first <= last);
+            self.shrink();
         }
-        while self.entries.len() > 1 && !fits(self, 0) {
-            let second = self.entries.remove(1);
-            let oldest = &mut self.entries[0];
-            oldest.extend(&second);
+    }
+
+    /// Keeps the cause of the present slot. The first machine's stays, or machines with different ones would write in turn.
+    pub(super) fn keep_cause(&mut self, cause: Entry) {
+        if self.tried.as_ref().is_none_or(|tried| tried.first != cause.first) {
+            self.tried = Some(cause);
+            self.shrink();
+        }
+    }
+
+    /// Makes it fit into a note. The details of earlier gaps go first, and then the oldest gaps are joined.
+    fn shrink(&mut self) {
+        while !fits(self, 0) {
+            let (count, mut all) = (self.entries.len(), self.entries.iter_mut().chain(&mut self.tried).enumerate());
+            if all.any(|(n, entry)| (n + 1 < count || count <= 4) && entry.detail.take().is_some()) {
+                continue;
+            }
+            let [oldest, second, ..] = &mut self.entries[..] else { return };
+            oldest.extend(second);
             if oldest.reason != second.reason {
                 GapReason::Various.as_str().clone_into(&mut oldest.reason);
             }
+            self.entries.remove(1);
         }
-        Ok(())
     }
-}
 
-/// The gaps, the newest first. `run` is the latest attempt.
-pub(super) async fn read(client: &Client, key: &Key, run: Option<&Record>) -> Result<Vec<Gap>> {
-    let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, Purpose::Show).await?.data.without(run);
-    let gap = |Entry { first, last, slots, reason }| {
-        let reason = REASONS.iter().find(|known| known.1 == reason).map_or(GapReason::Various, |known| known.0);
-        Gap { first: time(first), last: time(last), slots, reason }
-    };
-    Ok(gaps.entries.into_iter().rev().map(gap).collect())
-}
-
-/// Records the slots that the state expects, and that the slot of `now` has superseded. `obstacle` is the reason that the caller
-/// knows of. With a reason in `skipped`, it also records the slot of `now`.
-pub(super) async fn record(
-    plan: &Plan,
-    state: &State,
-    pause: &Pause,
-    now: Micros,
-    obstacle: GapReason,
-    skipped: Option<GapReason>,
-) -> Result<()> {
-    let Plan { client, key, .. } = plan;
-    if state.timetable.schedule.is_empty() {
-        return Ok(());
+    pub(super) fn latest_reason(&self) -> Option<GapReason> {
+        self.clone().shown(None).first().map(|gap| gap.reason)
     }
-    let other = plan.disagreement(state).and_then(|_| Schedule::of_text(&state.timetable.schedule));
-    let schedule = other.as_ref().unwrap_or(&plan.schedule);
-    let (first, (present, next)) = (schedule.nearest(state.timetable.next)?, schedule.around(now)?);
-    // Each reason holds for the slots before a time. The slot in which a run or a pause ends could still have been caught up.
-    let slot_of = |time: Micros| schedule.around(time.clamp(first.min(now), now)).map(|(slot, _)| slot);
-    let (paused, ended) = (pause.span(), state.run.as_ref().and_then(|run| run.ended).unwrap_or(0));
-    let mut reasons = vec![
-        (slot_of(ended.min(paused.start))?, GapReason::Busy),
-        (slot_of(paused.start)?, obstacle),
-        (slot_of(paused.end)?, GapReason::Paused),
-        (slot_of(ended)?, GapReason::Busy),
-        (present, obstacle),
-    ];
-    reasons.extend(skipped.map(|reason| (next, reason)));
-    let complete = |old: &Gaps| {
-        let mut new = old.clone().without(state.run.as_ref());
-        // A gap in the future was recorded with a wrong clock, and would hide all gaps before it.
-        new.entries.retain(|entry| entry.last <= next.saturating_add(MAX_SKEW.as_micros() as Micros));
-        reasons.iter().try_for_each(|(end, reason)| new.add(schedule, first, *end, *reason)).ok()?;
-        (new != *old).then_some(new)
-    };
-    let write = || async {
-        Companion::read(client, key, Part::Gaps, Purpose::Decide).await?.update(client, key, complete).await
-    };
-    write_history(client, key, write).await.map(drop)
+
+    /// The gaps, the newest first. `run` is the latest attempt.
+    pub(super) fn shown(self, run: Option<&Record>) -> Vec<Gap> {
+        let gap = |Entry { first, last, slots, reason, detail }| {
+            let reason = REASONS.iter().find(|known| known.1 == reason).map_or(GapReason::Various, |known| known.0);
+            Gap { first: time(first), last: time(last), slots, reason, detail }
+        };
+        self.without(run).entries.into_iter().rev().map(gap).collect()
+    }
 }

@@ -9,9 +9,9 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 use super::companion::{Companion, PAGES, Part, Purpose, fit, fits, write_history};
-use super::gaps::{self, Gap};
+use super::gaps::{Gap, Gaps};
 use super::info::{RunInfo, observe};
-use super::state::{MAX_TEXT, ROUNDS, Record, contended, shorten};
+use super::state::{MAX_TEXT, ROUNDS, Record, State, contended, shorten};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -76,7 +76,7 @@ pub(super) struct Pages(Vec<Companion<Vec<Entry>>>);
 impl Pages {
     /// Pages are created in order, so it stops at the first one that is missing. It reads one at a time, because each parallel
     /// request would cost the process of a run another connection to Postgres.
-    async fn read(client: &Client, key: &Key, purpose: Purpose) -> Result<Self> {
+    pub(super) async fn read(client: &Client, key: &Key, purpose: Purpose) -> Result<Self> {
         let mut pages: Vec<Companion<Vec<Entry>>> = Vec::new();
         while pages.len() < PAGES && pages.last().is_none_or(Companion::exists) {
             pages.push(Companion::read(client, key, Part::Page(pages.len()), purpose).await?);
@@ -159,14 +159,28 @@ async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&
     stored.update(client, key, |stored| (!stored.as_ref().is_some_and(stays)).then(|| failure.clone())).await
 }
 
+/// The latest failure. It is written before its page, so no page has a later one.
+pub(super) async fn read_failure(client: &Client, key: &Key) -> Result<Option<RunInfo>> {
+    let failure = Companion::<Failure>::read(client, key, Part::Failure, Purpose::Show).await?.data;
+    Ok(failure.map(|(entry, output)| RunInfo { output, ..RunInfo::new(entry.record(), true) }))
+}
+
 impl History {
     pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
         let Some((state, is_interrupted)) = observe(client, key).await? else { return Ok(None) };
-        let pages = Pages::read(client, key, Purpose::Show).await?;
-        let failure = Companion::<Failure>::read(client, key, Part::Failure, Purpose::Show).await?;
-        let gaps = gaps::read(client, key, state.run.as_ref()).await?;
+        let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, Purpose::Show).await?.data;
+        let (pages, failure) = (Pages::read(client, key, Purpose::Show).await?, read_failure(client, key).await?);
+        Ok(Some(Self::of((state, is_interrupted), gaps, pages, failure)))
+    }
+
+    pub(super) fn of(
+        (state, is_interrupted): (State, bool),
+        gaps: Gaps,
+        pages: Pages,
+        failure: Option<RunInfo>,
+    ) -> Self {
+        let gaps = gaps.shown(state.run.as_ref());
         let latest = state.run.map(|run| RunInfo::new(run, is_interrupted));
-        let failure = failure.data.map(|(entry, output)| RunInfo { output, ..RunInfo::new(entry.record(), true) });
         let id = |run: &RunInfo| (run.fence, run.attempt);
 
         // An attempt may be in several notes. A copy that knows its end counts, and among these the one with the longest texts.
@@ -180,6 +194,6 @@ impl History {
 
         let failures = runs.iter().filter(|run| run.cause().is_some()).chain(&older);
         let last_failure = failures.max_by_key(|run| id(run)).cloned();
-        Ok(Some(Self { runs, last_failure, gaps }))
+        Self { runs, last_failure, gaps }
     }
 }

@@ -4,7 +4,9 @@
 //! [note](crate::store::Note) beside it says which slot has begun. Further notes hold its history and its pause. It is a layer
 //! above the client.
 
+mod account;
 mod alert;
+mod alerts;
 mod attempt;
 #[cfg(feature = "calendar")]
 mod calendar;
@@ -29,14 +31,16 @@ mod trigger;
 mod wake;
 mod zone_data;
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::FusedFuture;
+use futures_util::future::{BoxFuture, FusedFuture};
 use tenure_fence::Fence;
+use tokio::sync::Notify;
 
 pub use self::gaps::{Gap, GapReason};
 pub use self::history::History;
@@ -47,7 +51,7 @@ use self::plan::Plan;
 use self::run::make_attempt;
 pub use self::run::{Outcome, Run};
 use self::schedule::Schedule;
-use self::scheduler::{Notice, Scheduler};
+use self::scheduler::{LONGEST_SLEEP, Notice, Scheduler};
 use self::slot::Slot;
 pub use self::source::Source;
 #[cfg(doc)]
@@ -66,11 +70,12 @@ use crate::leader::work::{exclusive, log_end};
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
 pub mod internals {
-    pub use super::alert::Alert;
+    pub use super::alert::{Alert, RETRIES};
+    pub use super::alerts::Alerts;
     pub use super::attempt::Attempt;
     pub use super::plan::Plan;
     pub use super::schedule::Schedule;
-    pub use super::scheduler::{Notice, Scheduler};
+    pub use super::scheduler::{Notice, Scheduler, longest_outage};
     pub use super::slot::{Skipped, Slot};
 }
 
@@ -174,6 +179,9 @@ impl Job {
     }
 
     /// Starts no attempt later than this after its slot. By default the latest slot is run, however old it is.
+    ///
+    /// A slot that is too late is skipped. It is missed, and raises an alert, if something kept it from starting in time, or if the
+    /// slot before it did not run either.
     pub fn late(mut self, limit: Duration) -> Self {
         self.late = Some(limit);
         self
@@ -221,6 +229,13 @@ impl Job {
     /// counting.stop().await
     /// # }
     /// ```
+    ///
+    /// | if the compiler says | do this |
+    /// | --- | --- |
+    /// | type annotations needed | End the closure with `Ok::<_, WorkError>(())`. |
+    /// | the trait `Clone` is not implemented | Put the value into an `Arc`, with a tokio `Mutex` if the work changes it. |
+    /// | borrowed value does not live long enough | Write `move`, and give the closure clones in place of references. |
+    /// | `dyn Error` cannot be sent between threads safely | Return `WorkError` in place of `Box<dyn Error>`, or convert the error with `to_string()`. |
     ///
     /// The work runs in the caller's tokio runtime. If the caller has none, it runs in the runtime of [`block_on`](crate::block_on).
     ///
@@ -299,23 +314,44 @@ impl Job {
         let (mut scheduler, mut shutdown) = (Scheduler::new(&plan), pin!(shutdown.map(drop).fuse()));
         let closing = &self.client.client.closing;
         let _schedule = closing.wait_for(self.client.options.op_timeout);
+        let mut alerts: BoxFuture<'_, Infallible> = Box::pin(async {
+            loop {
+                plan.alerts.until_due().await;
+                plan.alerts.log().await;
+            }
+        });
         while !shutdown.is_terminated() {
             let (slot, guard) = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 due = next_run(&mut scheduler, &lock) => due?,
+                never = &mut alerts => match never {},
             };
             let _run = closing.wait_for(self.ttl);
-            let give_up = shutdown.as_mut().then(|()| plan.env().sleep(LAST_RECORD));
+            let (is_shut_down, log) = (Notify::new(), |notice| log(&lock, notice));
+            let give_up = is_shut_down.notified().then(|()| plan.env().sleep(LAST_RECORD));
+            // After the shutdown, the job may be forgotten or get another schedule. So this machine stops accounting for it.
+            let watch = async {
+                tokio::select! {
+                    biased;
+                    () = &mut shutdown => is_shut_down.notify_one(),
+                    never = scheduler.watch(slot.until_next(), GapReason::Busy, log) => match never {},
+                    never = &mut alerts => match never {},
+                }
+                pending().await
+            };
             let outcome = tokio::select! {
                 biased;
                 outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up) => outcome,
-                never = scheduler.watch(&slot, GapReason::Busy, |notice| log(&lock, notice)) => match never {},
+                never = watch => never,
             };
             match outcome.inspect(|_| scheduler.was_served()) {
                 Ok(Outcome::Succeeded) => scheduler.skipped(&slot, Skip::Done),
                 Ok(Outcome::Skipped(skip)) => scheduler.skipped(&slot, skip),
                 Err(error) if !scheduler.may_pass(&error) => return Err(error),
+                Err(error) if !error.is_lost() => {
+                    scheduler.not_started(&slot, GapReason::StoreFailed, &error.to_string(), log)
+                }
                 Ok(Outcome::Failed(_)) | Err(_) => scheduler.ended(&slot),
             }
         }
@@ -343,13 +379,21 @@ impl Job {
         let patience = self.timeout.unwrap_or(plan.schedule.period_at(now)?);
         let mut slot = Slot::of_caller(&plan, now, now, patience).await?;
         let give_up_at = env.now() + patience;
-        if let Some(skipped) = slot.check(patience, |message| tracing::warn!("{message}")).await? {
+        let skipped = slot.check(patience, |message| tracing::warn!("{message}")).await?;
+        if plan.alerts.until_due().now_or_never().is_some() {
+            plan.alerts.log().await;
+        }
+        if let Some(skipped) = skipped {
             return Ok(Outcome::Skipped(skipped.skip));
         }
         // A free lock is taken even if no time is left.
         let guard = match lock.try_lock().await {
             Ok(Some(guard)) => guard,
-            _ => lock.lock().timeout(give_up_at - env.now()).await?,
+            _ => tokio::select! {
+                biased;
+                guard = lock.lock().timeout(give_up_at - env.now()) => guard?,
+                never = slot.wait_for_lock() => match never {},
+            },
         };
         let _run = self.client.client.closing.wait_for(self.ttl);
         slot.catch_up(time(env.wall()))?;
@@ -501,19 +545,15 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
     loop {
         let slot = scheduler.due(log).await?;
         let (env, asked) = (slot.plan.env(), slot.plan.env().now());
-        let locked = tokio::select! {
-            biased;
-            locked = lock.lock().timeout(slot.until_next()) => locked,
-            never = scheduler.watch(&slot, GapReason::Busy, log) => match never {},
-        };
+        let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
         // A refusal comes within one operation, so the store has not refused a longer wait all the time.
         if env.now() - asked > slot.plan.client.options.op_timeout {
             scheduler.denials.end();
         }
         match locked {
             Ok(guard) => return Ok((slot, guard)),
-            Err(error) if error.is_timeout() => scheduler.busy(&slot),
-            Err(error) => scheduler.wait_out(error, log)?,
+            Err(error) if error.is_timeout() => _ = scheduler.is_free(&slot, asked, log).await?,
+            Err(error) => scheduler.wait_out(error, asked, log)?,
         }
     }
 }
@@ -522,6 +562,9 @@ fn log(lock: &Lock, notice: Notice) {
     match notice {
         Notice::Waits(error) => tracing::warn!(lock = lock.name(), %error, "the job waits"),
         Notice::OtherSchedule(message) => tracing::warn!("{message}"),
-        Notice::Alert(alert) => tracing::error!(lock = lock.name(), "{}", alert.message),
+        Notice::Outage(error) => {
+            tracing::error!(lock = lock.name(), "the job cannot run, because the store fails: {error}")
+        }
+        Notice::Recovered => {}
     }
 }

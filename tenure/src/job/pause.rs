@@ -6,8 +6,10 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Part, Purpose, fits, unless_its_server_is_down};
-use super::state::{MAX_TEXT, ROUNDS, State, contended, unreadable};
+use super::companion::{Companion, Kept, Part, Purpose, fits, unless_its_server_is_down};
+use super::gaps::{Entry, GapReason, Gaps};
+use super::schedule::Schedule;
+use super::state::{MAX_TEXT, ROUNDS, State, Timetable, contended, unreadable};
 use super::{holder, wake};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
@@ -64,10 +66,15 @@ impl Pause {
 
     /// Whether the job is overdue in spite of this pause. After a pause, the machines need time to notice its end.
     pub(super) fn leaves_overdue(&self, state: &State, now: Micros) -> bool {
-        // A pause that ended before the slot excuses nothing.
-        let end = self.until.filter(|end| *end >= state.timetable.next);
-        let overdue =
-            state.timetable.overdue.max(end.map_or(0, |end| end.saturating_add(MAX_SKEW.as_micros() as Micros)));
+        let Timetable { ref schedule, next, mut overdue, .. } = state.timetable;
+        // A pause that ended before the slot excuses nothing. If it covers that slot, the first one after it counts.
+        if let Some(end) = self.until.filter(|end| *end >= next && now > overdue) {
+            let after = Schedule::of_text(schedule)
+                .filter(|_| self.span().contains(&next))
+                .and_then(|schedule| schedule.around(end - 1).ok());
+            overdue = overdue.saturating_add(after.map_or(0, |(_, after)| after.saturating_sub(next)));
+            overdue = overdue.max(end.saturating_add(MAX_SKEW.as_micros() as Micros));
+        }
         self.at(now).is_none() && (state.is_blocked(now) || now > overdue)
     }
 
@@ -94,12 +101,36 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
     if reason.chars().count() > MAX_TEXT || !fits(&pause, 0) {
         return Err(invalid(format!("the reason for the pause is too long: give at most {MAX_TEXT} plain characters")));
     }
+    record_last_pause(client, key, since).await?;
     change(client, key, Some(until.unwrap_or(Micros::MAX)), |_| Some(pause.clone())).await?;
     if until.is_some() {
         // It may replace a longer pause, whose end the schedulers wait for.
         wake::announce(client, key).await;
     }
     holder::until_recorded(client, key).await;
+    Ok(())
+}
+
+/// A new pause replaces the last one. If no machine has come since that began, nothing else would say why its slots did not run.
+async fn record_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
+    let state = State::existing(client, key).await?;
+    let span = Companion::<Pause>::read(client, key, Part::Pause, Purpose::Decide).await?.data.span();
+    let (slots, cause) =
+        (state.timetable.next..span.end.min(now), [Entry::cause(span.clone(), GapReason::Paused, None)]);
+    let has_slot = |schedule: &Schedule| {
+        !slots.is_empty() && schedule.around(slots.end - 1).is_ok_and(|(last, _)| last >= span.start)
+    };
+    if let Some(schedule) = Schedule::of_text(&state.timetable.schedule).filter(has_slot) {
+        let add = |gaps: &mut Gaps| {
+            *gaps = std::mem::take(gaps).without(state.run.as_ref());
+            let _ = gaps.add(&schedule, slots.clone(), &cause, None);
+        };
+        // The pause matters more than the history.
+        let _ = Kept::default().change(client, key, Part::Gaps, add).await;
+        let next = schedule.around(slots.end - 1)?.1;
+        let overdue = state.timetable.overdue.saturating_add(next - slots.start);
+        let _ = State { timetable: Timetable { next, overdue, ..state.timetable }, ..state }.revise(client, key).await;
+    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::alerts::Alerts;
 use super::companion::is_companion;
 use super::schedule::Schedule;
 use super::state::{MAX_ATTEMPTS, State, notes};
@@ -21,6 +22,7 @@ pub struct Plan {
     pub(super) schedule: Schedule,
     pub(super) attempts: u32,
     pub(super) late: Option<Duration>,
+    pub(super) alerts: Alerts,
 }
 
 impl Plan {
@@ -41,7 +43,21 @@ impl Plan {
             return Err(invalid(format!("the name {key:?} is reserved for the data of another job: use another name")));
         }
         notes(client)?;
-        Ok(Self { client: client.clone(), key, schedule, attempts, late })
+        let alerts = Alerts::new(client.clone(), key.clone(), attempts);
+        Ok(Self { client: client.clone(), key, schedule, attempts, late, alerts })
+    }
+
+    /// Says whether the caller gives the alerts to a hook, and not only to its log.
+    #[cfg(feature = "internals")]
+    pub fn with_hook(mut self, has_hook: bool) -> Self {
+        self.alerts.by_hook = has_hook;
+        self
+    }
+
+    /// The job's alerts.
+    #[cfg(feature = "internals")]
+    pub fn alerts(&self) -> &Alerts {
+        &self.alerts
     }
 
     pub(super) fn env(&self) -> &Env {

@@ -3,14 +3,15 @@
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use super::alert::{Alert, Alerts};
+use super::account::Obstacle;
 use super::clock::{Clock, MAX_SKEW, micros};
 use super::companion::hash;
 use super::gaps::GapReason;
 use super::next::Skip;
 use super::plan::Plan;
+use super::schedule::Schedule;
 use super::slot::Slot;
 use super::source::Source;
 use super::state::State;
@@ -19,11 +20,12 @@ use super::zone_data;
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::client::info::time;
 use crate::leader::work::{Denials, pause_after};
 use crate::record::Micros;
 
 /// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an operator's change.
-const LONGEST_SLEEP: Duration = Duration::from_secs(60);
+pub(super) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 
 /// Something that the user of a [`Scheduler`] should report.
 #[derive(Debug)]
@@ -32,8 +34,10 @@ pub enum Notice {
     Waits(Error),
     /// The store had another schedule, or other times for ours. It says so once for each slot.
     OtherSchedule(String),
-    /// The job is overdue or was interrupted, and no other machine reports that.
-    Alert(Alert),
+    /// The store has kept failing with this error for the [`longest_outage`]. It says so once for each outage.
+    Outage(String),
+    /// That outage has ended.
+    Recovered,
 }
 
 /// Finds the slots of a job that are to be run. It takes no lock.
@@ -42,17 +46,19 @@ pub struct Scheduler<'a> {
     plan: &'a Plan,
     /// Slots up to this time are skipped, unless an operator asks for a retry. `None` before the store was reached.
     done: Option<Micros>,
-    /// When the caller got this schedule, if that was before it made the scheduler.
-    wanted_since: Option<Moment>,
     /// The slot of our last attempt that did not succeed, and the number of such attempts at it.
     failures: (Micros, u32),
     /// The slot in which we last reported another schedule.
     warned: Option<Micros>,
     /// The last thing that has kept us from starting the job.
-    obstacle: GapReason,
+    obstacle: Option<Obstacle>,
+    is_in_outage: bool,
+    /// When we last began to read the store.
+    asked: Moment,
     /// The job's source, and whether it is stored.
     source: Option<(Source, bool)>,
-    alerts: Alerts<'a>,
+    /// The state's version and the moment at which we last had the history read.
+    looked: Option<(u128, Moment)>,
     sleeper: Sleeper,
     pause: Duration,
     backoff: Backoff,
@@ -62,28 +68,23 @@ pub struct Scheduler<'a> {
 impl<'a> Scheduler<'a> {
     /// It does nothing before [`due`](Self::due).
     pub fn new(plan: &'a Plan) -> Self {
-        let (done, failures, warned, obstacle, source, sleeper, pause, backoff, denials) = Default::default();
-        let alerts = Alerts::new(plan);
+        let (done, failures, warned, obstacle, is_in_outage, asked, source, looked, sleeper, pause, backoff, denials) =
+            Default::default();
         Self {
             plan,
             done,
-            wanted_since: None,
             failures,
             warned,
             obstacle,
+            is_in_outage,
+            asked,
             source,
-            alerts,
+            looked,
             sleeper,
             pause,
             backoff,
             denials,
         }
-    }
-
-    /// Says that the caller got this schedule some time ago, during a run of the old one. Its slots count from then.
-    #[cfg(feature = "internals")]
-    pub fn backdate(&mut self, age: Duration) {
-        self.wanted_since = Some(Moment(self.plan.env().now().0.saturating_sub(age.as_micros() as u64)));
     }
 
     /// Sets the job's [`Source`], which [`due`](Self::due) stores.
@@ -105,10 +106,15 @@ impl<'a> Scheduler<'a> {
     pub async fn due(&mut self, mut notify: impl FnMut(Notice)) -> Result<Slot<'a>> {
         loop {
             self.sleeper.sleep(&self.plan.client, &self.plan.key, std::mem::take(&mut self.pause)).await;
-            match self.step(&mut notify).await {
+            self.asked = self.plan.env().now();
+            let step = Box::pin(self.step(&mut notify)).await;
+            if self.obstacle.is_none() && std::mem::take(&mut self.is_in_outage) {
+                notify(Notice::Recovered);
+            }
+            match step {
                 Ok(Some(due)) => return Ok(due),
                 Ok(None) => self.was_served(),
-                Err(error) => self.wait_out(error, &mut notify)?,
+                Err(error) => self.wait_out(error, self.asked, &mut notify)?,
             }
         }
     }
@@ -124,60 +130,64 @@ impl<'a> Scheduler<'a> {
     /// As [`due`](Self::due).
     #[cfg(feature = "internals")]
     pub async fn due_and_free(&mut self, mut notify: impl FnMut(Notice)) -> Result<Slot<'a>> {
-        let Plan { client, key, .. } = self.plan;
         loop {
             let slot = self.due(&mut notify).await?;
-            match super::holder::lock_info(client, key).await.inspect(|_| self.was_served()) {
-                Ok(lock) if !lock.is_locked() => return Ok(slot),
-                Ok(_) => self.busy(&slot),
-                Err(error) => self.wait_out(error, &mut notify)?,
+            if self.is_free(&slot, self.plan.env().now(), &mut notify).await? {
+                return Ok(slot);
             }
         }
     }
 
-    /// Reports the job if it becomes overdue while the caller runs it, or waits for something else. `obstacle` says which.
+    /// Whether the job's lock is free. Otherwise its holder has been in our way `since` that moment.
+    pub(super) async fn is_free(&mut self, slot: &Slot<'_>, since: Moment, notify: impl FnMut(Notice)) -> Result<bool> {
+        match Obstacle::holder(self.plan, since).await.inspect(|_| self.was_served()) {
+            Ok(None) => return Ok(true),
+            Ok(Some(holder)) => {
+                self.meet(holder, notify);
+                self.busy(slot);
+            }
+            Err(error) => self.wait_out(error, since, notify)?,
+        }
+        Ok(false)
+    }
+
+    /// Goes on accounting for the slots while the caller can start none for that reason. It begins `after` that time.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost: the next call of this or of [`due`](Self::due) reports an alert that was being claimed.
-    pub async fn watch(&mut self, slot: &Slot<'_>, obstacle: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
-        let plan @ Plan { client, key, .. } = self.plan;
-        // Most waits end before the first read.
-        let mut pause = slot.until_next();
+    /// As [`due`](Self::due).
+    pub async fn watch(&mut self, after: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
+        let (plan, since, mut pause) = (self.plan, self.plan.env().now(), after);
         loop {
-            plan.env().sleep(pause.clamp(Duration::from_secs(1), LONGEST_SLEEP)).await;
-            let look = async {
-                let Some(state) = State::read(client, key).await? else { return Ok(None) };
-                self.obstacle = obstacle;
-                self.alerts.overdue(&state, &slot.clock, obstacle).await?.map(Notice::Alert).map(&mut notify);
-                self.alerts.time_of(&state).map(Some)
-            };
-            let left = look.await.ok().flatten().map(|time| slot.clock.until(time));
-            pause = left.filter(|left| !left.is_zero()).unwrap_or(LONGEST_SLEEP / 6);
+            plan.env().sleep(pause.max(Duration::from_secs(1))).await;
+            if reason != GapReason::Busy {
+                self.meet(Obstacle::new(plan, since, reason, None), &mut notify);
+            }
+            (pause, self.pause) = (LONGEST_SLEEP / 6, Duration::ZERO);
+            let Ok(slot) = self.due(&mut notify).await else { continue };
+            if reason == GapReason::Busy {
+                let _ = self.is_free(&slot, plan.env().now(), &mut notify).await;
+            }
+            pause = pause.min(slot.time_left());
         }
     }
 
     async fn step(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
         let plan @ Plan { client, key, .. } = self.plan;
         client.client.check_open()?;
-        // Only an outage extends the excuse of `late`. A store that answers reads may refuse each start for good.
-        let read =
-            async { Ok((Clock::shared(client, key, Clock::own(client)).await?, State::read(client, key).await?)) };
-        let (clock, stored) = read.await.inspect_err(|_: &Error| self.alerts.seen_overdue = None)?;
-        let mut slot = Slot { obstacle: self.obstacle, ..Slot::containing(plan, clock.now(), clock)? };
-        // During a roll-out, the last machine with the stored schedule may be gone. Then only our own slots can be overdue.
-        let is_rollout =
-            self.done.is_some() && stored.as_ref().is_some_and(|stored| plan.disagreement(stored).is_some());
+        // The slot comes before the state. With an older state, slots that have run would look missed.
+        let (mut slot, stored) = (self.present_slot().await?, State::read(client, key).await?);
+        let started = stored.as_ref().and_then(|stored| Some(stored.run.as_ref()?.started));
+        self.obstacle.take_if(|obstacle| started > Some(slot.clock.time_of(obstacle.time.start)));
+        slot.obstacle = self.obstacle.clone();
         if let Some(stored) = &stored {
             self.report_other_schedule(&slot, stored, notify);
         }
-        if let Some(stored) = stored.as_ref().filter(|_| !is_rollout || self.obstacle == GapReason::StoreFailed) {
-            self.report_overdue(&slot, stored, notify).await?;
+        let (is_new, state) = (stored.is_none(), self.store_job(&slot, stored).await?);
+        if is_new || self.looked.is_none() {
+            plan.alerts.marks(&state).await;
         }
-        let state = self.store_job(&slot, stored).await?;
-        if is_rollout {
-            self.report_overdue(&slot, &state, notify).await?;
-        }
+        self.look_for_alerts(&state);
         let mut pause = slot.until_next().min(until_next_look(&slot));
         if Some(slot.at) > self.done || state.retry {
             let Err(skipped) = slot.decide(&state).await? else { return Ok(Some(slot)) };
@@ -190,10 +200,30 @@ impl<'a> Scheduler<'a> {
         if state.trigger > Some(slot.clock.now()) && slot.decide(&state).await?.is_ok() {
             return Ok(Some(slot));
         }
-        // No attempt follows that could report this.
-        self.alerts.interrupted(state).await?.map(Notice::Alert).map(notify);
-        (self.pause, self.obstacle) = (pause.min(slot.until_next()), GapReason::default());
+        (self.pause, self.obstacle) = (pause.min(slot.until_next()), None);
         Ok(None)
+    }
+
+    /// Far from their slots, the jobs of a client share a reading of the store's clock.
+    async fn present_slot(&self) -> Result<Slot<'a>> {
+        let plan @ Plan { client, key, .. } = self.plan;
+        let of = |clock: Clock| Slot::containing(plan, clock.now(), clock);
+        match Clock::recent(client).map(of) {
+            Some(Ok(slot)) if Some(slot.at) == self.done && slot.until_next() > 2 * LONGEST_SLEEP => Ok(slot),
+            _ => of(Clock::shared(client, key, Clock::own(client)).await?),
+        }
+    }
+
+    /// Has the history read if the job has changed, or its run may have died. A job with a short period changes all the time.
+    fn look_for_alerts(&mut self, state: &State) {
+        let (now, is_open) = (self.plan.env().now(), state.run.as_ref().is_some_and(|run| run.ended.is_none()));
+        if self
+            .looked
+            .is_none_or(|(version, time)| (is_open || version != state.version()) && now - time >= LONGEST_SLEEP / 2)
+        {
+            self.looked = Some((state.version(), now));
+            self.plan.alerts.look_again();
+        }
     }
 
     fn report_other_schedule(&mut self, slot: &Slot<'_>, stored: &State, notify: &mut impl FnMut(Notice)) {
@@ -204,11 +234,6 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    async fn report_overdue(&mut self, slot: &Slot<'_>, state: &State, notify: &mut impl FnMut(Notice)) -> Result<()> {
-        self.alerts.overdue(state, &slot.clock, self.obstacle).await?.map(Notice::Alert).map(notify);
-        Ok(())
-    }
-
     /// Stores our schedule and source unless the store has them, and sets the slots that are `done`.
     async fn store_job(&mut self, slot: &Slot<'a>, stored: Option<State>) -> Result<State> {
         let plan @ Plan { client, key, .. } = self.plan;
@@ -216,11 +241,7 @@ impl<'a> Scheduler<'a> {
         // present slot is caught up.
         let known = stored.as_ref().filter(|stored| plan.disagreement(stored).is_none());
         let ours = self.done.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
-        let first = match self.wanted_since.filter(|_| self.done.is_none()).map(|since| plan.env().now() - since) {
-            Some(age) => plan.schedule.around(slot.clock.now().saturating_sub(age.as_micros() as Micros))?.0,
-            None => slot.at,
-        };
-        let mut done = ours.or(known.map(|known| known.timetable.since.min(slot.at))).unwrap_or(first);
+        let mut done = ours.or(known.map(|known| known.timetable.since.min(slot.at))).unwrap_or(slot.at);
         done = done.max(known.and_then(|known| zone_data::since(plan, known)).map_or(0, |since| since.min(slot.at)));
         // The store has lost or forgotten the attempt that we made.
         if self.failures.0 == slot.at && stored.is_none() {
@@ -243,7 +264,7 @@ impl<'a> Scheduler<'a> {
     pub fn ended(&mut self, slot: &Slot<'_>) {
         let earlier = if self.failures.0 == slot.at { self.failures.1 } else { 0 };
         (self.failures, self.backoff) = ((slot.at, earlier.saturating_add(1)), Backoff::default());
-        (self.pause, self.obstacle) = (slot.until_next().min(pause_after(self.failures.1)), GapReason::default());
+        self.pause = slot.until_next().min(pause_after(self.failures.1));
     }
 
     /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be broken, so it
@@ -251,13 +272,34 @@ impl<'a> Scheduler<'a> {
     #[cfg(feature = "internals")]
     pub fn failed(&mut self, slot: &Slot<'_>) {
         self.ended(slot);
-        let late = self.plan.late.map_or(Duration::MAX, |late| late.saturating_sub(slot.clock.since(slot.at)));
-        self.pause = self.pause.max((2 * lock_poll(slot)).min(slot.until_next().min(late) / 2));
+        self.pause = self.pause.max((2 * lock_poll(slot)).min(slot.time_left() / 2));
+        self.plan.alerts.look_again();
+    }
+
+    /// Reports that no attempt could be made for that reason.
+    pub fn not_started(&mut self, slot: &Slot<'_>, reason: GapReason, detail: &str, notify: impl FnMut(Notice)) {
+        self.ended(slot);
+        self.meet(Obstacle::new(self.plan, self.asked, reason, Some(detail.to_owned())), notify);
+    }
+
+    /// Notes an obstacle, which may continue the last one.
+    fn meet(&mut self, mut new: Obstacle, mut notify: impl FnMut(Notice)) {
+        if let Some(old) = self.obstacle.take().filter(|old| old.reason == new.reason && old.time.end >= new.time.start)
+        {
+            new.time.start = old.time.start;
+        }
+        let lasted = self.plan.env().now() - new.time.start;
+        let is_outage = new.reason == GapReason::StoreFailed
+            && lasted >= longest_outage(&self.plan.schedule, time(self.plan.env().wall()));
+        if is_outage && !std::mem::replace(&mut self.is_in_outage, true) {
+            notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
+        }
+        self.obstacle = Some(new);
     }
 
     /// Reports that another machine has the job's lock, or has taken the attempt.
     pub fn busy(&mut self, slot: &Slot<'_>) {
-        (self.pause, self.obstacle) = (slot.until_next().min(lock_poll(slot)), GapReason::Busy);
+        self.pause = slot.until_next().min(lock_poll(slot));
         self.was_served();
     }
 
@@ -277,12 +319,12 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Pauses before the next request, or returns an error that ends the schedule.
-    pub(super) fn wait_out(&mut self, error: Error, mut notify: impl FnMut(Notice)) -> Result<()> {
+    pub(super) fn wait_out(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
         if !self.may_pass(&error) {
             return Err(error);
         }
         if error.kind() != ErrorKind::Mismatch {
-            self.obstacle = GapReason::StoreFailed;
+            self.meet(Obstacle::new(self.plan, since, GapReason::StoreFailed, Some(error.to_string())), &mut notify);
         }
         if self.backoff.failures == 0 {
             notify(Notice::Waits(error));
@@ -297,6 +339,11 @@ impl<'a> Scheduler<'a> {
             || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
             || self.denials.may_pass(&self.plan.client, error)
     }
+}
+
+/// After this time, a scheduler reports that the store fails. A short failover that costs no slot should wake nobody.
+pub fn longest_outage(schedule: &Schedule, now: SystemTime) -> Duration {
+    schedule.period_at(now).unwrap_or_default().clamp(LONGEST_SLEEP / 6, LONGEST_SLEEP)
 }
 
 /// The pause between two reads of a busy lock. The longer a run takes, the less often we ask whether it has ended.

@@ -4,13 +4,14 @@
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
+use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use super::alert::Alert;
+use super::account::{Obstacle, Visit};
 use super::attempt::Attempt;
 use super::clock::{Clock, MAX_SKEW, micros};
 use super::companion::Purpose;
-use super::gaps::{self, GapReason};
+use super::gaps::GapReason;
 use super::history::Pages;
 use super::holder::SLOW_START;
 use super::next::{Next, Skip};
@@ -47,7 +48,7 @@ pub struct Slot<'a> {
     /// How far the caller's clock is behind the store's. The caller is expected to start the next slot that much later.
     pub(super) behind: Duration,
     /// Why the caller could not run the slots before this one.
-    pub obstacle: GapReason,
+    pub(super) obstacle: Option<Obstacle>,
     /// Whether the caller has come for a trigger, and not for this slot.
     pub is_triggered: bool,
 }
@@ -111,7 +112,7 @@ impl<'a> Slot<'a> {
 
     pub(super) fn containing(plan: &'a Plan, time: Micros, clock: Clock) -> Result<Self> {
         let (at, next) = plan.schedule.around(time)?;
-        Ok(Self { plan, at, next, clock, behind: Duration::ZERO, obstacle: GapReason::default(), is_triggered: false })
+        Ok(Self { plan, at, next, clock, behind: Duration::ZERO, obstacle: None, is_triggered: false })
     }
 
     /// The scheduled time.
@@ -129,6 +130,12 @@ impl<'a> Slot<'a> {
     /// The time until the next slot, by the store's clock.
     pub fn until_next(&self) -> Duration {
         self.clock.until(self.next)
+    }
+
+    /// The time for which it can still begin.
+    pub(super) fn time_left(&self) -> Duration {
+        let late = self.plan.late.and_then(|late| late.checked_sub(self.clock.since(self.at)));
+        self.until_next().min(late.unwrap_or(Duration::MAX))
     }
 
     /// Moves on to the latest slot, if its time has come while the caller waited for the lock. Otherwise callers that have queued
@@ -163,19 +170,50 @@ impl<'a> Slot<'a> {
             warn(message);
         }
         let state = repeat(client, patience, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
+        if plan.alerts.by_hook {
+            plan.alerts.marks(&state).await;
+        }
         Ok(repeat(client, patience, || self.decide(&state)).await?.err())
     }
 
-    /// The alert, if a slot before this one was missed and no other machine reports that. Call it before [`check`](Self::check).
+    /// Records from time to time who keeps the caller waiting for the job's lock, and the slots that are missed meanwhile.
     ///
     /// # Cancel safety
     ///
-    /// The alert may be lost.
+    /// Nothing is lost.
+    pub async fn wait_for_lock(&self) -> Infallible {
+        let (since, mut pause) = (self.plan.env().now(), Duration::from_secs(1));
+        loop {
+            self.plan.env().sleep(pause).await;
+            let _ = async { self.record_obstacle(Obstacle::holder(self.plan, since).await?).await }.await;
+            pause = Duration::from_micros(self.next - self.at).clamp(Duration::from_secs(1), Duration::from_secs(60));
+        }
+    }
+
+    /// Records why the caller gives up, in case the slot is missed: this machine's `error`, or else the holder of the job's lock.
+    ///
+    /// # Cancel safety
+    ///
+    /// The cause may stay unknown.
     #[cfg(feature = "internals")]
-    pub async fn missed(&self) -> Option<Alert> {
-        let state = State::read(&self.plan.client, &self.plan.key).await.ok()?;
-        let state = state.filter(|state| state.timetable.next < self.at || state.is_blocked(self.clock.now()))?;
-        super::alert::Alerts::new(self.plan).overdue(&state, &self.clock, self.obstacle).await.ok()?
+    pub async fn give_up(&self, error: Option<&str>) {
+        let (plan, now) = (self.plan, self.plan.env().now());
+        let obstacle = match error {
+            Some(error) => Some(Obstacle::new(plan, now, GapReason::CannotStart, Some(error.to_owned()))),
+            None => Obstacle::holder(plan, now).await.unwrap_or_default(),
+        };
+        let _ = self.record_obstacle(obstacle).await;
+    }
+
+    async fn record_obstacle(&self, obstacle: Option<Obstacle>) -> Result<()> {
+        let now = self.at.max(self.clock.now() - self.behind.as_micros() as Micros);
+        let latest = Slot { obstacle, behind: self.behind, ..Self::containing(self.plan, now, self.clock.clone())? };
+        let Some(state) = State::read(&self.plan.client, &self.plan.key).await? else { return Ok(()) };
+        Box::pin(latest.decide(&state)).await.map(drop)
+    }
+
+    fn visit(&self) -> Visit<'_> {
+        Visit { plan: self.plan, at: self.at, clock: &self.clock, obstacle: self.obstacle.as_ref() }
     }
 
     /// Stores our schedule, whose slots count after `since`, unless the store has it. A job that is always too late, or never gets
@@ -190,9 +228,7 @@ impl<'a> Slot<'a> {
             stored => stored.unwrap_or_default(),
         };
         if (1..=self.clock.now()).contains(&state.timetable.next) {
-            let (pause, changed) =
-                (Pause::read(client, key, &state, Purpose::Decide).await?, GapReason::ScheduleChanged);
-            gaps::record(plan, &state, &pause, self.clock.now(), self.obstacle, Some(changed)).await?;
+            self.visit().record(&state, &Pause::read(client, key, &state, Purpose::Decide).await?, None).await?;
         }
         let ran = state.run.as_ref().map_or(0, Record::slot).min(self.at);
         let last = Slot { behind: self.behind, ..Self::containing(plan, since.max(ran), self.clock.clone())? };
@@ -212,16 +248,26 @@ impl<'a> Slot<'a> {
         let stored_pause = Pause::read(client, key, state, Purpose::Decide).await?;
         let pause = stored_pause.at(self.clock.now());
         let reason = pause.as_ref().map(|_| GapReason::Paused).or(next.is_none().then_some(GapReason::TooLate));
-        gaps::record(plan, state, &stored_pause, self.at, self.obstacle, reason).await?;
-        let Some(next) = next else { return skipped(Skip::TooLate, None) };
-        let Some(pause) = pause else { return Ok(Ok(next)) };
+        self.visit().record(state, &stored_pause, reason).await?;
+        let Some(pause) = pause else {
+            // A slot that `late` has skipped does not make the job overdue.
+            let timetable = Timetable { next: self.at, ..self.timetable(state.timetable.since, Duration::ZERO) };
+            if next.is_none()
+                && plan.alerts.gaps.get().latest_reason() == Some(GapReason::TooLate)
+                && state.timetable.next == self.at
+                && state.timetable.overdue < timetable.overdue - self.behind.as_micros() as Micros
+            {
+                let _ = State { timetable, ..state.clone() }.revise(client, key).await;
+            }
+            return next.map_or_else(|| skipped(Skip::TooLate, None), |next| Ok(Ok(next)));
+        };
         // The job's next slot moves on, so that the skipped slot does not make the job overdue when the pause ends.
         if state.timetable.next <= self.at {
             let paused_until = Some(pause.until.map_or(Micros::MAX, micros));
             let timetable = self.timetable(state.timetable.since, self.lag());
             State { timetable, paused_until, ..state.clone() }.revise(client, key).await?;
         }
-        skipped(Skip::Paused, Some(pause))
+        if next.is_some() { skipped(Skip::Paused, Some(pause)) } else { skipped(Skip::TooLate, None) }
     }
 
     /// The last attempt of a slot that was skipped because it has failed for good.
@@ -256,7 +302,7 @@ impl<'a> Slot<'a> {
         let (plan @ Plan { client, key, .. }, patience) = (self.plan, guard.remaining());
         let begin = async {
             let asked = plan.env().now();
-            let mut attempt = match self.win(guard).await? {
+            let attempt = match self.win(guard).await? {
                 Ok(attempt) => attempt,
                 Err(skipped) => return Ok(Err(skipped)),
             };
@@ -271,11 +317,6 @@ impl<'a> Slot<'a> {
                     }
                     return Ok(Err(Skipped { skip: Skip::Paused, pause, state }));
                 }
-            }
-            if let Some(previous) = &attempt.interrupted
-                && !Alert::interrupted(plan, previous).claim(plan, plan.env().bits() as u64).await
-            {
-                attempt.interrupted = None;
             }
             Ok(Ok(attempt))
         };

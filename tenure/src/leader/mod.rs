@@ -56,6 +56,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias("election", "new_election"))]
     pub fn leader(&self, name: impl Into<Arc<str>>) -> Election {
         Election {
             client: self.clone(),
@@ -124,6 +125,7 @@ impl Election {
     /// [`Invalid`](crate::ErrorKind::Invalid) for a wrong name or option, and [`Closed`](crate::ErrorKind::Closed) if the client is
     /// closed. It does not ask the store. If a [lasting error](Self::run) ends the campaign later, it is logged, and
     /// [`Started::wait`] returns it.
+    #[doc(alias("campaign"))]
     pub fn start<W, F, E>(&self, work: W) -> Result<Started>
     where
         W: FnOnce(Term) -> F + Clone + Send + 'static,
@@ -133,15 +135,17 @@ impl Election {
         self.start_boxed(catch_panics(work))
     }
 
-    fn start_boxed(&self, work: BoxedWork<Term>) -> Result<Started> {
+    fn start_boxed(&self, mut work: BoxedWork<Term>) -> Result<Started> {
         self.build()?;
-        let election = self.clone();
-        Started::spawn(
-            &self.client,
-            "candidate",
-            &self.name,
-            move |stop| async move { election.campaign(stop, work).await },
-        )
+        let (election, (latest, term)) = (self.clone(), watch::channel(None));
+        let work = move |term: Term| {
+            latest.send_replace(Some(term.clone()));
+            work(term)
+        };
+        let campaign = move |stop| async move { election.campaign(stop, work).await };
+        let mut started = Started::spawn(&self.client, "candidate", &self.name, campaign)?;
+        started.term = Some(term);
+        Ok(started)
     }
 
     /// Campaigns as [`start`](Self::start) does, but in the caller's task, so that the work can borrow local variables.
@@ -265,6 +269,7 @@ impl Election {
 
     /// Ends the term of the candidate that runs on this value or on a clone of it, if it leads. It then queues behind the other
     /// candidates. This does not wait for the end of the work.
+    #[doc(alias("resign"))]
     pub fn step_down(&self) {
         self.step_down.notify_waiters();
     }
@@ -284,6 +289,7 @@ impl Election {
 
     /// The present leader, and then each change. It polls, so it can miss a term that is shorter than the
     /// [`poll_interval`](Self::poll_interval).
+    #[doc(alias("observe"))]
     pub fn changes(&self) -> Changes {
         Changes::new(self.clone())
     }

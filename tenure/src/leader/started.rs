@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::sync::{Notify, watch};
 
+use super::Term;
 use super::work::{WorkError, is_from_close, log_end, with_causes};
 use crate::base::env::{block_on, runtime_id, spawn};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -22,6 +23,8 @@ use crate::client::client::Client;
 pub struct Started {
     stop: Arc<Notify>,
     result: watch::Receiver<Option<Result<()>>>,
+    /// The latest term of a candidate.
+    pub(super) term: Option<watch::Receiver<Option<Term>>>,
 }
 
 impl Started {
@@ -37,7 +40,7 @@ impl Started {
     {
         client.client.check_open()?;
         let (stop, (sender, result)) = (Arc::new(Notify::new()), watch::channel(None));
-        let started = Self { stop: stop.clone(), result };
+        let started = Self { stop: stop.clone(), result, term: None };
         let report = Report { client: client.clone(), role, name: name.clone(), sender };
         let running = run_until(async move { stop.notified().await }.boxed());
         let task = async move {
@@ -52,6 +55,12 @@ impl Started {
             None => block_on(async { drop(spawn(task)) }),
         }
         Ok(started)
+    }
+
+    /// Whether this candidate leads now, as [`Term::is_leader`] says. It does not ask the store. For a job, it is always `false`.
+    #[doc(alias("is_leading", "leads"))]
+    pub fn is_leader(&self) -> bool {
+        self.term.as_ref().and_then(|term| term.borrow().clone()).is_some_and(|term| term.is_leader())
     }
 
     /// Stops the job or the candidate in this process, and waits until it has ended.

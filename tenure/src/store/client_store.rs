@@ -36,6 +36,8 @@ pub(crate) struct ClientStore {
     pub(crate) health: Health,
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
+    /// The latest reading of the store's wall clock for a job.
+    pub(crate) wall_clock: tokio::sync::watch::Sender<Option<(u64, Moment)>>,
     admission: Admission,
     lateness: Arc<Lateness>,
     /// The subscriber for the events of nodes, which belong to no lock.
@@ -56,6 +58,7 @@ impl ClientStore {
             telemetry,
             health: Health::default(),
             note_watch: Arc::default(),
+            wall_clock: Default::default(),
             admission: Admission::default(),
             lateness: Arc::default(),
             trace: Trace::detached(),

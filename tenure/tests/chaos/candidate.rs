@@ -1,33 +1,18 @@
 //! A candidate for the one leadership of a run. Its terms go into the history as holds, so the checker judges them like those.
 
-use std::fs::File;
-use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure::leader::{Election, Term};
 use tokio::time::sleep;
 
 use crate::chance::Chance;
-use crate::history::{End, Entry, Held, Who, now};
+use crate::history::{End, Entry, Held, History, Who, now};
 
 pub(crate) const NAME: &str = "leader";
 
 /// Campaigns until the run is over, and steps down after a random time. A few terms are longer than a ttl.
-pub(crate) async fn campaign(
-    election: Election,
-    who: Who,
-    seed: u64,
-    history: Arc<Mutex<File>>,
-    over: Arc<AtomicBool>,
-) {
-    let (election, history, mut chance, mut called) = (&election, &*history, Chance::new(seed), now());
-    let shutdown = async {
-        while !over.load(Relaxed) {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
+pub(crate) async fn campaign(election: Election, who: Who, seed: u64, history: History, shutdown: impl Future) {
+    let (election, history, mut chance, mut called) = (&election, &history, Chance::new(seed), now());
     let work = |term: Term| {
         let (granted, fence) = (now(), term.fence().get());
         let until = granted + 1_000 * if chance.below(30) == 0 { 1_200 } else { 20 + chance.below(150) };
@@ -39,7 +24,7 @@ pub(crate) async fn campaign(
                 who,
                 called,
                 end: End::Lost,
-                held: Held { fence, granted, certain: None, refused: false },
+                held: Held { fence, granted, certain: None, refused: None },
             };
             loop {
                 let before = now();
@@ -48,9 +33,9 @@ pub(crate) async fn campaign(
                 }
                 // Until its time is over it ignores the signal, so that only its deadline ends it.
                 if before >= until {
+                    record.end = if term.is_leader() { End::Released } else { End::Lost };
                     election.step_down();
                     term.ending().await;
-                    record.end = End::Released;
                     drop(record);
                     return Ok(());
                 }
@@ -63,7 +48,7 @@ pub(crate) async fn campaign(
 
 /// Writes a term into the history, also when its work is dropped.
 struct Record<'a> {
-    history: &'a Mutex<File>,
+    history: &'a History,
     who: Who,
     called: u64,
     end: End,
@@ -82,7 +67,6 @@ impl Drop for Record<'_> {
             ended: now(),
             hold,
         };
-        let line = serde_json::to_string(&entry).expect("it can be written") + "\n";
-        self.history.lock().expect("nobody panics").write_all(line.as_bytes()).expect("it can be written");
+        self.history.add(&entry);
     }
 }

@@ -6,14 +6,16 @@
 //! | who is certain is never refused for the token | the same |
 //! | fences rise: who asked after another one was granted has a later token; no two acquisitions have the same | `planted.rs`; tokens that are all the same |
 //! | the resource took no older token after a newer one, one token is of one acquisition, and no number that was written is lost | `planted.rs`; tokens that are all the same |
+//! | no slot of the job starts twice | `planted.rs` |
+//! | no hold is lost, if the fault must cost none | `planted.rs` |
 //! | at least 30% of the operations did what they were meant to | `planted.rs` |
 //! | after healing everybody gets a lock in time | `planted.rs`; a client that gives up its store after the first error |
 //!
-//! The first two rest on what a topology assumes; where a nemesis breaks that, they are counted and told. The others hold
-//! anywhere.
+//! [`Allowed`] has the exceptions of a run, which are counted and reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use serde::Serialize;
 
@@ -28,16 +30,35 @@ pub(crate) struct Findings {
     pub(crate) held: usize,
     pub(crate) lost: usize,
     pub(crate) timeouts: usize,
-    /// The release failed, or said that it was no longer ours.
+    /// The release failed.
     pub(crate) unsure: usize,
     pub(crate) failed: usize,
     /// What errors and releases said, and how often.
     pub(crate) reasons: BTreeMap<String, usize>,
     /// Each pair of holds that were certain at the same time, and each certain holder that was refused.
-    pub(crate) overlaps: Vec<String>,
-    pub(crate) fences: Vec<String>,
-    pub(crate) resource: Vec<String>,
+    pub(crate) overlaps: Vec<Finding>,
+    pub(crate) fences: Vec<Finding>,
+    pub(crate) resource: Vec<Finding>,
+    pub(crate) lost_updates: Vec<Finding>,
+    pub(crate) slots: usize,
+    pub(crate) repeated_slots: Vec<Finding>,
     pub(crate) progress: Vec<String>,
+}
+
+/// The time in which something was wrong, and what that was.
+type Finding = (Range<Micros>, String);
+
+/// The exceptions that the manual makes for a fault.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Allowed {
+    /// Holds may overlap and slots may repeat at any time, because the fault breaks what the store assumes.
+    pub(crate) overlaps: bool,
+    pub(crate) losses: bool,
+    /// The times from the destruction of records until their holders must have noticed it. In them, holds may overlap and slots may
+    /// repeat.
+    pub(crate) unnoticed: Vec<Range<Micros>>,
+    /// In those times, two holders may even have the same fence.
+    pub(crate) equal_fences: bool,
 }
 
 /// A share of the operations that must do what they were meant to.
@@ -59,9 +80,14 @@ pub(crate) fn check(
         timeouts: count(|end| *end == End::Timeout),
         unsure: count(|end| matches!(end, End::Unsure(_))),
         failed: count(|end| matches!(end, End::Failed(_))),
-        resource: of_resource(accesses),
         ..Findings::default()
     };
+    (findings.resource, findings.lost_updates) = of_resource(accesses);
+    let mut slots = BTreeSet::new();
+    for start in entries.iter().filter(|entry| entry.who == Who::JOB && !slots.insert(entry.id)) {
+        findings.repeated_slots.push(at(start.ended, format!("the slot {} of the job started again", start.id)));
+    }
+    findings.slots = slots.len();
     for entry in entries {
         if let End::Failed(why) | End::Unsure(why) = &entry.end {
             *findings.reasons.entry(why.clone()).or_default() += 1;
@@ -69,7 +95,9 @@ pub(crate) fn check(
     }
     for (name, holds) in by_name(entries) {
         findings.overlaps.extend(overlaps(name, &holds));
-        findings.fences.extend(fences(name, &holds));
+        let (wrong, passed_on) = fences(name, &holds);
+        findings.fences.extend(wrong);
+        findings.overlaps.extend(passed_on);
     }
     let share = findings.completed as f64 / entries.len().max(1) as f64;
     if share < LEAST {
@@ -91,7 +119,11 @@ pub(crate) fn waiting(entries: &[Entry], everybody: &BTreeSet<Who>, healed: Micr
     everybody.difference(&had).copied().collect()
 }
 
-fn overlaps(name: &str, holds: &[(&Entry, &Held)]) -> Vec<String> {
+fn at(time: Micros, what: String) -> Finding {
+    (time..time, what)
+}
+
+fn overlaps(name: &str, holds: &[(&Entry, &Held)]) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut certain: Vec<_> =
         holds.iter().filter_map(|(entry, hold)| hold.certain.map(|interval| (interval, *entry, *hold))).collect();
@@ -99,23 +131,28 @@ fn overlaps(name: &str, holds: &[(&Entry, &Held)]) -> Vec<String> {
     let mut longest: Option<((Micros, Micros), &Entry, &Held)> = None;
     for (interval, entry, hold) in certain {
         if let Some((before, other, other_hold)) = longest.filter(|(before, ..)| interval.0 < before.1) {
-            found.push(format!(
-                "{name}: {:?} under {} was certain from {} to {} µs, {:?} under {} from {} to {}",
-                other.who, other_hold.fence, before.0, before.1, entry.who, hold.fence, interval.0, interval.1
+            found.push((
+                interval.0..interval.1.min(before.1),
+                format!(
+                    "{name}: {:?} under {} was certain from {} to {} µs, {:?} under {} from {} to {}",
+                    other.who, other_hold.fence, before.0, before.1, entry.who, hold.fence, interval.0, interval.1
+                ),
             ));
         }
         if longest.is_none_or(|(before, ..)| before.1 < interval.1) {
             longest = Some((interval, entry, hold));
         }
-        if hold.refused {
-            found.push(format!("{name}: {:?} was certain of {} and was refused", entry.who, hold.fence));
+        if let Some(time) = hold.refused {
+            found.push(at(time, format!("{name}: {:?} was certain of {} and was refused", entry.who, hold.fence)));
         }
     }
     found
 }
 
-fn fences(name: &str, holds: &[(&Entry, &Held)]) -> Vec<String> {
-    let mut found = Vec::new();
+/// The wrong fences of the store, and the old ones that a process has passed on. Those continue a hold beside a later one, and so
+/// count as overlaps.
+fn fences(name: &str, holds: &[(&Entry, &Held)]) -> (Vec<Finding>, Vec<Finding>) {
+    let (mut found, mut passed_on) = (Vec::new(), Vec::new());
     let (mut granted, mut called) = (holds.to_vec(), holds.to_vec());
     granted.sort_by_key(|(_, hold)| hold.granted);
     called.sort_by_key(|(entry, _)| entry.called);
@@ -125,46 +162,71 @@ fn fences(name: &str, holds: &[(&Entry, &Held)]) -> Vec<String> {
             newest = newest.max(earlier.fence);
         }
         if hold.fence <= newest {
-            found.push(format!("{name}: {:?} asked after {newest} was granted, and got {}", entry.who, hold.fence));
+            let is_before =
+                |(other, before): &(&Entry, &Held)| other.who.0 == entry.who.0 && before.fence + 1 == hold.fence;
+            let found = if holds.iter().any(is_before) { &mut passed_on } else { &mut found };
+            found.push(at(
+                hold.granted,
+                format!("{name}: {:?} asked after {newest} was granted, and got {}", entry.who, hold.fence),
+            ));
         }
     }
     let mut owners: BTreeMap<u64, &Entry> = BTreeMap::new();
     for (entry, hold) in holds {
         if let Some(other) = owners.insert(hold.fence, entry) {
-            found.push(format!("{name}: {:?} and {:?} both had {}", other.who, entry.who, hold.fence));
+            let later = other.hold.as_ref().map_or(0, |other| other.granted).max(hold.granted);
+            found.push(at(later, format!("{name}: {:?} and {:?} both had {}", other.who, entry.who, hold.fence)));
         }
     }
-    found
+    (found, passed_on)
 }
 
-fn of_resource(accesses: &[Access]) -> Vec<String> {
-    let mut found = Vec::new();
+/// The wrong fences that the resource has accepted, and the lost updates.
+fn of_resource(accesses: &[Access]) -> (Vec<Finding>, Vec<Finding>) {
+    let (mut found, mut lost) = (Vec::new(), Vec::new());
     let mut latest: BTreeMap<&str, (&Access, u64)> = BTreeMap::new();
     for access in accesses {
-        let Access { name, fence, id, wrote } = access;
+        let Access { name, fence, id, wrote, .. } = access;
         let mut value = 0;
         if let Some((last, number)) = latest.get(name.as_str()) {
             value = *number;
             if *fence < last.fence {
-                found.push(format!("{name}: {fence} was let in after {}", last.fence));
+                found.push(at(access.at, format!("{name}: {fence} was accepted after {}", last.fence)));
             }
             if *fence == last.fence && *id != last.id {
-                found.push(format!("{name}: two acquisitions, {id:x} and {:x}, came with {fence}", last.id));
+                found.push(at(
+                    access.at,
+                    format!("{name}: two acquisitions, {id:x} and {:x}, came with {fence}", last.id),
+                ));
             }
         }
         if wrote.is_some_and(|wrote| wrote != value + 1) {
-            found.push(format!("{name}: under {fence} a number was written that does not follow {value}"));
+            lost.push(at(
+                access.at,
+                format!("{name}: under {fence} a number was written that does not follow {value}"),
+            ));
         }
         latest.insert(name, (access, wrote.unwrap_or(value)));
     }
-    found
+    (found, lost)
 }
 
 impl Findings {
-    /// What broke a promise, where holds may overlap or may not.
-    pub(crate) fn violations(&self, may_overlap: bool) -> Vec<&String> {
-        let overlaps = if may_overlap { &[][..] } else { &self.overlaps };
-        overlaps.iter().chain(&self.fences).chain(&self.resource).chain(&self.progress).collect()
+    /// The findings that broke a promise.
+    pub(crate) fn violations(&self, allowed: &Allowed) -> Vec<String> {
+        let is_unnoticed =
+            |(time, _): &Finding| allowed.unnoticed.iter().any(|one| one.start <= time.start && time.end <= one.end);
+        let twice = self.overlaps.iter().chain(&self.repeated_slots).filter(|_| !allowed.overlaps);
+        let of_holders = twice.filter(|finding| !is_unnoticed(finding));
+        let of_resource = self
+            .resource
+            .iter()
+            .chain(&self.lost_updates)
+            .chain(&self.fences)
+            .filter(|finding| !(allowed.equal_fences && is_unnoticed(finding)));
+        let losses = (self.lost > 0 && !allowed.losses).then(|| format!("{} holds were lost", self.lost));
+        let texts = of_holders.chain(of_resource).map(|(time, what)| format!("at {} µs: {what}", time.end));
+        texts.chain(losses).chain(self.progress.clone()).collect()
     }
 }
 
@@ -175,6 +237,7 @@ impl fmt::Display for Findings {
         let fences = self.fences.len() + self.resource.len();
         write!(f, "{operations} operations, {share:.0}% complete, {held} holds, {lost} lost, ")?;
         write!(f, "{timeouts} timeouts, {unsure} unsure, {failed} errors; ")?;
-        write!(f, "{} overlaps, {fences} fence violations", overlaps.len())
+        write!(f, "{} slots, {} repeated; ", self.slots, self.repeated_slots.len())?;
+        write!(f, "{} overlaps, {fences} fence violations, {} lost updates", overlaps.len(), self.lost_updates.len())
     }
 }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use testkit::child::{Process, Role};
 
 use crate::history::Who;
-use crate::topology::Deployment;
 use crate::worker::Order;
 
 #[derive(Debug)]
@@ -15,20 +14,19 @@ pub(crate) struct Crowd {
     pub(crate) processes: Vec<Process>,
 }
 
-/// How many processes there are, how many tasks each has, and for how many locks.
+/// How many processes there are, and how many tasks each has.
 pub(crate) const PROCESSES: u32 = 3;
 pub(crate) const TASKS: u32 = 4;
-const NAMES: u32 = 3;
 /// How many candidates for the leadership each process has. They are numbered after its tasks.
 const CANDIDATES: [u32; PROCESSES as usize] = [2, 2, 1];
 
 impl Crowd {
-    pub(crate) fn start(deployment: &Deployment, folder: &Path, resource: u16, seed: u64) -> Self {
+    pub(crate) fn start(url: &str, ttl: Duration, folder: &Path, resource: u16, seed: u64) -> Self {
         let start = |process: u32| {
-            let url = deployment.url.clone();
+            let url = url.to_owned();
             let folder = folder.to_owned();
             let candidates = CANDIDATES[process as usize];
-            let order = Order { url, folder, resource, process, tasks: TASKS, candidates, names: NAMES, seed };
+            let order = Order { url, ttl, folder, resource, process, tasks: TASKS, candidates, seed };
             let order = serde_json::to_string(&order).expect("it can be written");
             Role::new("worker").arg(order).start()
         };
@@ -38,6 +36,7 @@ impl Crowd {
     pub(crate) fn everybody() -> BTreeSet<Who> {
         (0..PROCESSES)
             .flat_map(|process| (0..TASKS + CANDIDATES[process as usize]).map(move |task| Who(process, task)))
+            .chain([Who::JOB])
             .collect()
     }
 

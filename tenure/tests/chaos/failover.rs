@@ -1,31 +1,33 @@
-//! What is done to masters and replicas: behind Sentinels, and in a cluster.
+//! Causes failovers behind Sentinels, in a cluster, and on Postgres.
 
 use std::time::{Duration, Instant};
 
-use testkit::Redis;
+use testkit::{Postgres, Redis};
 
 use crate::chance::Chance;
+use crate::deployment::Servers;
 use crate::faults::Evidence;
-use crate::topology::{Deployment, info};
+use crate::nemesis::Nemesis;
+use crate::probe::info;
 use crate::{Interrupted, rest};
 
 /// How long a replica may take to take over.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A replica takes over as an administrator asks for it.
-pub(crate) fn planned(deployment: &mut Deployment, one: usize) -> Result<Evidence, Interrupted> {
+pub(crate) fn planned(deployment: &mut Servers, one: usize) -> Result<Evidence, Interrupted> {
     let (old, replicas) = pair(deployment, one);
     let new = replicas[0];
     let start = Instant::now();
-    let taken = |deployment: &Deployment| match &deployment.sentinel {
-        Some(group) => group.master() != old,
-        None => is_master(deployment.servers()[new]),
+    let taken = |deployment: &Servers| match deployment {
+        Servers::Sentinel(group) => group.master() != old,
+        _ => is_master(&deployment.redis()[new]),
     };
     while !taken(deployment) && start.elapsed() < LIMIT {
         // It may be given up half-way.
-        match &deployment.sentinel {
-            Some(group) => group.fail_over(),
-            None => drop(deployment.servers()[new].try_command(&["CLUSTER", "FAILOVER"])),
+        match &*deployment {
+            Servers::Sentinel(group) => group.fail_over(),
+            _ => drop(deployment.redis()[new].try_command(&["CLUSTER", "FAILOVER"])),
         }
         until(|| taken(deployment), Duration::from_secs(3))?;
     }
@@ -35,19 +37,19 @@ pub(crate) fn planned(deployment: &mut Deployment, one: usize) -> Result<Evidenc
 }
 
 /// The master is killed while a replica stands still; another one that was in step, where there is one, takes over.
-pub(crate) fn lagging(deployment: &mut Deployment, chance: &mut Chance) -> Result<Evidence, Interrupted> {
+pub(crate) fn lagging(deployment: &mut Servers, chance: &mut Chance) -> Result<Evidence, Interrupted> {
     let which = chance.below(16) as usize;
     let (old, replicas) = pair(deployment, which);
     let lagging = replicas[which % replicas.len()];
     // What is in the replica's buffers by the time that it goes on is lost with its connection, or what came late is.
-    deployment.servers()[lagging].pause();
+    deployment.redis()[lagging].pause();
     rest(chance.millis(500, 900))?;
-    let behind = offset(deployment.servers()[old]);
-    deployment.grouped(old).kill();
-    deployment.servers()[lagging].resume();
+    let behind = offset(&deployment.redis()[old]);
+    deployment.kill(old);
+    deployment.redis()[lagging].resume();
     let new = taken_over(deployment, old)?;
-    let had = new.map(|new| offset(deployment.servers()[new]));
-    deployment.grouped(old).restart();
+    let had = new.map(|new| offset(&deployment.redis()[new]));
+    deployment.restart(old);
     settled(deployment)?;
     let evidence =
         format!("master {old} at {behind} was killed with replica {lagging} behind; then {new:?} at {had:?}");
@@ -55,19 +57,19 @@ pub(crate) fn lagging(deployment: &mut Deployment, chance: &mut Chance) -> Resul
 }
 
 /// The master stands still until another one has taken over, and then goes on as if it still were one.
-pub(crate) fn returning(deployment: &mut Deployment, chance: &mut Chance) -> Result<Evidence, Interrupted> {
+pub(crate) fn returning(deployment: &mut Servers, chance: &mut Chance) -> Result<Evidence, Interrupted> {
     let (old, _) = pair(deployment, chance.below(16) as usize);
-    deployment.servers()[old].pause();
+    deployment.redis()[old].pause();
     let new = taken_over(deployment, old)?;
     rest(chance.millis(0, 300))?;
-    deployment.servers()[old].resume();
+    deployment.redis()[old].resume();
     settled(deployment)?;
     Ok(told(new.is_some(), format!("master {old} stood still, {new:?} took over, and it came back")))
 }
 
 /// The slot of a lock moves to another master.
-pub(crate) fn migration(deployment: &Deployment, chance: &mut Chance) -> Result<Evidence, Interrupted> {
-    let cluster = deployment.cluster.as_ref().expect("only a cluster has slots");
+pub(crate) fn migration(deployment: &Servers, chance: &mut Chance) -> Result<Evidence, Interrupted> {
+    let Servers::Cluster(cluster) = deployment else { unreachable!("only a cluster has slots") };
     let slot = cluster.slot(&format!("lock-{}", chance.below(3)));
     let from = cluster.master_of(slot);
     let others: Vec<usize> = (0..6).filter(|n| *n != from && is_master(&cluster.nodes[*n])).collect();
@@ -81,21 +83,51 @@ pub(crate) fn migration(deployment: &Deployment, chance: &mut Chance) -> Result<
     Ok(told(new != from, format!("slot {slot} went from node {from} to node {new}")))
 }
 
+/// The standby of Postgres is promoted, and the old primary becomes its standby.
+pub(crate) fn promotion(
+    servers: &mut [Postgres],
+    nemesis: Nemesis,
+    chance: &mut Chance,
+) -> Result<Evidence, Interrupted> {
+    let [one, other] = servers else { unreachable!("there is one standby") };
+    let (old, new) = if one.is_primary() { (one, other) } else { (other, one) };
+    match nemesis {
+        Nemesis::Failover => old.stop(),
+        Nemesis::MasterReturns => old.pause(),
+        _ => {
+            new.kill();
+            rest(chance.millis(500, 900))?;
+            old.kill();
+            new.restart();
+        }
+    }
+    new.promote();
+    if nemesis == Nemesis::MasterReturns {
+        // Clients find two primaries, of which the old one still waits for its standby.
+        let ended = rest(chance.millis(0, 3_000));
+        old.resume();
+        ended.and_then(|()| rest(chance.millis(1_000, 3_000)))?;
+    }
+    old.follow(new);
+    rest(chance.millis(1_000, 3_000))?;
+    Ok(told(new.is_primary() && !old.is_primary(), format!("the standby on port {} was promoted", new.port())))
+}
+
 fn told(done: bool, evidence: String) -> Evidence {
     if done { Ok(evidence) } else { Err(evidence) }
 }
 
 /// A master and its replicas; of a cluster's masters, the one that this number leads to.
-fn pair(deployment: &Deployment, number: usize) -> (usize, Vec<usize>) {
-    let servers = deployment.servers();
-    if let Some(group) = &deployment.sentinel {
+fn pair(deployment: &Servers, number: usize) -> (usize, Vec<usize>) {
+    let servers = deployment.redis();
+    if let Servers::Sentinel(group) = deployment {
         let master = group.master();
         return (master, (0..servers.len()).filter(|n| *n != master).collect());
     }
     let follows = |replica: usize, master: usize| {
-        info(servers[replica], "replication", "master_port") == servers[master].port().to_string()
+        info(&servers[replica], "replication", "master_port") == servers[master].port().to_string()
     };
-    let masters: Vec<usize> = (0..servers.len()).filter(|n| is_master(servers[*n])).collect();
+    let masters: Vec<usize> = (0..servers.len()).filter(|n| is_master(&servers[*n])).collect();
     let followed = |master: &usize| (0..servers.len()).any(|replica| follows(replica, *master));
     let masters: Vec<usize> = masters.into_iter().filter(followed).collect();
     let master = masters[number % masters.len()];
@@ -103,9 +135,9 @@ fn pair(deployment: &Deployment, number: usize) -> (usize, Vec<usize>) {
 }
 
 /// Which node is a master after that one, if it comes about.
-fn taken_over(deployment: &Deployment, old: usize) -> Result<Option<usize>, Interrupted> {
-    let servers = deployment.servers();
-    let is_new = |n: &usize| *n != old && servers[*n].try_command(&["PING"]).is_ok() && is_master(servers[*n]);
+fn taken_over(deployment: &Servers, old: usize) -> Result<Option<usize>, Interrupted> {
+    let servers = deployment.redis();
+    let is_new = |n: &usize| *n != old && servers[*n].try_command(&["PING"]).is_ok() && is_master(&servers[*n]);
     let before: Vec<usize> = (0..servers.len()).filter(is_new).collect();
     let now = || (0..servers.len()).find(|n| !before.contains(n) && is_new(n));
     until(|| now().is_some(), LIMIT)?;
@@ -113,10 +145,10 @@ fn taken_over(deployment: &Deployment, old: usize) -> Result<Option<usize>, Inte
 }
 
 /// Waits until all follow somebody again.
-fn settled(deployment: &Deployment) -> Result<(), Interrupted> {
-    let masters = if deployment.cluster.is_some() { 3 } else { 1 };
-    let servers = deployment.servers();
-    let is_replica = |server: &&&Redis| info(server, "replication", "master_link_status") == "up";
+fn settled(deployment: &Servers) -> Result<(), Interrupted> {
+    let masters = if matches!(deployment, Servers::Cluster(_)) { 3 } else { 1 };
+    let servers = deployment.redis();
+    let is_replica = |server: &&Redis| info(server, "replication", "master_link_status") == "up";
     let whole = || {
         servers.iter().filter(|server| is_master(server)).count() == masters
             && servers.iter().filter(is_replica).count() == servers.len() - masters

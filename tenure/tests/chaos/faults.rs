@@ -1,45 +1,50 @@
 //! How each nemesis strikes, and what shows that it did.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
-use testkit::{Link, Redis};
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::{Link, PgBouncer, Redis};
 
 use crate::chance::Chance;
 use crate::crowd::Crowd;
-use crate::failover;
-use crate::members::Changer;
-use crate::nemesis::Nemesis;
-use crate::topology::{Deployment, Node, info};
-use crate::worker::TTL;
-use crate::{Interrupted, rest};
+use crate::deployment::incident::Incident;
+use crate::deployment::routine::{Dump, delete_leases};
+use crate::deployment::servers::sqlite;
+use crate::deployment::{Deployment, Servers};
+use crate::history::{Micros, now};
+use crate::nemesis::{Nemesis, TTL};
+use crate::probe::{info, offset, state};
+use crate::topology::Topology;
+use crate::worker::{LOCKS, OP_TIMEOUT};
+use crate::{Interrupted, failover, rest};
 
 /// All that a nemesis has to do with.
-#[derive(Debug)]
 pub(crate) struct Field {
-    pub(crate) deployment: Deployment,
+    pub(crate) topology: Topology,
     pub(crate) crowd: Crowd,
+    pub(crate) deployment: Deployment,
     pub(crate) chance: Chance,
-    changer: Option<Changer>,
+    /// The times in which a routine destroyed the records of holds.
+    pub(crate) destructions: Vec<Range<Micros>>,
 }
 
 /// What shows that it struck; `Err` says why it cannot have.
 pub(crate) type Evidence = Result<String, String>;
 
 impl Field {
-    pub(crate) fn new(deployment: Deployment, crowd: Crowd, chance: Chance) -> Self {
-        Self { deployment, crowd, chance, changer: None }
-    }
-
     /// Strikes once and heals again.
     pub(crate) fn strike(&mut self, nemesis: Nemesis) -> Result<Evidence, Interrupted> {
         use Nemesis::*;
-        let n = self.deployment.topology.nodes();
+        let n = self.topology.nodes();
         let one = self.chance.below(n as u64) as usize;
-        let few: Vec<usize> = (0..self.deployment.topology.minority()).map(|i| (one + i) % n).collect();
+        let few: Vec<usize> = (0..self.topology.minority()).map(|i| (one + i) % n).collect();
+        let done = || Ok(Ok(nemesis.does().to_owned()));
         match nemesis {
             Calm => rest(Duration::from_millis(300)).map(|()| Ok("calm".to_owned())),
             StopNode => self.stop_nodes(&[one]),
@@ -65,35 +70,105 @@ impl Field {
             ClockJump => self.jump(one),
             ClockRate => self.rate(one),
             ScriptFlush => self.flush(),
-            Members => {
-                let url = self.deployment.url.clone();
-                let spare = self.deployment.nodes[n].name();
-                self.changer.get_or_insert_with(|| Changer::new(&url, spare)).strike()
+            Members if self.deployment.named.lock().unwrap().contains(&n) => {
+                Incident::MembersChange.undo(&self.deployment);
+                done()
             }
-            Failover => failover::planned(&mut self.deployment, one),
-            FailoverLagging => failover::lagging(&mut self.deployment, &mut self.chance),
-            MasterReturns => failover::returning(&mut self.deployment, &mut self.chance),
-            SlotMigration => failover::migration(&self.deployment, &mut self.chance),
+            Members => {
+                Incident::MembersChange.happen(&self.deployment);
+                done()
+            }
+            RollingRestart => {
+                Incident::RollingRestart.happen(&self.deployment);
+                done()
+            }
+            Failover | FailoverLagging | MasterReturns => match &mut *self.deployment.servers() {
+                Servers::Postgres(servers) => failover::promotion(servers, nemesis, &mut self.chance),
+                servers if nemesis == Failover => failover::planned(servers, one),
+                servers if nemesis == FailoverLagging => failover::lagging(servers, &mut self.chance),
+                servers => failover::returning(servers, &mut self.chance),
+            },
+            SlotMigration => failover::migration(&self.deployment.servers(), &mut self.chance),
+            Slow => self.slow(),
+            Full => self.fill(one),
+            Upkeep(routine) => {
+                routine.happen(&self.deployment, &LOCKS);
+                done()
+            }
+            Restore => {
+                let dump = Dump::of(&self.deployment);
+                rest(self.chance.millis(500, 2_000))?;
+                Ok(self.destroy(|deployment| dump.restore(deployment)).map(|()| "restored".to_owned()))
+            }
+            Delete => {
+                self.destroy(|deployment| delete_leases(deployment, &LOCKS));
+                done()
+            }
         }
     }
 
+    /// Ends the faults that outlast their strike.
+    pub(crate) fn heal(&mut self) {
+        self.deployment.network.iter().for_each(Link::heal);
+        self.deployment.clocks.iter_mut().for_each(|clock| clock.set(0, 1.0));
+    }
+
+    fn destroy<T>(&mut self, routine: impl FnOnce(&Deployment) -> T) -> T {
+        let (begun, result) = (now(), routine(&self.deployment));
+        self.destructions.push(begun..now());
+        result
+    }
+
     fn stop_nodes(&mut self, which: &[usize]) -> Result<Evidence, Interrupted> {
-        let length = self.chance.millis(100, 2 * TTL.as_millis() as u64);
-        let all = self.deployment.servers();
-        let servers = || which.iter().map(|n| all[*n]);
-        servers().for_each(|server| server.pause());
-        testkit::eventually("the nodes stop", || servers().all(|server| state(server.pid()) == 'T'));
-        rest(length)?;
-        servers().for_each(|server| server.resume());
+        let length = self.topology.pace() * self.chance.millis(100, 2 * TTL.as_millis() as u64);
+        stop(&self.deployment.servers(), which, length)?;
         Ok(Ok(format!("nodes {which:?} were stopped for {length:?}")))
     }
 
+    /// It lasts for longer than a ttl, so that only late renewals can keep a hold.
+    fn slow(&mut self) -> Result<Evidence, Interrupted> {
+        let (operation, length) = (OP_TIMEOUT + self.chance.millis(100, 500), Nemesis::Slow.ttl(self.topology) + TTL);
+        let (begun, links) = (Instant::now(), &self.deployment.network);
+        let late = || links.iter().map(|link| link.carried().late).sum::<u64>();
+        let before = late();
+        links.iter().for_each(|link| link.delay(operation / 2 / self.topology.round_trips()));
+        while begun.elapsed() < length {
+            if self.topology == Topology::Sqlite {
+                stop(&self.deployment.servers(), &[], operation)?;
+            }
+            rest(Duration::from_millis(300))?;
+        }
+        links.iter().for_each(Link::heal);
+        let is_hit = links.is_empty() || late() > before;
+        Ok(if is_hit { Ok(format!("operations took {operation:?}")) } else { Err("nothing was late".to_owned()) })
+    }
+
+    fn fill(&mut self, one: usize) -> Result<Evidence, Interrupted> {
+        let (until, servers) = (Instant::now() + self.chance.millis(500, 2_500), self.deployment.servers());
+        let (redis, mut sessions) = (servers.redis().get(one).map(Redis::refuse_clients), Vec::new());
+        // Sentinels come before their nodes.
+        let link = &self.deployment.network[self.deployment.network.len() - self.topology.nodes() + one];
+        let before = link.carried().lost;
+        while Instant::now() < until {
+            if let Servers::Postgres(servers) = &*servers {
+                let port = self.deployment.pooler.as_ref().map_or(servers[one].port(), PgBouncer::port);
+                sessions.extend(std::iter::from_fn(|| log_in(port)));
+            }
+            link.lose(u32::from(self.chance.below(3) == 0));
+            rest(Duration::from_millis(100))?;
+        }
+        link.heal();
+        let lost = link.carried().lost - before;
+        let evidence = format!("{lost} connections to the full node {one} broke");
+        Ok(if lost > 0 && (redis.is_some() || !sessions.is_empty()) { Ok(evidence) } else { Err(evidence) })
+    }
+
     fn stop_client(&mut self, least: u64, most: u64) -> Result<Evidence, Interrupted> {
-        let length = self.chance.millis(least, most);
+        let length = self.topology.pace() * self.chance.millis(least, most);
         let which = self.chance.below(self.crowd.processes.len() as u64) as usize;
         self.crowd.processes[which].signal(Signal::STOP);
-        let state = state(self.crowd.processes[which].id());
         let ended = rest(length);
+        let state = state(self.crowd.processes[which].id());
         self.crowd.processes[which].signal(Signal::CONT);
         ended?;
         let evidence = format!("process {which} in state {state} for {length:?}");
@@ -102,20 +177,19 @@ impl Field {
 
     fn kill(&mut self, one: usize, between: impl FnOnce(&Path)) -> Result<Evidence, Interrupted> {
         let away = self.chance.millis(50, 500);
-        let node = &mut self.deployment.nodes[one];
-        let before = info(&node.server, "server", "run_id");
-        node.server.kill();
+        let mut servers = self.deployment.servers();
+        let before = servers.pids()[one];
+        servers.kill(one);
         rest(away)?;
-        between(node.server.dir());
-        node.server.restart();
-        let after = info(&node.server, "server", "run_id");
-        let keys = info(&node.server, "keyspace", "db0");
-        let evidence = format!("node {one}: run {:.6} is now {:.6}, with {keys:?}", before, after);
+        servers.redis().get(one).inspect(|server| between(server.dir()));
+        servers.restart(one);
+        let after = servers.pids()[one];
+        let evidence = format!("node {one}: process {before} is now {after}");
         Ok(if before == after { Err(evidence) } else { Ok(evidence) })
     }
 
     fn kill_stale(&mut self, one: usize) -> Result<Evidence, Interrupted> {
-        let folder = self.deployment.nodes[one].server.dir().to_owned();
+        let folder = self.deployment.servers().redis()[one].dir().to_owned();
         let copy = tempfile::tempdir().expect("a temporary folder can be made");
         copy_files(&folder.join("appendonlydir"), copy.path());
         rest(self.chance.millis(700, 1_500))?;
@@ -126,8 +200,8 @@ impl Field {
     }
 
     fn cut(&mut self, which: &[usize], how: impl Fn(&Link)) -> Result<Evidence, Interrupted> {
-        let length = self.chance.millis(300, 2 * TTL.as_millis() as u64);
-        let links = || which.iter().map(|n| &self.deployment.nodes[*n].link);
+        let length = self.topology.pace() * self.chance.millis(300, 2 * TTL.as_millis() as u64);
+        let links = || which.iter().map(|n| link(&self.deployment, *n));
         let held = || links().map(|link| link.carried().held).sum::<u64>();
         let before = held();
         links().for_each(&how);
@@ -139,7 +213,7 @@ impl Field {
     }
 
     fn lose(&mut self, one: usize) -> Result<Evidence, Interrupted> {
-        let link = &self.deployment.nodes[one].link;
+        let link = link(&self.deployment, one);
         let before = link.carried().lost;
         link.lose(1 + self.chance.below(4) as u32);
         rest(self.chance.millis(100, 300))?;
@@ -150,10 +224,10 @@ impl Field {
     fn delay(&mut self, one: usize) -> Result<Evidence, Interrupted> {
         // Each direction has its part of it.
         let delay = self.chance.millis(25, TTL.as_millis() as u64);
-        let link = &self.deployment.nodes[one].link;
+        let link = link(&self.deployment, one);
         let before = link.carried().late;
         link.delay(delay);
-        rest(self.chance.millis(500, 2_000))?;
+        rest(self.topology.pace() * self.chance.millis(500, 2_000))?;
         link.heal();
         let late = link.carried().late - before;
         let evidence = format!("{late} pieces late by {delay:?} each way");
@@ -162,11 +236,10 @@ impl Field {
 
     fn jump(&mut self, one: usize) -> Result<Evidence, Interrupted> {
         let ahead = if self.chance.below(2) == 0 { 60_000_000 } else { -60_000_000 };
-        let node = &mut self.deployment.nodes[one];
-        node.clock.as_mut().expect("it has one").set(ahead, 1.0);
-        let told = offset(node);
+        self.deployment.clocks[one].set(ahead, 1.0);
+        let told = offset(&self.deployment.servers(), one);
         rest(self.chance.millis(300, 2_000))?;
-        node.clock.as_mut().expect("it has one").set(0, 1.0);
+        self.deployment.clocks[one].set(0, 1.0);
         let evidence = format!("node {one} told a time {} s off", told / 1_000_000);
         Ok(if (told - ahead).abs() < 2_000_000 { Ok(evidence) } else { Err(evidence) })
     }
@@ -174,39 +247,58 @@ impl Field {
     fn rate(&mut self, one: usize) -> Result<Evidence, Interrupted> {
         let rate = 0.5 + self.chance.below(1_501) as f64 / 1_000.0;
         let rate = if (0.9..1.1).contains(&rate) { 2.0 } else { rate };
-        let node = &mut self.deployment.nodes[one];
-        let before = offset(node);
-        node.clock.as_mut().expect("it has one").rate(rate);
+        let before = offset(&self.deployment.servers(), one);
+        self.deployment.clocks[one].rate(rate);
         rest(self.chance.millis(1_000, 3_000))?;
-        let gained = offset(node) - before;
+        let gained = offset(&self.deployment.servers(), one) - before;
         // What it is off by now it goes on being off by.
-        node.clock.as_mut().expect("it has one").rate(1.0);
+        self.deployment.clocks[one].rate(1.0);
         let evidence = format!("node {one} at {rate:.2} gained {} ms", gained / 1_000);
         Ok(if gained.abs() > 20_000 { Ok(evidence) } else { Err(evidence) })
     }
 
     fn flush(&mut self) -> Result<Evidence, Interrupted> {
-        let cached = |server: &&Redis| info(server, "memory", "number_of_cached_scripts").parse().unwrap_or(0);
+        let cached = |server: &Redis| info(server, "memory", "number_of_cached_scripts").parse().unwrap_or(0);
         let servers = self.deployment.servers();
-        let before: u32 = servers.iter().map(cached).sum();
-        servers.iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
+        let before: u32 = servers.redis().iter().map(cached).sum();
+        servers.redis().iter().for_each(|server| drop(server.command(&["SCRIPT", "FLUSH"])));
         rest(self.chance.millis(50, 400))?;
         Ok(if before == 0 { Err("there was no script".to_owned()) } else { Ok(format!("{before} scripts flushed")) })
     }
 }
 
-/// By how many microseconds the server's clock is ahead.
-fn offset(node: &Node) -> i64 {
-    let right = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_micros() as i64;
-    let told = node.server.command(&["TIME"]);
-    let numbers: Vec<i64> = told.lines().filter_map(|line| line.parse().ok()).collect();
-    numbers.first().zip(numbers.get(1)).map_or(0, |(seconds, micros)| seconds * 1_000_000 + micros - right)
+/// The link to a node. API servers share one.
+fn link(deployment: &Deployment, node: usize) -> &Link {
+    &deployment.network[node % deployment.network.len()]
 }
 
-/// `T` for a process that is stopped.
-fn state(pid: u32) -> char {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('?')
+fn stop(servers: &Servers, which: &[usize], length: Duration) -> Result<(), Interrupted> {
+    if let Servers::Sqlite(folder) = servers {
+        let connection = sqlite(folder);
+        connection.execute_batch("BEGIN IMMEDIATE").expect("the file can be locked");
+        return rest(length);
+    }
+    let pids = servers.pids();
+    let send = |n: usize, signal| match servers {
+        Servers::Postgres(servers) if signal == Signal::STOP => servers[n].pause(),
+        Servers::Postgres(servers) => servers[n].resume(),
+        // A group only begins to watch its members closely when one of them is paused in this way.
+        Servers::Sentinel(_) | Servers::Cluster(_) if signal == Signal::STOP => servers.redis()[n].pause(),
+        _ => kill_process(Pid::from_raw(pids[n] as i32).expect("it is a pid"), signal).expect("it is a child"),
+    };
+    which.iter().for_each(|n| send(*n, Signal::STOP));
+    testkit::eventually("the nodes stop", || which.iter().all(|n| state(pids[*n]) == 'T'));
+    let ended = rest(length);
+    which.iter().for_each(|n| send(*n, Signal::CONT));
+    ended
+}
+
+/// An idle session of Postgres, unless the server is full.
+fn log_in(port: u16) -> Option<TcpStream> {
+    let (mut session, mut kind) = (TcpStream::connect(("127.0.0.1", port)).ok()?, [0]);
+    session.write_all(b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0").ok()?;
+    session.read_exact(&mut kind).ok()?;
+    (kind == *b"R").then_some(session)
 }
 
 fn clear(folder: &Path) {

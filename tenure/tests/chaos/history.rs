@@ -3,7 +3,10 @@
 //! All times are microseconds on `CLOCK_MONOTONIC`, which all processes of a machine have in common.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -19,6 +22,27 @@ pub(crate) fn now() -> Micros {
 /// Which task of which process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Who(pub(crate) u32, pub(crate) u32);
+
+impl Who {
+    /// The job, in any process. The `id` of its entries is the slot.
+    pub(crate) const JOB: Self = Self(u32::MAX, 0);
+}
+
+/// The file of one process.
+#[derive(Clone)]
+pub(crate) struct History(Arc<Mutex<File>>);
+
+impl History {
+    pub(crate) fn begin(folder: &Path, process: u32) -> Self {
+        let file = File::create(folder.join(format!("{process}.history"))).expect("a history can be begun");
+        Self(Arc::new(Mutex::new(file)))
+    }
+
+    pub(crate) fn add(&self, entry: &Entry) {
+        let line = serde_json::to_string(entry).expect("it can be written") + "\n";
+        self.0.lock().expect("nobody panics").write_all(line.as_bytes()).expect("it can be written");
+    }
+}
 
 /// One acquisition and what became of it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,8 +68,8 @@ pub(crate) struct Held {
     pub(crate) granted: Micros,
     /// The first and the last moment at which it was looked at and certain, if there was one.
     pub(crate) certain: Option<(Micros, Micros)>,
-    /// A write that was asked for and answered while the hold was certain was refused for its token.
-    pub(crate) refused: bool,
+    /// When the resource refused its fence, if the hold was still certain then.
+    pub(crate) refused: Option<Micros>,
 }
 
 /// How an operation ended.
@@ -55,7 +79,7 @@ pub(crate) enum End {
     Released,
     /// It was held, and lost.
     Lost,
-    /// It was held and certain, and its release failed or said that it was no longer ours.
+    /// It was held and certain, and its release failed.
     Unsure(String),
     /// Somebody else had it, and it was not waited for.
     Busy,

@@ -1,9 +1,9 @@
 //! Real servers, real processes, real faults, and a checker of what the clients saw.
 //!
 //! ```text
-//!   process of clients ─┐                    ┌─ link ── redis-server
-//!   process of clients ─┼── locks, by URL ───┼─ link ── redis-server      ◀── nemesis
-//!   process of clients ─┘                    └─ link ── redis-server
+//!   process of clients ─┐                    ┌─ link ── server
+//!   process of clients ─┼── locks, by URL ───┼─ link ── server      ◀── nemesis
+//!   process of clients ─┘                    └─ link ── server
 //!        │      └── reads and writes with its token ──▶ a resource that refuses older ones
 //!        └── history ──▶ checker
 //! ```
@@ -12,8 +12,8 @@
 //! rest. A seed decides what is done and when it is meant to be; how the machine's processes take turns it cannot decide,
 //! so a run is repeated in kind, not in each step.
 //!
-//! * `topology.rs` is what is deployed, `nemesis.rs` what is done to it, `faults.rs`, `failover.rs` and `members.rs` how;
-//! * `worker.rs` is a process of clients, `candidate.rs` one that wants to lead, `crowd.rs` all of them, `resource.rs` what they protect;
+//! * `topology.rs` is what is deployed, `nemesis.rs` what is done to it, `faults.rs`, `failover.rs` and `../deployment` how;
+//! * `worker.rs` is a process of clients, `candidate.rs` one that wants to lead, `job.rs` their job, `crowd.rs` all of them, `resource.rs` what they protect;
 //! * `history.rs` is what they tell, `checker.rs` what must be so of it, `planted.rs` where it is not;
 //! * `run.rs` does one run and reports.
 //!
@@ -28,22 +28,27 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Trial};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 mod candidate;
 mod chance;
 mod checker;
 mod crowd;
+#[path = "../deployment/mod.rs"]
+mod deployment;
 mod failover;
 mod faults;
 mod history;
-mod members;
+mod job;
 mod nemesis;
 mod planted;
+mod probe;
 mod resource;
 mod run;
 mod topology;
 mod worker;
 
+use deployment::routine::Routine;
 use nemesis::Nemesis;
 use run::{Plan, run};
 use topology::Topology;
@@ -56,6 +61,12 @@ const SHORT: &[(Topology, Nemesis)] = &[
     (Topology::Ring3, Nemesis::KillKeep),
     (Topology::Sentinel, Nemesis::Failover),
     (Topology::Cluster, Nemesis::SlotMigration),
+    (Topology::Postgres, Nemesis::Restore),
+    (Topology::PgBouncer, Nemesis::Slow),
+    (Topology::Standby, Nemesis::FailoverLagging),
+    (Topology::Etcd, Nemesis::RollingRestart),
+    (Topology::Kubernetes, Nemesis::Upkeep(Routine::Reapply)),
+    (Topology::Sqlite, Nemesis::StopClientLong),
 ];
 
 /// Ctrl-C: everything ends in order.
@@ -86,6 +97,9 @@ fn main() -> ExitCode {
         worker::main(&args[0]);
         return ExitCode::SUCCESS;
     }
+    // Each connection through a link takes seven files.
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).expect("the limit can be raised");
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.as_slice() {
@@ -106,6 +120,7 @@ fn tests() -> ExitCode {
         })
     });
     let short = SHORT.iter().map(|&(topology, nemesis)| {
+        let tier = if topology == Topology::Kubernetes { "kubernetes" } else { "ci" };
         Trial::test(format!("{topology}::{nemesis}"), move || {
             let seed = std::env::var("TENURE_SEED").ok().and_then(|seed| seed.parse().ok());
             // A change of members takes some seconds, and one that joined has to leave.
@@ -115,6 +130,8 @@ fn tests() -> ExitCode {
             println!("{}", report.text());
             if report.is_good() { Ok(()) } else { Err(report.text().into()) }
         })
+        .with_kind(tier)
+        .with_ignored_flag(tier != "ci")
     });
     let trials = planted.chain(short).collect();
     let mut arguments = Arguments::from_args();
@@ -123,7 +140,7 @@ fn tests() -> ExitCode {
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// `[--list] [--topology T]… [--nemesis N]… [--seconds S] [--seed X] [--json] [--keep]`
+/// `[--list] [--topology T]… [--nemesis N]… [--seconds S | --minutes M] [--seed X] [--json] [--keep]`
 fn command(args: &[&str]) -> ExitCode {
     let asked = match Asked::read(args) {
         Ok(asked) => asked,
@@ -137,14 +154,21 @@ fn command(args: &[&str]) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let mut good = true;
-    for plan in asked.plans() {
-        let Ok(report) = run(plan) else {
-            eprintln!("interrupted; all processes are ended");
-            return ExitCode::FAILURE;
-        };
-        good &= report.is_good();
-        let json = asked.json.then(|| serde_json::to_string(&report).expect("it can be written"));
-        println!("{}", json.unwrap_or_else(|| report.text()));
+    for topology in Topology::all().filter(|one| asked.topologies.is_empty() || asked.topologies.contains(one)) {
+        let mut reports = Vec::new();
+        for plan in asked.plans(topology) {
+            let Ok(report) = run(plan) else {
+                eprintln!("interrupted; all processes are ended");
+                return ExitCode::FAILURE;
+            };
+            good &= report.is_good();
+            let json = asked.json.then(|| serde_json::to_string(&report).expect("it can be written"));
+            println!("{}", json.unwrap_or_else(|| report.text()));
+            reports.push(report);
+        }
+        if reports.len() > 1 && !asked.json {
+            println!("{}", run::row(topology, &reports));
+        }
     }
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -154,6 +178,8 @@ struct Asked {
     topologies: Vec<Topology>,
     nemeses: Vec<Nemesis>,
     seconds: Option<u64>,
+    /// For each topology, shared among its faults.
+    minutes: Option<u64>,
     seed: Option<u64>,
     json: bool,
     keep: bool,
@@ -168,7 +194,7 @@ impl Asked {
                 "--json" => asked.json = true,
                 "--keep" => asked.keep = true,
                 "--list" => asked.list = true,
-                "--topology" | "--nemesis" | "--seconds" | "--seed" => {
+                "--topology" | "--nemesis" | "--seconds" | "--minutes" | "--seed" => {
                     let value = *args.next().ok_or_else(|| format!("{arg} wants a value"))?;
                     let unknown = || format!("{arg} {value:?} is none of those that there are: see --list");
                     match *arg {
@@ -176,7 +202,11 @@ impl Asked {
                         "--nemesis" => asked.nemeses.push(Nemesis::named(value).ok_or_else(unknown)?),
                         _ => {
                             let number = value.parse().map_err(|_| format!("{arg} wants a number, not {value:?}"))?;
-                            *(if *arg == "--seed" { &mut asked.seed } else { &mut asked.seconds }) = Some(number);
+                            match *arg {
+                                "--seed" => asked.seed = Some(number),
+                                "--minutes" => asked.minutes = Some(number),
+                                _ => asked.seconds = Some(number),
+                            }
                         }
                     }
                 }
@@ -191,32 +221,30 @@ impl Asked {
         Ok(asked)
     }
 
-    /// All that fit together of those named; all there are where none is.
-    fn plans(&self) -> Vec<Plan> {
-        let topologies = if self.topologies.is_empty() { &Topology::ALL[..] } else { &self.topologies };
-        let every: Vec<Nemesis> = Nemesis::all().collect();
-        let nemeses = if self.nemeses.is_empty() { &every } else { &self.nemeses };
-        let (seconds, seed) = (self.seconds.unwrap_or(10), self.seed.unwrap_or(1));
-        let pairs = topologies.iter().flat_map(|topology| nemeses.iter().map(move |nemesis| (*topology, *nemesis)));
-        let fit = pairs.filter(|(topology, nemesis)| nemesis.fits(*topology));
-        fit.map(|(topology, nemesis)| Plan { topology, nemesis, seconds, seed, keep: self.keep, is_timed: true })
-            .collect()
+    /// A run for each named nemesis that fits the topology, or for each that fits if none is named.
+    fn plans(&self, topology: Topology) -> impl Iterator<Item = Plan> {
+        let is_wanted = |nemesis: &Nemesis| self.nemeses.is_empty() || self.nemeses.contains(nemesis);
+        let nemeses: Vec<_> = Nemesis::all().filter(|nemesis| nemesis.fits(topology) && is_wanted(nemesis)).collect();
+        let share = self.minutes.map(|minutes| (60 * minutes).div_ceil(nemeses.len().max(1) as u64));
+        let (seconds, seed) = (self.seconds.or(share).unwrap_or(10), self.seed.unwrap_or(1));
+        nemeses.into_iter().map(move |nemesis| Plan {
+            topology,
+            nemesis,
+            seconds,
+            seed,
+            keep: self.keep,
+            is_timed: true,
+        })
     }
 }
 
 fn list() {
-    let names: String = Topology::ALL.iter().map(|topology| format!("{:16}", topology.name())).collect();
-    println!("{:19}{names}", "");
     for nemesis in Nemesis::all() {
-        let mark = |topology: &Topology| match (nemesis.fits(*topology), nemesis.breaks(*topology)) {
-            (false, _) => "-",
-            (true, None) => "x",
-            (true, Some(_)) => "o",
-        };
-        let marks: String = Topology::ALL.iter().map(|topology| format!("{:16}", mark(topology))).collect();
-        println!("{:19}{marks} {}", nemesis.name(), nemesis.does());
+        let name = |topology| format!(" {topology}{}", if nemesis.breaks(topology).is_some() { "*" } else { "" });
+        let names: String = Topology::all().filter(|topology| nemesis.fits(*topology)).map(name).collect();
+        println!("{:19}{}\n{:19}on{names}", nemesis.name(), nemesis.does(), "");
     }
-    println!("\nx: holds must not overlap; o: they may, and are counted; -: cannot be done");
+    println!("\n*: holds may overlap, which is only counted");
 }
 
 /// SIGINT and SIGTERM end a run in order, so that it takes its processes along.

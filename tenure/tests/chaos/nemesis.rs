@@ -3,7 +3,14 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::topology::{LONGEST, Topology};
+use testkit::Clock;
+
+use crate::deployment::routine::Routine;
+use crate::deployment::{Deployment, Disk, Kind, Setup};
+use crate::topology::Topology;
+
+/// How long a hold lasts without renewal in most runs.
+pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// A kind of trouble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,25 +37,19 @@ pub(crate) enum Nemesis {
     FailoverLagging,
     MasterReturns,
     SlotMigration,
-}
-
-/// What a node keeps of what it was told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disk {
-    /// All that it acknowledged.
-    Always,
-    /// The same, with a clock that can be wrong.
-    Clock,
-    /// What was written some time ago.
-    Late,
-    None,
+    RollingRestart,
+    Slow,
+    Full,
+    Upkeep(Routine),
+    Restore,
+    Delete,
 }
 
 use Nemesis::*;
 
 const KINDS: &[(Nemesis, &str, &str)] = &[
     (Calm, "calm", "nothing at all"),
-    (StopNode, "stop-node", "SIGSTOP of one node, for up to twice the ttl"),
+    (StopNode, "stop-node", "SIGSTOP of one node, or a transaction that keeps SQLite's file, for up to twice the ttl"),
     (StopMinority, "stop-minority", "SIGSTOP of as many nodes as may fail"),
     (StopClientShort, "stop-client-short", "SIGSTOP of a process of clients, for less than the ttl"),
     (StopClientLong, "stop-client-long", "the same for longer than the ttl"),
@@ -64,11 +65,22 @@ const KINDS: &[(Nemesis, &str, &str)] = &[
     (ClockJump, "clock-jump", "a node's clock is set a minute ahead, a minute behind and right again"),
     (ClockRate, "clock-rate", "a node's clock goes at 0.5 to 2 times the right rate"),
     (ScriptFlush, "script-flush", "SCRIPT FLUSH on every node"),
-    (Members, "members", "a node becomes a member and leaves again, while locks are held"),
+    (Members, "members", "a node replaces a member, which then comes back, while locks are held"),
     (Failover, "failover", "a replica takes over in order, as an administrator asks for it"),
     (FailoverLagging, "failover-lagging", "a master is killed while a replica has not heard of its last second"),
     (MasterReturns, "master-returns", "a master stands still until another one has taken over, and goes on"),
     (SlotMigration, "slot-migration", "the slot of a lock moves to another master, key by key"),
+    (RollingRestart, "rolling-restart", "each node is killed and restarted in turn"),
+    (Slow, "slow", "each operation is answered, but later than the clients' op_timeout"),
+    (Full, "full", "a node accepts no further connection, and some connections break"),
+    (Upkeep(Routine::Vacuum), "vacuum", "VACUUM FULL, or VACUUM on SQLite"),
+    (Upkeep(Routine::Reindex), "reindex", "REINDEX, on Postgres also CONCURRENTLY"),
+    (Upkeep(Routine::Migrate), "migrate", "the migration runs again"),
+    (Upkeep(Routine::Compact), "compact", "etcd is compacted and defragmented"),
+    (Upkeep(Routine::Reapply), "reapply", "a manifest that has the Leases without a holder is applied again"),
+    (Upkeep(Routine::Reload), "reload", "every node saves its data and loads it again"),
+    (Restore, "restore", "a dump that is a second or two old is restored"),
+    (Delete, "delete", "the Leases of the locks are deleted"),
 ];
 
 impl Nemesis {
@@ -96,28 +108,76 @@ impl Nemesis {
     pub(crate) fn fits(self, topology: Topology) -> bool {
         match self {
             StopMinority | PartitionMinority => topology.minority() > 0,
-            Members => topology.is_voting(),
-            Failover | FailoverLagging | MasterReturns => topology.fails_over(),
+            Members => topology.kind().has_members(),
+            Failover | FailoverLagging | MasterReturns => topology.is_group() || topology == Topology::Standby,
             SlotMigration => topology == Topology::Cluster,
-            Calm | StopNode | StopClientShort | StopClientLong | ScriptFlush => true,
-            // Their servers know each other by their own ports, and keep nothing on disk.
-            _ => !topology.fails_over(),
+            Calm | StopNode | StopClientShort | StopClientLong | Slow => true,
+            ScriptFlush => topology.is_plain_redis() || topology.is_group(),
+            KillStale | KillEmpty => topology.is_plain_redis(),
+            ClockJump | ClockRate => topology.is_plain_redis() || topology == Topology::Postgres,
+            Full => !matches!(topology.kind(), Kind::Etcd | Kind::Kubernetes | Kind::Sqlite),
+            Upkeep(routine) => routine.can_happen_to(topology.kind()),
+            Delete => topology == Topology::Kubernetes,
+            // The servers of a group know each other by their own ports, and keep nothing on disk.
+            Restore => !topology.is_group(),
+            RollingRestart => !topology.is_group() && topology.nodes() > 1,
+            KillKeep | PartitionFull | PartitionOneway | PartitionSplit | LoseReply | Delay => {
+                !topology.is_group() && topology != Topology::Sqlite
+            }
         }
     }
 
-    pub(crate) fn disk(self) -> Disk {
+    /// Starts the servers that it needs.
+    pub(crate) fn deploy(self, topology: Topology) -> Deployment {
+        let setup = Setup {
+            kind: topology.kind(),
+            count: topology.nodes(),
+            spare: usize::from(self == Members),
+            disk: match self {
+                KillStale => Disk::Late,
+                KillEmpty => Disk::None,
+                _ => Disk::Always,
+            },
+            fails_over: !self.keeps_holds(),
+            connections: 50,
+            has_pooler: topology == Topology::PgBouncer,
+            has_network: !topology.is_group() || matches!(self, Slow | Full),
+            longest_ttl: 2 * self.ttl(topology),
+            members_ttl: self.ttl(topology),
+            // Only the operator has this limit.
+            node_timeout: Duration::from_secs(60),
+        };
+        let clocks = if matches!(self, ClockJump | ClockRate) { setup.count } else { 0 };
+        Deployment::start_with(setup, (0..clocks).map(|_| Clock::new()).collect())
+    }
+
+    pub(crate) fn ttl(self, topology: Topology) -> Duration {
         match self {
-            KillStale => Disk::Late,
-            KillEmpty => Disk::None,
-            ClockJump | ClockRate => Disk::Clock,
-            _ => Disk::Always,
+            // An operation may take a quarter of the ttl.
+            Slow | Upkeep(_) => 8 * TTL,
+            // The checker has to tell the next renewal from the deadline.
+            Restore | Delete => 4 * TTL,
+            _ => topology.pace() * TTL,
         }
+    }
+
+    /// Whether no hold may be lost.
+    pub(crate) fn keeps_holds(self) -> bool {
+        matches!(self, Slow | Upkeep(_))
+    }
+
+    /// Whether a fence may be given out again right after it has struck. The clock of Kubernetes counts whole seconds.
+    pub(crate) fn repeats_fences(self, topology: Topology) -> bool {
+        (self, topology) == (Restore, Topology::Kubernetes)
     }
 
     /// How much longer than others it waits before it strikes again.
     pub(crate) fn calm_after(self, topology: Topology) -> Duration {
         match self {
-            KillStale | KillEmpty if topology.is_voting() => LONGEST + Duration::from_secs(1),
+            // A node that has lost its memory has no vote for the longest ttl.
+            KillStale | KillEmpty if topology.kind().has_members() => 3 * TTL,
+            // The store has to show that it is safe again.
+            Restore | Delete => 2 * self.ttl(topology),
             _ => Duration::ZERO,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::checker::{Findings, check};
+use crate::checker::{Allowed, Findings, check};
 use crate::history::{End, Entry, Held, Who};
 use crate::resource::Access;
 
@@ -15,9 +15,9 @@ fn good() -> (Vec<Entry>, Vec<Access>) {
         called,
         end: End::Released,
         ended: called + 90,
-        hold: Some(Held { fence, granted: called + 10, certain: Some((called + 10, called + 80)), refused: false }),
+        hold: Some(Held { fence, granted: called + 10, certain: Some((called + 10, called + 80)), refused: None }),
     };
-    let access = |id: u64, fence: u64, wrote| Access { name: "a".to_owned(), fence, id, wrote };
+    let access = |id: u64, fence: u64, wrote| Access { name: "a".to_owned(), fence, id, wrote, at: 220 };
     let accesses = [access(0, 5, None), access(0, 5, Some(1)), access(1, 6, None), access(1, 6, Some(2))];
     (vec![entry(0, 100, 5), entry(1, 200, 6)], accesses.to_vec())
 }
@@ -35,11 +35,14 @@ fn hold(entry: &mut Entry) -> &mut Held {
 /// Each with its name.
 pub(crate) const PLANTED: &[(&str, fn())] = &[
     ("a_good_history_is_good", || {
-        assert!(found(|_, _| ()).violations(false).is_empty());
+        assert!(found(|_, _| ()).violations(&Allowed::default()).is_empty());
     }),
     ("holds_that_overlap_while_certain_are_seen", || {
         let findings = found(|entries, _| hold(&mut entries[0]).certain = Some((110, 211)));
-        assert_eq!((findings.overlaps.len(), findings.violations(true).len()), (1, 0));
+        assert_eq!(
+            (findings.overlaps.len(), findings.violations(&Allowed { overlaps: true, ..Allowed::default() }).len()),
+            (1, 0)
+        );
     }),
     ("a_long_hold_around_two_others_overlaps_both", || {
         let findings = found(|entries, _| {
@@ -52,7 +55,7 @@ pub(crate) const PLANTED: &[(&str, fn())] = &[
         assert_eq!(findings.overlaps.len(), 2);
     }),
     ("a_certain_holder_that_is_refused_is_seen", || {
-        assert_eq!(found(|entries, _| hold(&mut entries[0]).refused = true).overlaps.len(), 1);
+        assert_eq!(found(|entries, _| hold(&mut entries[0]).refused = Some(150)).overlaps.len(), 1);
     }),
     ("a_fence_that_falls_or_stands_is_seen", || {
         assert_eq!(found(|entries, _| hold(&mut entries[1]).fence = 4).fences.len(), 1);
@@ -75,7 +78,27 @@ pub(crate) const PLANTED: &[(&str, fn())] = &[
         assert_eq!(found(|_, accesses| accesses[2].fence = 5).resource.len(), 1);
     }),
     ("a_lost_number_is_seen", || {
-        assert_eq!(found(|_, accesses| accesses[3].wrote = Some(1)).resource.len(), 1);
+        assert_eq!(found(|_, accesses| accesses[3].wrote = Some(1)).lost_updates.len(), 1);
+    }),
+    ("a_slot_that_starts_twice_is_seen", || {
+        let starts = |slots: [u64; 2]| {
+            let start = |id| Entry { who: Who::JOB, id, hold: None, ..good().0[0].clone() };
+            found(|entries, _| entries.extend(slots.map(start))).violations(&Allowed::default()).len()
+        };
+        assert_eq!([[2, 4], [2, 2]].map(starts), [0, 1]);
+    }),
+    ("a_lost_hold_is_seen_where_none_may_be_lost", || {
+        let findings = found(|entries, _| entries.push(Entry { end: End::Lost, hold: None, ..entries[0].clone() }));
+        assert_eq!(
+            [true, false].map(|losses| findings.violations(&Allowed { losses, ..Allowed::default() }).len()),
+            [0, 1]
+        );
+    }),
+    ("a_routine_only_excuses_an_overlap_that_ends_in_time", || {
+        let overlap = found(|entries, _| hold(&mut entries[0]).certain = Some((110, 250)));
+        let during = |time| Allowed { unnoticed: vec![time], ..Allowed::default() };
+        assert_eq!([200..250, 200..249, 211..300].map(|time| overlap.violations(&during(time)).len()), [0, 1, 1]);
+        assert_eq!(found(|_, accesses| accesses[3].wrote = Some(1)).violations(&during(200..250)).len(), 1);
     }),
     ("too_few_complete_operations_are_seen", || {
         let findings = found(|entries, _| {

@@ -14,6 +14,8 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::spawn;
 
+use crate::history::{Micros, now};
+
 /// What was let in, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
@@ -23,6 +25,7 @@ pub(crate) struct Access {
     pub(crate) id: u64,
     /// What was written; `None` where it was read.
     pub(crate) wrote: Option<u64>,
+    pub(crate) at: Micros,
 }
 
 /// The server, on a loopback port for as long as the process runs.
@@ -89,7 +92,7 @@ impl State {
         let wrote = number(4);
         *value = wrote.unwrap_or(*value);
         let answer = format!("ok {value}\n");
-        self.accesses.push(Access { name: (*name).to_owned(), fence, id, wrote });
+        self.accesses.push(Access { name: (*name).to_owned(), fence, id, wrote, at: now() });
         answer
     }
 }

@@ -1,19 +1,20 @@
 //! One run: a deployment, clients, a nemesis for a while, healing, and what the checker says.
 
-use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
 use crate::chance::Chance;
-use crate::checker::{Findings, check, waiting};
+use crate::checker::{Allowed, Findings, check, waiting};
 use crate::crowd::Crowd;
 use crate::faults::Field;
-use crate::history::{self, now};
+use crate::history::{self, Micros, Who, now};
 use crate::nemesis::Nemesis;
+use crate::probe::eternal;
 use crate::resource::Resource;
-use crate::topology::{Deployment, Topology};
+use crate::topology::Topology;
 use crate::{Interrupted, rest};
 
 /// A time limit that only ends a run that hangs.
@@ -48,6 +49,8 @@ pub(crate) struct Report {
     recovered_ms: u64,
     /// Why holds may overlap here.
     outside: Option<&'static str>,
+    /// The times in which a routine destroyed the records of holds.
+    destructions: Vec<Range<Micros>>,
     refused: u64,
     findings: Findings,
     violations: Vec<String>,
@@ -62,14 +65,16 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
     let Plan { topology, nemesis, seconds, seed, keep, is_timed } = plan;
     let folder = tempfile::Builder::new().prefix("tenure-chaos-").tempdir().expect("a temporary folder can be made");
     let resource = Resource::start();
-    let deployment = Deployment::start(topology, nemesis);
-    let crowd = Crowd::start(&deployment, folder.path(), resource.port, seed);
-    let mut field = Field::new(deployment, crowd, Chance::new(seed));
-    let everybody = Crowd::everybody();
+    let (deployment, ttl) = (nemesis.deploy(topology), nemesis.ttl(topology));
+    let crowd = Crowd::start(&topology.url(&deployment), ttl, folder.path(), resource.port, seed);
+    let mut field = Field { topology, crowd, deployment, chance: Chance::new(seed), destructions: Vec::new() };
+    let mut everybody = Crowd::everybody();
+    // After a slot has run by a clock that was ahead, the job rightly waits until that time has come.
+    everybody.retain(|who| *who != Who::JOB || field.deployment.clocks.is_empty());
     let start = Instant::now();
     // They come up before anything happens to them.
     while !waiting(&history::read(folder.path()), &everybody, 0, u64::MAX).is_empty() && start.elapsed() < PATIENCE {
-        rest(Duration::from_millis(50))?;
+        rest(Duration::from_millis(250))?;
     }
     let (mut evidence, mut missed) = (Vec::new(), Vec::new());
     let until = Instant::now() + Duration::from_secs(seconds);
@@ -79,35 +84,44 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
             Ok(shown) => evidence.push(shown),
             Err(why) => missed.push(why),
         }
-        // The time in which a node that lost its memory has no vote is not a good one to take the next.
-        rest(field.chance.millis(200, 800) + nemesis.calm_after(topology))?;
+        rest(topology.pace() * field.chance.millis(200, 800) + nemesis.calm_after(topology))?;
     }
-    field.deployment.heal();
-    let limit = if is_timed { topology.recovers_in() } else { PATIENCE };
+    field.heal();
+    let limit = if is_timed { topology.recovers_in(ttl) } else { PATIENCE };
     let (healed, limit) = (now(), limit.as_micros() as u64);
     let mut recovered = 0;
     while recovered < limit {
-        rest(Duration::from_millis(50))?;
+        rest(Duration::from_millis(250))?;
         recovered = now() - healed;
         if waiting(&history::read(folder.path()), &everybody, healed, limit).is_empty() {
             break;
         }
     }
-    let Field { deployment, crowd, .. } = field;
+    let Field { deployment, crowd, destructions, .. } = field;
     let mut wrong = crowd.end(PATIENCE);
-    wrong.extend(deployment.eternal().into_iter().map(|keys| format!("left behind: {keys}")));
-    let pids: BTreeSet<u32> = deployment.servers().into_iter().map(testkit::Redis::pid).collect();
+    wrong.extend(deployment.servers().redis().iter().flat_map(eternal).map(|keys| format!("left behind: {keys}")));
+    let pids = deployment.servers().pids();
     drop(deployment);
     let alive = pids.iter().filter(|pid| std::path::Path::new(&format!("/proc/{pid}")).exists());
     wrong.extend(alive.map(|pid| format!("the server {pid} still runs")));
     if evidence.is_empty() {
         wrong.push(format!("{nemesis} never struck: {}", missed.join("; ")));
     }
+    if nemesis == Nemesis::Restore {
+        wrong.extend(missed.drain(..).map(|why| format!("the clients made a restore fail: {why}")));
+    }
     let entries = history::read(folder.path());
     let (accesses, refused) = resource.accesses();
     let findings = check(&entries, &accesses, &everybody, (healed, limit));
     let outside = nemesis.breaks(topology);
-    wrong.extend(findings.violations(outside.is_some()).into_iter().cloned());
+    // The next renewal is due within a third of the ttl. On a busy machine, it only must not succeed.
+    let notice = if is_timed { ttl / 3 + Duration::from_secs(1) } else { ttl };
+    wrong.extend(findings.violations(&Allowed {
+        overlaps: outside.is_some(),
+        losses: !nemesis.keeps_holds(),
+        unnoticed: destructions.iter().map(|time| time.start..time.end + notice.as_micros() as Micros).collect(),
+        equal_fences: nemesis.repeats_fences(topology),
+    }));
     let command =
         format!("cargo xtask chaos --topology {topology} --nemesis {nemesis} --seconds {seconds} --seed {seed}");
     Ok(Report {
@@ -120,12 +134,29 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
         missed,
         recovered_ms: recovered / 1_000,
         outside,
+        destructions,
         refused,
         findings,
         histories: (keep || !wrong.is_empty()).then(|| folder.keep()),
         violations: wrong,
         command,
     })
+}
+
+/// The sums of one topology's runs, for the table in `docs/chaos.md`.
+pub(crate) fn row(topology: Topology, reports: &[Report]) -> String {
+    let sum = |count: fn(&Report) -> usize| reports.iter().map(count).sum::<usize>();
+    let columns = [
+        sum(|report| report.findings.operations),
+        sum(|report| if report.nemesis == Nemesis::Calm.name() { 0 } else { report.fired }),
+        sum(|report| report.findings.overlaps.len()),
+        sum(|report| report.findings.lost_updates.len()),
+        sum(|report| report.violations.len()),
+    ];
+    let [operations, faults, overlaps, lost, violations] = columns;
+    format!(
+        "{topology} in all: {operations} operations, {faults} faults, {overlaps} overlaps, {lost} lost updates, {violations} violations"
+    )
 }
 
 impl Report {

@@ -1,11 +1,8 @@
 //! A process of clients: this program, started again. Some tasks take locks, hold them for a while, use what they protect
 //! and let go, until nobody wants them any more: that is when the input ends.
 
-use std::fs::File;
-use std::io::Write;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -14,9 +11,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::candidate;
 use crate::chance::Chance;
-use crate::history::{End, Entry, Held, Who, now};
+use crate::history::{End, Entry, Held, History, Who, now};
+use crate::{candidate, job};
 
 /// What a process is told.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,14 +24,17 @@ pub(crate) struct Order {
     pub(crate) process: u32,
     pub(crate) tasks: u32,
     pub(crate) candidates: u32,
-    pub(crate) names: u32,
+    pub(crate) ttl: Duration,
     pub(crate) seed: u64,
 }
 
-/// How long a hold lasts without renewal.
-pub(crate) const TTL: Duration = Duration::from_secs(1);
+/// The tasks share the first three locks. The fourth is always held for longer than its ttl.
+pub(crate) const LOCKS: [&str; 6] = ["lock-0", "lock-1", "lock-2", "long", candidate::NAME, job::NAME];
+pub(crate) const OP_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a lock is waited for.
 const WAIT: Duration = Duration::from_secs(5);
+
+static IS_OVER: AtomicBool = AtomicBool::new(false);
 
 /// The whole life of such a process.
 pub(crate) fn main(order: &str) {
@@ -46,49 +46,37 @@ pub(crate) fn main(order: &str) {
 }
 
 async fn work(order: Order) {
-    let over = Arc::new(AtomicBool::new(false));
-    let told = over.clone();
     let ended = tokio::spawn(async move {
         let _ = tokio::io::stdin().read_to_end(&mut Vec::new()).await;
-        told.store(true, Relaxed);
+        IS_OVER.store(true, Relaxed);
     });
     let store = loop {
         match tenure::store::open(&order.url).await {
             Ok(store) => break store,
-            Err(error) if over.load(Relaxed) => panic!("the store was never reached: {error}"),
+            Err(error) if IS_OVER.load(Relaxed) => panic!("the store was never reached: {error}"),
             Err(_) => sleep(Duration::from_millis(50)).await,
         }
     };
-    let locks = Client::builder(store).op_timeout(Duration::from_millis(800)).build().expect("a client can be made");
-    let path = order.folder.join(format!("{}.history", order.process));
-    let history = Arc::new(Mutex::new(File::create(path).expect("a history can be begun")));
-    let mut tasks: Vec<_> = (0..order.tasks)
-        .map(|task| {
-            let mut task = Task {
-                who: Who(order.process, task),
-                count: 0,
-                locks: (0..order.names).map(|n| lock(&locks, n)).collect(),
-                resource: order.resource,
-                chance: Chance::new(order.seed ^ (u64::from(order.process) << 32) ^ u64::from(task)),
-            };
-            let (history, over) = (history.clone(), over.clone());
-            tokio::spawn(async move {
-                while !over.load(Relaxed) {
-                    let entry = task.take_one().await;
-                    let failed = matches!(entry.end, End::Failed(_));
-                    let line = serde_json::to_string(&entry).expect("it can be written") + "\n";
-                    history.lock().expect("nobody panics").write_all(line.as_bytes()).expect("it can be written");
-                    let pause = if failed { 50 } else { task.chance.below(10) };
-                    sleep(Duration::from_millis(pause)).await;
-                }
-            })
-        })
-        .collect();
+    let locks = Client::builder(store)
+        .op_timeout(OP_TIMEOUT)
+        .ttl(order.ttl)
+        .queue_ttl(order.ttl)
+        .build()
+        .expect("a client can be made");
+    let history = History::begin(&order.folder, order.process);
+    let seed = |task| order.seed ^ (u64::from(order.process) << 32) ^ u64::from(task);
+    let start = |task, names: &[&str], keeps| {
+        let locks = names.iter().map(|name| locks.lock(*name).build().expect("a lock can be made")).collect();
+        let (who, chance) = (Who(order.process, task), Chance::new(seed(task)));
+        tokio::spawn(Task { who, count: 0, locks, resource: order.resource, chance, keeps }.work(history.clone()))
+    };
+    let mut tasks: Vec<_> = (0..order.tasks).map(|task| start(task, &LOCKS[..3], None)).collect();
     for task in order.tasks..order.tasks + order.candidates {
-        let (election, who) = (locks.leader(candidate::NAME).ttl(TTL), Who(order.process, task));
-        let seed = order.seed ^ (u64::from(order.process) << 32) ^ u64::from(task);
-        tasks.push(tokio::spawn(candidate::campaign(election, who, seed, history.clone(), over.clone())));
+        let (election, who) = (locks.leader(candidate::NAME).ttl(order.ttl), Who(order.process, task));
+        tasks.push(tokio::spawn(candidate::campaign(election, who, seed(task), history.clone(), over())));
     }
+    tasks.push(start(order.tasks + order.candidates, &LOCKS[3..4], Some(2 * order.ttl)));
+    tasks.push(tokio::spawn(job::schedule(locks.clone(), history.clone(), over())));
     for task in tasks {
         task.await.expect("no task panics");
     }
@@ -98,9 +86,10 @@ async fn work(order: Order) {
     std::process::exit(0);
 }
 
-fn lock(locks: &Client, n: u32) -> Lock {
-    let lock = locks.lock(format!("lock-{n}")).ttl(TTL).queue_ttl(TTL);
-    lock.build().expect("a lock can be made")
+async fn over() {
+    while !IS_OVER.load(Relaxed) {
+        sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// One of those that take locks.
@@ -110,15 +99,27 @@ struct Task {
     locks: Vec<Lock>,
     resource: u16,
     chance: Chance,
+    /// For how long it keeps each lock, if that is not left to chance.
+    keeps: Option<Duration>,
 }
 
 impl Task {
+    async fn work(mut self, history: History) {
+        while !IS_OVER.load(Relaxed) {
+            let entry = self.take_one().await;
+            history.add(&entry);
+            let pause = if matches!(entry.end, End::Failed(_)) { 50 } else { self.chance.below(10) };
+            sleep(Duration::from_millis(pause)).await;
+        }
+    }
+
     async fn take_one(&mut self) -> Entry {
         self.count += 1;
         let id = (u64::from(self.who.0) << 48) | (u64::from(self.who.1) << 40) | self.count;
         let lock = self.locks[self.chance.below(self.locks.len() as u64) as usize].clone();
         let called = now();
         let answer = match self.chance.below(4) {
+            _ if self.keeps.is_some() => lock.lock().await.map(Some),
             0 => lock.try_lock().await,
             _ => lock.lock().timeout(WAIT).await.map(Some),
         };
@@ -134,16 +135,16 @@ impl Task {
 
     /// Most holds are short, some are longer than a ttl.
     async fn hold(&mut self, guard: Guard, id: u64, granted: u64) -> (End, Option<Held>) {
-        let mut held = Held { fence: guard.fence().get(), granted, certain: None, refused: false };
+        let mut held = Held { fence: guard.fence().get(), granted, certain: None, refused: None };
         let length = match self.chance.below(100) {
             0..80 => 1 + self.chance.below(15),
             80..96 => 50 + self.chance.below(250),
             _ => 1_200 + self.chance.below(600),
         };
-        let until = granted + length * 1_000;
+        let until = granted + self.keeps.map_or(length * 1_000, |time| time.as_micros() as u64);
         let mut certain = look(&guard, &mut held);
         let read = self.use_it("read", &guard, id, "", &mut held).await;
-        while certain && now() < until {
+        while certain && now() < until && !IS_OVER.load(Relaxed) {
             let left = until.saturating_sub(now()) / 1_000;
             sleep(Duration::from_millis(left.clamp(1, 25))).await;
             certain = look(&guard, &mut held);
@@ -156,6 +157,7 @@ impl Task {
         let end = match guard.release().await {
             _ if !certain => End::Lost,
             Ok(()) => End::Released,
+            Err(error) if error.is_lost() => End::Lost,
             Err(error) => End::Unsure(error.to_string()),
         };
         (end, Some(held))
@@ -166,7 +168,9 @@ impl Task {
         let request = format!("{what} {} {} {id}{value}\n", guard.name(), held.fence);
         let answer = timeout(Duration::from_secs(2), ask(self.resource, &request)).await.ok()?.ok()?;
         let granted = answer.strip_prefix("ok ").and_then(|value| value.trim().parse().ok());
-        held.refused |= granted.is_none() && look(guard, held);
+        if granted.is_none() && look(guard, held) {
+            held.refused = held.certain.map(|(_, last)| last);
+        }
         granted
     }
 }

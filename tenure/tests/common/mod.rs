@@ -48,6 +48,7 @@ struct State {
     ops: Mutex<Vec<Op>>,
     reads: AtomicUsize,
     delay: Mutex<Duration>,
+    behind: Mutex<Duration>,
     /// The time that each operation takes, and when the last one ends.
     cost: Mutex<(Duration, Option<tokio::time::Instant>)>,
     hung: Mutex<Option<Named>>,
@@ -85,6 +86,7 @@ impl Chaos {
             ops: Mutex::default(),
             reads: AtomicUsize::new(0),
             delay: Mutex::default(),
+            behind: Mutex::default(),
             cost: Mutex::default(),
             hung: Mutex::default(),
             second: Mutex::default(),
@@ -158,6 +160,11 @@ impl Chaos {
         self.state.reads.swap(0, SeqCst)
     }
 
+    /// The time in each reply is earlier by so much.
+    pub fn set_back(&self, time: Duration) {
+        *self.state.behind.lock().unwrap() = time;
+    }
+
     pub fn acquires(&self) -> usize {
         self.state.ops.lock().unwrap().iter().filter(|op| matches!(op, Op::Acquire(_))).count()
     }
@@ -208,7 +215,7 @@ impl Chaos {
         if fault == Fault::LoseReply {
             return Err(Error::new(ErrorKind::NoReply, "the test loses the reply"));
         }
-        reply
+        reply.map(|reply| Reply { now: reply.now - self.state.behind.lock().unwrap().as_micros() as u64, ..reply })
     }
 }
 

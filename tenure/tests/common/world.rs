@@ -31,13 +31,13 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64) -> Self {
-        let env = Env::simulated(seed);
+        let env = Env::steady(seed);
         Self { memory: Memory::with_env(env.clone()), env }
     }
 
     /// A machine whose clock is so many seconds ahead.
     pub(crate) fn builder(&self, ahead: i64) -> (ClientBuilder, Arc<Link>) {
-        let env = Env::simulated(self.env.bits() as u64);
+        let env = Env::steady(self.env.bits() as u64);
         env.skew((self.env.wall() - env.wall()) as i64 + ahead * 1_000_000);
         let link = Arc::new(Link { memory: self.memory.clone(), fault: Mutex::new(Fault::None), requests: 0.into() });
         (Client::builder(link.clone()).env(env), link)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tenure::block_on;
+use tenure::job::internals::{Plan, Schedule};
 use tenure::job::{Outcome, Skip};
 use testkit::eventually;
 
@@ -88,4 +89,18 @@ fn runs_beside_ours(release: &str) {
     let jobs: Vec<Value> = serde_json::from_str(&tenure(release, url, &["jobs", "--json"])).unwrap();
     assert!(jobs.len() == 1 && jobs[0]["failed"] == false && jobs[0]["unreadable"].is_null(), "{jobs:?}");
     assert!(block_on(job.history()).unwrap().unwrap().runs.iter().any(|run| run.triggered));
+}
+
+#[test]
+#[ignore = "compat: it needs the built releases"]
+fn a_missed_slot_that_the_latest_release_has_recorded_raises_our_alert() {
+    let server = testkit::Redis::start();
+    let old_run = || tenure(LATEST, &server.url(), &["run", "--every=1s", "--wait=1m", "x", "--", "true"]);
+    let (client, second) = (block_on(tenure::open(&server.url())).unwrap(), Duration::from_secs(1));
+    let plan = Plan::new(&client, "x", Schedule::every(second, None).unwrap(), 1, None).unwrap().with_hook(true);
+    old_run();
+    assert!(block_on(plan.alerts().next()).unwrap().is_none());
+    std::thread::sleep(2 * second);
+    old_run();
+    assert!(block_on(plan.alerts().next()).unwrap().is_some_and(|alert| alert.cause.starts_with("overdue")));
 }

@@ -5,10 +5,10 @@
 
 use std::fs;
 use std::thread::sleep;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde_json::Value;
-use tenure::job::internals::{Plan, Schedule, Slot};
+use tenure::job::internals::{Plan, Schedule};
 use tenure::job::{GapReason, RunResult};
 use tenure::{Client, Key, block_on};
 use testkit::eventually;
@@ -66,17 +66,18 @@ fn check_gap(client: &Client) {
 }
 
 fn check_alert(client: &Client) {
-    let plan = Plan::new(client, "missed", Schedule::every(PERIOD, None).unwrap(), 1, None).unwrap();
-    let now = block_on(client.job("missed").info()).unwrap().unwrap().read_at;
-    let time = UNIX_EPOCH + Duration::from_secs(now.duration_since(UNIX_EPOCH).unwrap().as_secs());
-    let slot = block_on(Slot::exact(&plan, time, Duration::from_secs(60))).unwrap();
-    assert!(block_on(slot.missed()).is_none(), "the release has reported this alert already");
+    let alert = |has_hook| {
+        let plan =
+            Plan::new(client, "missed", Schedule::every(PERIOD, None).unwrap(), 1, None).unwrap().with_hook(has_hook);
+        block_on(plan.alerts().next()).unwrap()
+    };
+    assert!(alert(true).is_none(), "the release has reported this alert already");
 
     let notes = client.store().note_store().unwrap();
     let is_claim = |key: &Key| key.as_str().starts_with("tenure-job:missed:") && key.as_str().ends_with(":alerts");
     let claim = block_on(notes.list()).unwrap().into_iter().find(is_claim).expect("the claim is stored");
     block_on(notes.remove(&claim)).unwrap();
-    assert!(block_on(slot.missed()).is_some(), "only the claim has kept the alert back");
+    assert!(alert(false).is_some(), "only the claim has kept the alert back");
 }
 
 fn check_triggers(client: &Client) {

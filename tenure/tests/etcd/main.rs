@@ -9,6 +9,7 @@
 mod common;
 mod connecting;
 mod crowd;
+mod guess;
 mod terms;
 
 use std::sync::Arc;

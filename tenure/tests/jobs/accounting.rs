@@ -8,7 +8,7 @@ use tracing::field::Field;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::support::{Starts, gaps, minutely, once, schedule};
+use crate::support::{Starts, gaps, info, minutely, once, schedule};
 use crate::world::{Fault, World, secs, sleep};
 
 /// The messages that this thread logs as errors.
@@ -48,13 +48,13 @@ async fn downtime_an_outage_and_a_held_lock_each_leave_a_gap_and_raise_one_alert
     let machines = [(); 3].map(|()| world.machine(0));
     let _tasks = machines.each_ref().map(|(client, _)| schedule(minutely(client), &log, 0));
     sleep(20).await;
-    alerts.assert_are(&["the slot 2025-01-01T00:01:00Z did not begin in time, because no machine started"]);
+    alerts.assert_are(&["the slot 2025-01-01T00:01:00Z and those up to 2025-01-01T00:02:00Z did not begin in time: the cause is unknown"]);
 
     for (fault, time) in [(Fault::Refuse, 160), (Fault::None, 20)] {
         machines.iter().for_each(|(_, link)| link.set(fault));
         sleep(time).await;
     }
-    alerts.assert_are(&["the store failed"]);
+    alerts.assert_are(&["the store fails", "the store fails", "the store fails", "the store failed: the test refuses"]);
 
     let by_hand = world.client().lock("x").await.unwrap();
     sleep(300).await;
@@ -115,19 +115,36 @@ async fn a_pause_leaves_a_gap_without_the_slot_that_is_caught_up_and_raises_no_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_excuses_the_slots_that_it_skips_but_not_a_job_that_never_starts() {
+async fn late_excuses_one_slot_but_not_a_job_that_never_starts() {
     let (world, log, (alerts, _guard)) = (World::new(1), Starts::new(), Alerts::collect());
     let job = minutely(&world.client()).late(secs(10));
     once(job.clone()).await.unwrap();
-    sleep(200).await;
+    sleep(80).await;
+    assert_eq!(once(job.clone()).await.unwrap(), Some(tenure::job::Skip::TooLate));
+    sleep(35).await;
     let _task = schedule(job, &log, 0);
-    sleep(60).await;
-    assert_eq!(gaps(&world).await, [(60, 120, 2, NotStarted), (180, 180, 1, TooLate)]);
+    sleep(35).await;
     let _by_hand = world.client().lock("x").await.unwrap();
-    sleep(300).await;
-    alerts.assert_are(&[]);
-    sleep(300).await;
+    sleep(85).await;
+    assert_eq!(gaps(&world).await, [(60, 60, 1, TooLate), (180, 180, 1, Busy)]);
     alerts.assert_are(&["had the job's lock"]);
+    sleep(300).await;
+    assert!(info(&world).await.overdue);
+    alerts.assert_are(&[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_is_always_too_late_raises_an_alert_at_its_second_slot() {
+    let (world, (alerts, _guard)) = (World::new(1), Alerts::collect());
+    let job = world.client().job("x").every(secs(3_600)).late(secs(60));
+    once(job.clone()).await.unwrap();
+    sleep(1_800).await;
+    for (expected, is_overdue) in [(&[][..], false), (&["older than the job allows"], true), (&[], true)] {
+        sleep(3_600).await;
+        once(job.clone()).await.unwrap();
+        alerts.assert_are(expected);
+        assert_eq!(info(&world).await.overdue, is_overdue);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,9 +152,14 @@ async fn the_slots_of_an_old_schedule_are_counted_by_that_schedule() {
     let (world, log) = (World::new(1), Starts::new());
     once(minutely(&world.client())).await.unwrap();
     sleep(200).await;
-    let _task = schedule(world.client().job("x").every(secs(3_600)), &log, 0);
+    let task = schedule(world.client().job("x").every(secs(3_600)), &log, 0);
     sleep(1).await;
-    assert_eq!(gaps(&world).await, [(60, 120, 2, NotStarted), (180, 180, 1, ScheduleChanged)]);
+    assert_eq!(gaps(&world).await, [(60, 180, 3, ScheduleChanged)]);
+    // Whenever this second change was made, one of the two schedules has missed a slot.
+    task.abort();
+    sleep(3_600).await;
+    once(minutely(&world.client())).await.unwrap();
+    assert_eq!(gaps(&world).await[1..], [(3_600, 3_600, 1, NotStarted)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,4 +218,40 @@ async fn a_job_that_cannot_start_during_a_rollout_raises_one_alert() {
     let _tasks = [60, 120].map(|period| schedule(world.client().job("x").every(secs(period)), &log, 0));
     sleep(400).await;
     alerts.assert_are(&["had the job's lock"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_job_costs_one_request_a_minute() {
+    let (world, log) = (World::new(1), Starts::new());
+    let (client, link) = world.machine(0);
+    let _tasks: Vec<_> = (0..20).map(|n| schedule(client.job(format!("{n}")).every(secs(3_600)), &log, 0)).collect();
+    sleep(120).await;
+    let before = link.requests();
+    sleep(600).await;
+    // All jobs share 30 reads of the list of changes, and two of the clock.
+    assert!(link.requests() - before <= 10 * (20 + 30 + 2), "{}", link.requests() - before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_that_records_its_success_just_after_an_outage_raises_no_alert() {
+    let (world, (alerts, _guard)) = (World::new(1), Alerts::collect());
+    let (client, link) = world.machine(0);
+    let job = minutely(&client).ttl(secs(5));
+    let run = job.run_once(async |_| {
+        link.set(Fault::Refuse);
+        Ok(())
+    });
+    let other_machine = async {
+        let (other, its_link) = world.machine(0);
+        its_link.set(Fault::Refuse);
+        let _task = schedule(minutely(&other), &Starts::new(), 0);
+        sleep(20).await;
+        its_link.set(Fault::None);
+        sleep(1).await;
+        link.set(Fault::None);
+        sleep(10).await;
+    };
+    let _ = tokio::join!(run, other_machine);
+    assert!(info(&world).await.last_success.is_some());
+    alerts.assert_are(&[]);
 }

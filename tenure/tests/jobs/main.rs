@@ -10,8 +10,10 @@ mod history;
 mod job;
 #[path = "../leaders/mod.rs"]
 mod leaders;
+mod machine;
 mod operator;
 mod pages;
+mod random_alerts;
 mod random_operator;
 mod support;
 mod truth;

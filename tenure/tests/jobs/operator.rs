@@ -110,7 +110,7 @@ async fn a_paused_job_starts_nothing_is_not_overdue_and_catches_up_after_its_pau
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_pause_a_job_is_only_overdue_if_no_machine_came_for_its_latest_slot() {
+async fn after_a_pause_a_job_is_only_overdue_if_it_misses_a_later_slot() {
     for has_come in [true, false] {
         let world = World::new(1);
         let job = world.client().job("x").every(secs(3_600));
@@ -124,7 +124,9 @@ async fn after_a_pause_a_job_is_only_overdue_if_no_machine_came_for_its_latest_s
         job.resume().await.unwrap();
         assert!(!info(&world).await.overdue);
         sleep(600).await;
-        assert_eq!(info(&world).await.overdue, !has_come);
+        assert!(!info(&world).await.overdue);
+        sleep(3_600).await;
+        assert!(info(&world).await.overdue);
     }
 }
 

@@ -10,7 +10,7 @@ use tenure::{ErrorKind, Result};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::support::{gaps, history};
+use crate::support::{gaps, history, seeds};
 use crate::world::{Fault, Link, Log, World, second, secs, sleep};
 
 /// The periods of the job's two versions, in seconds. Each slot of the second is also one of the first.
@@ -19,19 +19,13 @@ const ATTEMPTS: u32 = 2;
 
 #[test]
 fn no_slot_starts_too_often_and_none_vanishes_under_a_random_operator() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first = number("TENURE_SEED", 0);
-    for seed in first..first + number("TENURE_CASES", 10) {
-        println!("seed {seed}");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        runtime.block_on(async {
-            let mut site = Site::open(seed).await;
-            for _ in 0..40 {
-                site.act().await;
-            }
-            site.judge().await;
-        });
-    }
+    seeds(10, async |seed| {
+        let mut site = Site::open(seed).await;
+        for _ in 0..40 {
+            site.act().await;
+        }
+        site.judge().await;
+    });
 }
 
 struct Machine {

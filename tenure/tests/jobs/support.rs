@@ -57,3 +57,18 @@ pub(crate) async fn gaps(world: &World) -> Vec<(u64, u64, u64, GapReason)> {
     let gaps = history(world).await.gaps.into_iter().rev();
     gaps.map(|gap| (second(gap.first), second(gap.last), gap.slots.unwrap_or(0), gap.reason)).collect()
 }
+
+/// Runs a test with so many seeds, each on a paused clock of its own.
+pub(crate) fn seeds(count: u64, test: impl AsyncFn(u64)) {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = number("TENURE_SEED", 0);
+    for seed in first..first + number("TENURE_CASES", count) {
+        println!("seed {seed}");
+        tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(test(seed));
+    }
+}

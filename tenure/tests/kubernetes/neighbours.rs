@@ -1,5 +1,6 @@
 //! Leases that other programs use too.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure::store::Kubernetes;
@@ -51,6 +52,7 @@ async fn on_kubernetes_the_clock_of_another_holder_does_not_count() -> Result<()
         server().apply("clocks", &lease(&format!("name: {name}"), &spec));
     }
     assert!(client.lock("behind").try_lock().await?.is_none());
+    assert!(client.list().await?.iter().any(|lock| lock.name == "behind" && lock.is_locked()));
     client.lock("ahead").timeout(LONG).await?.release().await
 }
 
@@ -123,6 +125,72 @@ async fn on_kubernetes_other_libraries_stay_out_for_the_ttl_and_the_skew() -> Re
         server().kubectl(&["-n", "skew", "get", "lease", "a", "-o=jsonpath={.spec.leaseDurationSeconds}"]),
         "151"
     );
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "kubernetes"]
+async fn on_kubernetes_a_short_process_cleans_up_without_reading_the_leases_in_use() -> Result<()> {
+    let account = server().account("short");
+    let (proxy, listed) = (Arc::new(server().proxy(&account)), Arc::new(Mutex::new(String::new())));
+    let (of_past, seen) = (proxy.clone(), listed.clone());
+    let past = Gateway::http(move |request| Gateway::shift_date(&of_past.send(request), -3 * 3600));
+    let present = Gateway::http(move |request| {
+        let reply = proxy.send(request);
+        seen.lock().unwrap().extend(request.contains("labelSelector").then_some(&*reply));
+        reply
+    });
+    let through = |gateway: &Gateway| format!("kubernetes://short?server=http://127.0.0.1:{}", gateway.port());
+    for (url, name) in [(account.url(), "recent"), (through(&past), "unused"), (through(&past), "unlabelled")] {
+        let client = client(&url).await;
+        client.lock(name).await?.release().await?;
+        client.close().await;
+    }
+    server().kubectl(&["-n", "short", "label", "lease", "unlabelled", "tenure/hour-"]);
+    let _guard = client(&through(&present)).await.lock("new").await?;
+    eventually("both are deleted", || {
+        server().kubectl(&["-n", "short", "get", "leases", "-o=jsonpath={..name}"]) == "new recent"
+    });
+    let listed = listed.lock().unwrap();
+    assert!(listed.contains("unused") && !listed.contains("recent"), "{listed}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "kubernetes"]
+async fn on_kubernetes_a_fence_rises_after_a_deletion_although_the_next_server_is_behind() -> Result<()> {
+    let account = server().account("deleted");
+    let ours = client(&(account.url() + "&skew=0s")).await;
+    let guard = ours.lock("a").await?;
+    server().kubectl(&["-n", "deleted", "delete", "lease", "a"]);
+    let proxy = server().proxy(&account);
+    let behind = Gateway::http(move |request| Gateway::shift_date(&proxy.send(request), -50));
+    let theirs = client(&format!("kubernetes://deleted?skew=60s&server=http://127.0.0.1:{}", behind.port())).await;
+    assert!(theirs.lock("a").await?.fence() > guard.fence());
+    assert_fails(guard.refresh().await, ErrorKind::Lost, "");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "kubernetes"]
+async fn on_kubernetes_a_manifest_ends_no_hold_but_a_takeover_does() -> Result<()> {
+    let client = client(&server().account("manifest").url()).await;
+    let mut held = client.lock("a").build()?.lease(LONG).await?;
+    for spec in [
+        "holderIdentity: none, leaseDurationSeconds: 1",
+        "holderIdentity: '', renewTime: '2001-01-01T00:00:00.123456Z'",
+        "holderIdentity: '', leaseDurationSeconds: 15, renewTime: '2201-01-01T00:00:00.123456Z'",
+    ] {
+        server().apply("manifest", &lease("name: a", spec));
+        assert!(client.lock("a").try_lock().await?.is_none());
+        held.refresh().await?;
+    }
+    // Another library has led in between, and has released the Lease.
+    server().apply(
+        "manifest",
+        &lease("name: a", "holderIdentity: '', leaseDurationSeconds: 1, renewTime: '2201-01-01T00:00:00.123456Z'"),
+    );
+    assert_fails(held.refresh().await, ErrorKind::Lost, "");
     Ok(())
 }
 

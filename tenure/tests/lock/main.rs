@@ -7,6 +7,7 @@ mod cancel;
 #[path = "../common/mod.rs"]
 mod common;
 mod conformance;
+mod guesses;
 mod holding;
 mod local_queue;
 mod many_names;

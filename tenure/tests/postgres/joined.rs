@@ -220,3 +220,26 @@ async fn renewals_of_one_hold_wait_for_a_kept_row_together() {
     };
     tokio::join!(renewal(0), renewal(1), commit);
 }
+
+#[tokio::test]
+async fn no_statement_deadlocks_with_reindex() {
+    let server = server_without_lock_timeout();
+    let (store, admin) = (store(&server.url()).await, database(&server).await);
+    hold(&store, "first", 1).await;
+    until_cleaned(&server).await;
+    for (count, op) in
+        [1, 20].into_iter().flat_map(|count| [acquire(1), renew(1), release(1), read(2)].map(|op| (count, op)))
+    {
+        // REINDEX first locks the table against writers, and then waits for all who have read its index.
+        admin.batch_execute("BEGIN; LOCK tenure_lock IN SHARE MODE").await.unwrap();
+        let ops: Vec<_> = names(&count.to_string(), count).iter().map(|name| (key(name), op.clone())).collect();
+        let reindex = async {
+            until("the client waits", async || server.psql("SELECT count(*) FROM pg_locks WHERE NOT granted") != "0")
+                .await;
+            let readers = server.psql("SELECT count(*) FROM pg_locks WHERE relation = 'tenure_lock_pkey'::regclass");
+            assert_eq!(readers, "0", "{count} times {op:?}");
+            admin.batch_execute("REINDEX TABLE tenure_lock; COMMIT").await.unwrap();
+        };
+        assert!(join(store.apply_many(&ops), reindex).await.0.iter().all(Result::is_ok));
+    }
+}

@@ -11,6 +11,7 @@ mod connections;
 mod crowd;
 mod joined;
 mod migration;
+mod repair;
 mod slow;
 mod standby;
 mod store;

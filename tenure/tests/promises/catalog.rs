@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 
 use crate::checks::{closing, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
-use crate::checks::{program, rights, running, servers, sharing, slowness, transactions, waiting};
+use crate::checks::{program, rights, routines, running, servers, sharing, slowness, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Kubernetes, Redis, Sentinel};
-use crate::incident::Incident;
+use crate::deployment::incident::Incident;
 use crate::world::World;
 
 pub(crate) struct Promise {
@@ -45,6 +45,8 @@ pub(crate) struct Exception {
 pub(crate) enum Effect {
     /// The check must end with that kind of error.
     Unsupported,
+    /// The check demands a refusal of one of its steps.
+    Refused,
     /// The check is not run.
     NotKept,
     /// The check allows a request to overtake the waiters if it took at least this long.
@@ -96,6 +98,18 @@ const NO_NETWORK: &Exception = &Exception {
     during: None,
     effect: Effect::NotKept,
     text: "This is not tested on memory and SQLite, which have no network.",
+};
+const NO_ROUTINES: &Exception = &Exception {
+    stores: &[Memory],
+    during: None,
+    effect: Effect::NotKept,
+    text: "The memory store has no routines and no dumps.",
+};
+const REFUSED_AFTER_FORK: &Exception = &Exception {
+    stores: &[Sqlite],
+    during: None,
+    effect: Effect::Refused,
+    text: "The child is refused a SQLite file that [was open at the fork](stores/sqlite.md#limits).",
 };
 const NO_THREAD: &Exception = &Exception {
     stores: &[Memory],
@@ -391,12 +405,12 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] program::a_log_that_nobody_reads_costs_no_hold:
                 "Unless its level is `DEBUG` or `TRACE`, a log that blocks because nobody reads it costs no hold.", except NO_THREAD;
             [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
-                "After `fork`, a new client works in the child. An inherited client fails at once, and leaves the parent's locks alone.";
+                "After `fork`, a new client works in the child. An inherited client fails at once, and leaves the parent's locks alone.", except REFUSED_AFTER_FORK;
             [Once] program::clients_share_their_threads_which_let_the_process_end:
                 "All clients of a process share their threads, which do not keep the process from ending.";
             [Once] load::a_crowd_of_releases_starves_no_renewal (weight 8):
                 "Thousands of releases at once, 40 ms from the store, cost no other lock its hold.", except NO_CROWDS;
-            [Once] load::a_crowd_of_tasks_on_free_locks_gets_no_error (weight 8):
+            [Once] load::a_crowd_of_tasks_on_free_locks_gets_no_error (weight 16):
                 "A large load makes a healthy store slower: thousands of tasks, 40 ms from the store, get no error and lose no hold.", except NO_CROWDS;
         },
     ),
@@ -428,6 +442,10 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A member that comes back as a separate, empty server grants nothing to a client that was connected before.", except NO_CLUSTER;
             [Once] servers::a_server_at_its_limit_of_connections_is_named_and_waited_for:
                 "A server at its limit of connections is an outage: the error names the cause, and a wait goes on.", except NO_CONNECTION_LIMIT;
+            [Once] routines::the_routines_of_an_operator_cost_no_hold:
+                "The [routines](#routines) that keep the data cost no hold and no wait.", except NO_ROUTINES;
+            [Once] routines::after_a_restore_the_holder_notices_and_the_store_is_safe_again:
+                "After a restore, a wait goes on, a forgotten holder notices at its next renewal, and locks exclude again.", except NO_ROUTINES;
             [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
                 "No grant or renewal is acknowledged before a synchronous standby, the `replicas` of the URL or a majority of etcd has it.", except COPIES_IN_ETCD, except NO_SERVER;
             [Once] servers::a_fence_rises_after_a_break_although_the_clock_of_the_client_is_behind:

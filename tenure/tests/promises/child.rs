@@ -90,7 +90,14 @@ fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
     let (mut from_child, mut to_parent) = pipe().unwrap();
     if let Fork::Child = fork().unwrap() {
         use_inherited(client, guard, wanted);
-        let client = open(url)?;
+        if url.starts_with("sqlite:") {
+            let error = open(url).expect_err("the parent has the file open");
+            assert!(
+                error.kind() == ErrorKind::Unsupported && error.to_string().contains("only after the fork"),
+                "{error}"
+            );
+        }
+        let client = open(&url.replace("locks.db", "of-the-child.db"))?;
         let guard = block_on(client.lock(own))?;
         wait_for_renewals(&guard);
         let id = guard.id();

@@ -2,8 +2,8 @@
 
 use testkit::{Etcd, Postgres, Redis, Standby};
 
+use crate::deployment::incident::Incident;
 use crate::deployment::{Deployment, Kind, LONGEST_TTL, Servers};
-use crate::incident::Incident;
 
 pub(crate) struct Copies {
     /// One for each server of Postgres.

@@ -5,7 +5,7 @@
 //! | `catalog.rs` | the promises, and the exceptions that stores have |
 //! | `checks/`, `child.rs` | one function for each promise, and the programs of those that need a process of their own |
 //! | `world.rs` | what a check gets: clients, and names that nobody has used |
-//! | `deployment.rs`, `kubernetes.rs`, `incident.rs` | the servers of each store, and what happens to them |
+//! | `../deployment/` | the servers of each store, and what happens to them |
 //! | `users.rs`, `copies.rs` | users with the documented rights, and standbys or replicas that can hang |
 //! | `survival.rs` | what has to survive an incident while others contend |
 //! | `workload/` | random use of one lock over failing networks |
@@ -25,9 +25,8 @@ mod catalog;
 mod checks;
 mod child;
 mod copies;
+#[path = "../deployment/mod.rs"]
 mod deployment;
-mod incident;
-mod kubernetes;
 mod survival;
 mod table;
 mod users;
@@ -43,8 +42,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenure::ErrorKind;
 
 use crate::catalog::{Effect, Promise, Runs, promises};
+use crate::deployment::incident::Incident;
 use crate::deployment::{Deployment, Kind, LONGEST_TTL};
-use crate::incident::Incident;
 use crate::world::World;
 
 /// A check that takes longer hangs.

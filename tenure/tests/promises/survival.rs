@@ -11,8 +11,8 @@ use tenure::{Client, Fence, Guard, Ticket};
 use tokio::time::sleep;
 
 use crate::checks::jobs::rare_job;
+use crate::deployment::incident::Incident;
 use crate::deployment::{Deployment, Kind};
-use crate::incident::Incident;
 use crate::world::{World, eventually, ms, patiently, report_trouble, soon};
 
 /// A change of members waits for as long as this.

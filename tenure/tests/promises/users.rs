@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use testkit::{Postgres, Redis};
 
+use crate::deployment::incident::Incident;
 use crate::deployment::{Deployment, Kind, LONGEST_TTL, Servers};
-use crate::incident::Incident;
 use crate::world::World;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

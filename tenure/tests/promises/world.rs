@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until};
 
 use crate::catalog::Effect;
+use crate::deployment::incident::Incident;
 use crate::deployment::{Deployment, Kind, Limits};
-use crate::incident::Incident;
 
 /// How long a check waits for something that must happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(15);

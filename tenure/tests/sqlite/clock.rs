@@ -93,3 +93,16 @@ async fn time_never_goes_back_and_fences_rise_over_a_start_of_the_machine() {
     let after = fence(&store, 0).await;
     assert!(after > before, "{after} after {before}");
 }
+
+#[tokio::test]
+async fn running_and_new_processes_have_one_clock_after_a_restore() {
+    for restored in ["DELETE FROM clock", &format!("UPDATE clock SET zero = zero + {HOUR}")] {
+        let (_folder, path) = place();
+        drop(Sqlite::open(&path).unwrap());
+        sql(&path, &format!("UPDATE clock SET zero = zero - {HOUR}"));
+        let running = Sqlite::open(&path).unwrap();
+        sql(&path, restored);
+        let of_new = fence(&Sqlite::open(&path).unwrap(), 1).await;
+        assert!(fence(&running, 2).await > of_new, "{restored}");
+    }
+}

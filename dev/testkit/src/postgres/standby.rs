@@ -5,7 +5,6 @@ use std::process::{Child, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Postgres;
-use crate::eventually;
 
 /// A synchronous standby, from [`Postgres::add_standby`].
 #[derive(Debug)]
@@ -21,12 +20,7 @@ impl Standby {
         let mut receiver = server.client("pg_receivewal");
         receiver.args(["--synchronous", "--no-loop", "-D"]).arg(folder).stderr(Stdio::null());
         let standby = Self { receiver: receiver.spawn().expect("pg_receivewal can be started"), canceller: None };
-        server.psql("ALTER SYSTEM SET synchronous_standby_names = 'FIRST 1 (pg_receivewal)'");
-        server.psql("SELECT pg_reload_conf()");
-        // The checkpointer tells the other processes to wait. It has read the new setting when it has made a checkpoint.
-        eventually("the setting is read", || !server.psql("SHOW synchronous_standby_names").is_empty());
-        server.psql("CHECKPOINT");
-        eventually("the standby confirms", || server.psql("SELECT sync_state FROM pg_stat_replication") == "sync");
+        server.wait_for_standbys("FIRST 1 (pg_receivewal)");
         standby
     }
 

@@ -10,7 +10,7 @@ mod total;
 use self::programs::{Program, Test};
 use self::tier::TIERS;
 pub(crate) use self::tier::Tier;
-use crate::run::{cargo, run, run_some_tests, target_folder};
+use crate::run::{cargo, errors, read, run, run_some_tests, target_folder};
 use crate::workspace::cargo_test;
 use crate::{Outcome, kubernetes, servers};
 
@@ -121,7 +121,14 @@ pub(crate) fn examples() -> Outcome {
     servers::ensure(true)?;
     run(&mut cargo_test("--quiet --doc"))?;
     let mut programs = cargo("test --quiet --manifest-path examples/Cargo.toml --config profile.dev.debug=false");
-    run(programs.arg("--target-dir").arg(target_folder())).map(|()| String::new())
+    run(programs.arg("--target-dir").arg(target_folder()))?;
+    let printed = errors(programs.args(["--color", "never", "--test", "guesses"]))?;
+    for (guess, item) in read("examples/guesses.rs")?.lines().filter_map(|line| line.split_once("; // ")) {
+        if !printed.contains(&format!("help: `{item}`")) {
+            return Err(format!("{printed}\nthe compiler does not name `{item}` for `{}`", guess.trim()));
+        }
+    }
+    Ok(String::new())
 }
 
 /// Runs the models that try every order of threads. They need a build of their own, in which the library's other tests do not work.

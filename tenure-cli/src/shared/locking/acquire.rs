@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tenure::internals::default_queue_ttl;
+use tenure::internals::{default_queue_ttl, opened_after_outage};
 use tenure::{Client, Guard, Lock, LockBuilder};
 
 use super::report::{Event, Reporter};
@@ -101,6 +101,9 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
         }
     };
     let opened = clock::timeout(limit, connect).await;
+    if let (Some(Ok(client)), Some(_)) = (&opened, &cause) {
+        opened_after_outage(client);
+    }
     opened.unwrap_or_else(|| {
         let (limit, cause) = (duration::text(limit), cause.map(|cause| format!(": {cause}")).unwrap_or_default());
         Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{cause}")))

@@ -70,6 +70,8 @@ pub(crate) enum Event {
     Recording,
     /// The job's result could not be written.
     NotRecorded { error: String },
+    /// The store has the job's result, but has refused its history.
+    NoHistory { error: String },
     /// Renewals fail, and the lock expires soon. There is no `error` while the first renewal waits for its reply.
     RenewalFailing { remaining_ms: u64, error: Option<String> },
     /// The lock was lost.
@@ -176,7 +178,7 @@ impl Event {
             Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
             Event::Skipped { .. } | Event::Began { .. } => Level::Info,
             Event::OtherSchedule { .. } | Event::NotRecorded { .. } | Event::Interrupted { .. } => Level::Error,
-            Event::TriggeredRunFailed { .. } | Event::Overdue { .. } => Level::Error,
+            Event::TriggeredRunFailed { .. } | Event::Overdue { .. } | Event::NoHistory { .. } => Level::Error,
             Event::Failed { .. } | Event::HookFailed { .. } | Event::Killed { .. } => Level::Error,
             Event::MachineOnly { ignored: Some(_) } | Event::OwnPipeline { .. } => Level::Error,
             _ => Level::Warning,
@@ -253,6 +255,7 @@ impl Event {
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
             Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
             Event::Recording => format!("the store is slow or fails; still trying to record the result of {name}"),
+            Event::NoHistory { error } => format!("cannot add this attempt to the history of {name}: {error}"),
             Event::NotRecorded { error } => {
                 format!("cannot record the result of {name}, so it counts as interrupted: {error}")
             }

@@ -11,6 +11,7 @@ use tenure::{Client, EventKind, Events, Holder, LockInfo};
 use super::report::{Event, Level, Reporter};
 use super::request::Request;
 use crate::shared::clock::{self, ms};
+use crate::shared::exit::{Failure, Result};
 use crate::shared::identity;
 use crate::shared::lease::ticket;
 use crate::shared::output::{printable, unwrapped};
@@ -22,10 +23,36 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The fences of all locks that a command runs under, the innermost last.
 pub(crate) const FENCES: &str = "TENURE_FENCES";
 
+/// Their holders, one on each line.
+pub(crate) const OWNERS: &str = "TENURE_OWNERS";
+
 /// The fences of the locks that we run under ourselves.
 pub(crate) fn inherited_fences() -> Vec<u64> {
     let fences = std::env::var(FENCES).unwrap_or_default();
     fences.split_whitespace().filter_map(|fence| fence.parse().ok()).collect()
+}
+
+/// Fails if a command that we run under holds the lock. A job would find its slot taken and do nothing, and a leader would never lead.
+pub(crate) async fn refuse_own_name(client: &Client, name: &str) -> Result<()> {
+    let inherited = inherited_fences();
+    if inherited.is_empty() {
+        return Ok(());
+    }
+    let holders = client.info(name).await.map(|info| info.holders).unwrap_or_default();
+    // Different locks can have the same fence, so the holder must also be one of those processes.
+    let owners = std::env::var(OWNERS).unwrap_or_default();
+    let is_ours = |holder: &Holder| {
+        let owner = holder.host.as_ref().zip(holder.pid).map(|(host, pid)| format!("{host}:{pid}"));
+        holder.fence.is_some_and(|fence| inherited.contains(&fence.get()))
+            && owners.lines().any(|one| Some(one) == owner.as_deref())
+    };
+    if holders.iter().any(is_ours) {
+        let fix = "Remove one of the two, or give it another name";
+        return Err(Failure::usage(format!(
+            "{name} cannot run, because the tenure that started this command holds the lock of that name. {fix}"
+        )));
+    }
+    Ok(())
 }
 
 /// Reports the wait until the future is dropped.

@@ -54,7 +54,13 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let reason = error.to_string();
     let reason = reason.split(" (os error").next().unwrap_or_default();
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
-    Output { json: json == "true" }.error(&format!("cannot run {}: {reason}", program.display()), Some(code));
+    let line = program.to_string_lossy();
+    let is_line = code == NOT_FOUND && line.contains([' ', '|', ';', '&', '>']);
+    // The rest of a line may have a secret.
+    let shown = line.split_once(' ').filter(|_| is_line).map_or(line.to_string(), |(word, _)| format!("{word} …"));
+    let hint =
+        if is_line { ". For a line of the shell, write `-- sh -c 'LINE'`, or `tenure run NAME -c 'LINE'`" } else { "" };
+    Output { json: json == "true" }.error(&format!("cannot run {}: {reason}{hint}", shown), Some(code));
     ExitCode::from(code)
 }
 

@@ -47,11 +47,13 @@ pub(crate) async fn run_command(
     // We may have inherited it blocked, and would not notice the command's end.
     SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|error| cannot_start(error.into()))?;
     let fences = waiting::inherited_fences().into_iter().chain([guard.fence().get()]);
+    let owner = format!("{}:{}", identity::host(), std::process::id());
     environment.extend([
         ("TENURE_NAME", guard.name().to_owned()),
         ("TENURE_FENCE", guard.fence().to_string()),
         ("TENURE_DEADLINE", unix_ms(clock::wall() + guard.remaining()).to_string()),
-        ("TENURE_OWNER", format!("{}:{}", identity::host(), std::process::id())),
+        (waiting::OWNERS, std::env::var(waiting::OWNERS).map_or(owner.clone(), |outer| format!("{outer}\n{owner}"))),
+        ("TENURE_OWNER", owner),
         (waiting::FENCES, fences.map(|fence| fence.to_string()).collect::<Vec<_>>().join(" ")),
     ]);
     environment.extend(store.variables());

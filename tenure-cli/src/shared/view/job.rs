@@ -158,7 +158,7 @@ impl GapJson {
             slots: gap.slots,
             result: gap_result(gap),
             reason: gap.reason.as_str(),
-            cause: gap.reason.to_string(),
+            cause: gap.cause(),
             newer_runs: newer_runs(gap, &history.runs),
         };
         history.gaps.iter().map(json).collect()

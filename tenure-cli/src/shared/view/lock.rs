@@ -135,6 +135,9 @@ fn kind(info: &LockInfo) -> &'static str {
 }
 
 pub(crate) fn kind_text(info: &LockInfo) -> String {
+    if tenure::leader::Leader::of(info).is_some() {
+        return "leader".to_owned();
+    }
     let in_use = info.holders.iter().map(|holder| holder.permits).fold(0, u32::saturating_add);
     info.limit.map_or_else(|| kind(info).to_owned(), |limit| format!("{in_use} of {limit} slots"))
 }

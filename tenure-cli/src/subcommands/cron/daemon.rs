@@ -3,16 +3,22 @@
 use std::future::{pending, poll_fn};
 use std::io;
 use std::pin::pin;
+use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use nix::sys::signal::{SigSet, Signal};
 use tenure::Client;
-use tenure::internals::Layout;
+use tenure::internals::{Layout, opened_after_outage};
+use tenure::job::internals::longest_outage;
 use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::watch;
 
 use super::Cron;
-use super::crontab::{self, Crontab};
+use super::alerts::Alerts;
+use super::crontab::{self, Crontab, Job};
 use super::jobs::{Jobs, Shared};
 use super::log::Log;
 use crate::shared::exit::{Failure, Result};
@@ -86,7 +92,7 @@ pub(super) async fn run(
 
 async fn serve(
     options: &Cron,
-    mut crontab: Crontab,
+    crontab: Crontab,
     reload: impl Fn() -> Option<Crontab>,
     store: &Choice,
     log: &Log,
@@ -98,12 +104,22 @@ async fn serve(
             format!("no store configured{why}: every machine runs these jobs itself. Give --store or TENURE_STORE");
         log.say("machine-only", None, &message);
     }
-    let mut opening = pin!(open(store, log));
+    let (alerts, mut hooks, begun) = (Alerts::new(store, log), FuturesUnordered::new(), clock::now());
+    let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
+    let reload = || reload().map(|crontab| crontab.jobs.into_iter().map(Rc::new).collect::<Vec<_>>());
+    let (failure, mut last_failure) = watch::channel(String::new());
+    let mut opening = pin!(open(store, log, &failure));
     let client = loop {
         tokio::select! {
             client = &mut opening => break client?,
+            Ok(()) = last_failure.changed() => {
+                let is_long = |job: &&Rc<Job>| clock::now() - begun >= longest_outage(&job.schedule, clock::wall());
+                lines.iter().filter(is_long).for_each(|job| alerts.outage(job.clone(), &failure.borrow()));
+                hooks.extend(alerts.take());
+            }
+            Some(()) = hooks.next() => {}
             signal = signals.next(log) => match signal {
-                Signal::SIGHUP => crontab = reload().unwrap_or(crontab),
+                Signal::SIGHUP => lines = reload().unwrap_or(lines),
                 _ => return Ok(()),
             },
         }
@@ -112,18 +128,19 @@ async fn serve(
     let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
     let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
     let shared = Shared::new(client.clone(), store, log, parallel);
-    let (number, file) = (count(crontab.jobs.len(), "job"), options.file.display());
+    let (number, file) = (count(lines.len(), "job"), options.file.display());
     log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().place()));
     let mut jobs = Jobs::new(&shared);
-    jobs.replace(crontab.jobs);
+    jobs.replace(lines);
     loop {
         tokio::select! {
             biased;
             signal = signals.next(log) => match signal {
-                Signal::SIGHUP => reload().into_iter().for_each(|crontab| jobs.replace(crontab.jobs)),
+                Signal::SIGHUP => reload().into_iter().for_each(|lines| jobs.replace(lines)),
                 _ => break,
             },
             () = async { jobs.keep().await; pending().await } => {}
+            Some(()) = hooks.next() => {}
         }
     }
     stop(jobs, options.grace, log, signals).await;
@@ -133,14 +150,15 @@ async fn serve(
 }
 
 /// Opens the store, and waits for it as long as it is down.
-async fn open(store: &Choice, log: &Log) -> Result<Client> {
+async fn open(store: &Choice, log: &Log, last_failure: &watch::Sender<String>) -> Result<Client> {
     let mut is_reported = false;
     loop {
         match store.open().await {
             Err(failure) if failure.is_transient && !std::mem::replace(&mut is_reported, true) => {
                 log.say("store-down", None, &format!("waiting for the store: {}", failure.message));
             }
-            Err(failure) if failure.is_transient => {}
+            Err(failure) if failure.is_transient => _ = last_failure.send_replace(failure.message),
+            opened if is_reported => return opened.inspect(opened_after_outage),
             opened => return opened,
         }
         clock::sleep(RECONNECT).await;

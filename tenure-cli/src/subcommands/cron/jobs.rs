@@ -6,11 +6,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use nix::sys::signal::Signal;
-use tenure::job::internals::{Notice, Schedule, Scheduler, Slot};
+use tenure::job::internals::{Notice, Schedule, Scheduler, Slot, longest_outage};
 use tenure::job::{GapReason, JobInfo};
 use tenure::{Client, ErrorKind};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
@@ -18,11 +18,14 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use super::alerts::Alerts;
 use super::crontab::Job;
 use super::log::Log;
-use super::process::{self, Ended};
-use crate::shared::clock;
-use crate::shared::exit::USAGE;
+use super::process::{self, Ended, Order};
+use crate::shared::attempt::Began;
+use crate::shared::exit::{STORE, USAGE};
 use crate::shared::hook::FailedAttempt;
+use crate::shared::locking::waiting::refuse_own_name;
 use crate::shared::store::Choice;
+use crate::shared::supervisor::Ending;
+use crate::shared::{clock, identity};
 
 /// The pause after an error that a person has to correct. The other jobs go on.
 const AFTER_ERROR: Duration = Duration::from_secs(60);
@@ -54,23 +57,23 @@ impl<'a> Jobs<'a> {
     }
 
     /// Goes on with these jobs. A run that has begun is not disturbed.
-    pub(super) fn replace(&mut self, jobs: Vec<Job>) {
-        let mut jobs: BTreeMap<String, Job> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
+    pub(super) fn replace(&mut self, jobs: Vec<Rc<Job>>) {
+        let mut jobs: BTreeMap<String, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
         let mut removed = Vec::new();
         reload_zones();
         for (name, line) in &self.lines {
-            let new = jobs.remove(name).map(Rc::new);
-            if new.is_none() && line.borrow().is_some() {
+            let new = jobs.remove(name);
+            if let (None, Some(old)) = (&new, &*line.borrow()) {
                 let message =
                     format!("{name} has left the file. When no machine has it, run `tenure jobs forget {name}`");
                 self.shared.log.say("removed", Some(name), &message);
-                removed.push(name.clone());
+                removed.push(old.clone());
             }
             line.send_replace(new);
         }
         self.pause_checks.push(self.shared.warn_of_pauses(removed).boxed_local());
         for (name, job) in jobs {
-            let (line, wanted) = watch::channel(Some(Rc::new(job)));
+            let (line, wanted) = watch::channel(Some(job));
             self.lines.insert(name.clone(), line);
             self.futures.push(self.shared.keep(wanted).map(|()| name).boxed_local());
         }
@@ -79,6 +82,7 @@ impl<'a> Jobs<'a> {
     /// Starts no further run, and returns the number of those that have begun.
     pub(super) fn stop(&mut self) -> usize {
         self.pause_checks.clear();
+        self.shared.alerts.stop();
         self.lines.values().for_each(|line| drop(line.send_replace(None)));
         self.shared.running.borrow().len()
     }
@@ -144,77 +148,110 @@ impl<'a> Shared<'a> {
 
     /// Keeps one job until it is no longer wanted.
     async fn keep(&self, mut wanted: watch::Receiver<Wanted>) {
-        let (mut reported, mut changed) = (None, None);
+        let (mut reported, mut run) = (None, None);
         loop {
-            let Some(job) = wanted.borrow_and_update().clone() else { return };
-            let Err(error) = self.keep_schedule(&job, &mut wanted, &mut reported, &mut changed).await else { continue };
-            let cause = format!("cannot run, and is tried again each minute: {error}");
-            if reported.replace(cause.clone()).as_ref() != Some(&cause) {
-                self.log.say("error", Some(&job.name), &format!("{} {cause}", job.name));
-                // The store cannot choose one machine for this alert, and the error may be only ours.
-                let failed = FailedAttempt { slot: clock::wall(), attempt: 0, attempts: job.options.attempts, cause };
-                self.alerts.add(wanted.borrow().clone().unwrap_or(job), failed);
-            }
-            clock::timeout(AFTER_ERROR, wanted.changed()).await;
+            let Some(job) = wanted.borrow_and_update().clone() else {
+                let Some(run) = run.take() else { return };
+                run.await;
+                continue;
+            };
+            let mut earlier = run.take();
+            let earlier_has_ended = watch::Sender::new(earlier.is_none());
+            let schedule = async {
+                let ended = self.keep_schedule(&job, &mut wanted, &mut reported, earlier_has_ended.subscribe()).await;
+                self.alerts.recovered(&job.name);
+                let error = match ended {
+                    Ok(run) => return run,
+                    Err(error) => error,
+                };
+                let cause = format!("cannot run, and is tried again each minute: {error}");
+                if reported.replace(cause.clone()).as_ref() != Some(&cause) {
+                    self.log.say("error", Some(&job.name), &format!("{} {cause}", job.name));
+                    self.alerts.raise(wanted.borrow().clone().unwrap_or(job.clone()), cause);
+                }
+                clock::timeout(AFTER_ERROR, wanted.changed()).await;
+                None
+            };
+            let finish_earlier = async {
+                OptionFuture::from(earlier.as_mut()).await;
+                earlier = None;
+                earlier_has_ended.send_replace(true);
+                std::future::pending().await
+            };
+            let unfinished = tokio::select! {
+                unfinished = schedule => unfinished,
+                never = finish_earlier => never,
+            };
+            run = unfinished.or(earlier);
         }
     }
 
-    /// Runs the job's slots until its line changes in a way that needs another scheduler. A run clears the error that was `reported`.
-    /// If the line `changed` during a run, that time is left for the next call.
+    /// Runs the job's slots until its line changes in a way that needs another scheduler, and returns the run that is under way then.
+    /// That run goes on, but only the new schedule has slots that can be missed. A run clears the error that was `reported`.
     async fn keep_schedule(
         &self,
-        first: &Job,
+        first: &Rc<Job>,
         wanted: &mut watch::Receiver<Wanted>,
         reported: &mut Option<String>,
-        changed: &mut Option<Instant>,
-    ) -> tenure::Result<()> {
-        let timing =
-            |job: &Job| (job.schedule.to_string(), job.is_machine_zone, job.options.attempts, job.options.late);
+        mut earlier_has_ended: watch::Receiver<bool>,
+    ) -> tenure::Result<Option<LocalBoxFuture<'_, ()>>> {
+        let timing = |Job { schedule, is_machine_zone, options, .. }: &Job| {
+            (schedule.to_string(), *is_machine_zone, options.attempts, options.late, options.on_failure.is_some())
+        };
         let has_changed = |job: &Wanted| job.as_deref().map(timing) != Some(timing(first));
         let (zone, schedule) = tokio::select! {
             biased;
-            _ = wanted.wait_for(has_changed) => return Ok(()),
-            chosen = self.choose_zone(first) => chosen,
+            _ = wanted.wait_for(has_changed) => return Ok(None),
+            chosen = async { (self.choose_zone(first).await, refuse_own_name(&self.client, &first.name).await) } => {
+                chosen.1.map(|()| chosen.0).map_err(|failure| tenure::Error::new(ErrorKind::Invalid, failure.message))?
+            }
         };
-        let plan = first.plan(&self.client, schedule)?;
-        let mut scheduler = Scheduler::new(&plan);
-        if let Some(time) = changed.take() {
-            scheduler.backdate(clock::now() - time);
+        self.alerts.recovered(&first.name);
+        let plan = Rc::new(first.plan(&self.client, schedule)?);
+        let (mut scheduler, latest) = (Scheduler::new(&plan), self.alerts.follow(plan.clone(), first.clone()));
+        // Alerts get a corrected hook at once, also while a run hangs.
+        let has_changed =
+            |line: &Wanted| has_changed(line) || line.clone().map(|job| latest.send_replace(job)).is_none();
+        let report = |notice| self.report(&latest.borrow(), notice);
+        tokio::select! {
+            biased;
+            _ = earlier_has_ended.wait_for(|has_ended| *has_ended) => {}
+            _ = wanted.wait_for(has_changed) => return Ok(None),
+            never = scheduler.watch(Duration::ZERO, GapReason::Busy, report) => match never {},
         }
-        let latest = wanted.clone();
-        let report = |notice| self.report(&first.name, latest.borrow().clone(), notice);
         loop {
             let line = wanted.borrow_and_update().clone();
-            let Some(job) = line.as_ref().filter(|_| !has_changed(&line)) else { return Ok(()) };
+            let Some(job) = line.as_ref().filter(|_| !has_changed(&line)) else { return Ok(None) };
             scheduler.describe(&job.file, job.line as u32, &job.label);
-            let (slot, _room) = tokio::select! {
+            let (slot, room) = tokio::select! {
                 biased;
                 _ = wanted.changed() => continue,
                 due = self.due_with_room(&job.name, &mut scheduler, report) => due?,
             };
-            let until_removed = async {
-                while wanted.changed().await.is_ok() && wanted.borrow().is_some() {
-                    *changed = has_changed(&wanted.borrow()).then(|| changed.unwrap_or_else(clock::now));
-                }
-            };
-            let watch = async {
-                tokio::select! {
-                    // A job that has left the file is meant to stop.
-                    () = until_removed => {}
-                    never = scheduler.watch(&slot, GapReason::Busy, report) => match never {},
-                }
-                std::future::pending().await
-            };
+            let order =
+                Order { job: job.clone(), zone: zone.clone(), slot: slot.time(), is_triggered: slot.is_triggered };
+            let mut run = self.attempt(order, room).boxed_local();
             let ended = tokio::select! {
                 biased;
-                ended = self.attempt(job, &zone, &slot) => ended,
-                never = watch => never,
+                ended = &mut run => Some(ended),
+                _ = wanted.wait_for(has_changed) => None,
+                never = scheduler.watch(slot.until_next(), GapReason::Busy, report) => match never {},
             };
             *reported = None;
-            match ended.map(|ended| (ended.began.is_some(), ended.status.success())) {
-                Some((false, true)) => scheduler.busy(&slot),
-                Some((true, false)) => scheduler.failed(&slot),
-                _ => scheduler.ended(&slot),
+            match ended {
+                Some(Ok(Ended { began: None, .. })) => scheduler.busy(&slot),
+                Some(Ok(Ended { status, .. })) if status.success() => scheduler.ended(&slot),
+                Some(Ok(_)) => scheduler.failed(&slot),
+                Some(Err((reason, detail))) => scheduler.not_started(&slot, reason, &detail, report),
+                None => {
+                    let plan = plan.clone();
+                    return Ok(Some(Box::pin(async move {
+                        if run.await.is_ok_and(|ended| !ended.status.success()) {
+                            plan.alerts().look_again();
+                        }
+                        drop(latest);
+                    })));
+                }
             }
         }
     }
@@ -222,8 +259,8 @@ impl<'a> Shared<'a> {
     /// The zone of a job, and its schedule in that zone.
     ///
     /// If each machine used its own zone, a daily job would run once for each zone. So the stored zone comes before the machine's.
-    async fn choose_zone(&self, job: &Job) -> (String, Schedule) {
-        let stored = if job.is_machine_zone { self.stored_zone(&job.name).await } else { None };
+    async fn choose_zone(&self, job: &Rc<Job>) -> (String, Schedule) {
+        let stored = if job.is_machine_zone { self.stored_zone(job).await } else { None };
         if let Some(zone) = stored
             && let Ok(schedule) = Schedule::cron(&job.when, Some(&zone))
             && schedule.to_string() != job.schedule.to_string()
@@ -238,33 +275,39 @@ impl<'a> Shared<'a> {
         (job.zone.clone(), job.schedule.clone())
     }
 
-    async fn stored_zone(&self, name: &str) -> Option<String> {
-        Some(self.stored(name).await?.schedule.rsplit_once(" in ")?.1.to_owned())
+    async fn stored_zone(&self, job: &Rc<Job>) -> Option<String> {
+        let long_at = clock::now() + longest_outage(&job.schedule, clock::wall());
+        let while_down = |error: &str| _ = (clock::now() >= long_at).then(|| self.alerts.outage(job.clone(), error));
+        Some(self.stored(job, while_down).await?.schedule.rsplit_once(" in ")?.1.to_owned())
     }
 
     /// An edit changes the default name of a line, and the pause stays with the old name.
-    async fn warn_of_pauses(&self, removed: Vec<String>) {
-        for name in removed {
-            if self.stored(&name).await.is_some_and(|job| job.paused.is_some()) {
+    async fn warn_of_pauses(&self, removed: Vec<Rc<Job>>) {
+        for job in removed {
+            let name = &job.name;
+            if self.stored(&job, |_| ()).await.is_some_and(|job| job.paused.is_some()) {
                 let message = format!(
                     "{name} is paused, but if you have edited its line, that line is a new job and runs. To keep the pause, \
                      write `# tenure: {name}` above the line and reload, or pause the new job"
                 );
-                self.log.say("pause-left-behind", Some(&name), &message);
+                self.log.say("pause-left-behind", Some(name), &message);
             }
         }
     }
 
     /// Waits through an outage. Other errors are left to the scheduler, which reports them.
-    async fn stored(&self, name: &str) -> Option<JobInfo> {
+    async fn stored(&self, job: &Rc<Job>, while_down: impl Fn(&str)) -> Option<JobInfo> {
         loop {
-            match self.client.job(name).info().await {
-                Err(error) if error.is_transient() => self.report(name, None, Notice::Waits(error)),
-                Err(error) if error.kind() == ErrorKind::Overloaded => {}
+            let error = match self.client.job(&*job.name).info().await {
+                Err(error) if error.is_transient() || error.kind() == ErrorKind::Overloaded => error,
                 info => return info.ok()?,
+            };
+            if error.is_transient() {
+                self.report(job, Notice::Waits(error.clone()));
             }
             clock::sleep(PROBE).await;
             while self.outage.borrow().is_some() {
+                while_down(&error.to_string());
                 clock::sleep(PROBE).await;
             }
         }
@@ -282,10 +325,9 @@ impl<'a> Shared<'a> {
             if let Ok(room) = self.room.try_acquire() {
                 return Ok((slot, Some(room)));
             }
-            slot.obstacle = GapReason::NoRoom;
             let room = tokio::select! {
                 room = self.wait_for_room(name) => room,
-                never = scheduler.watch(&slot, slot.obstacle, &report) => match never {},
+                never = scheduler.watch(Duration::ZERO, GapReason::NoRoom, &report) => match never {},
             };
             // The slot that we have waited for may be too late now, while a later one is not.
             slot.catch_up(clock::wall())?;
@@ -312,16 +354,17 @@ impl<'a> Shared<'a> {
         permit.await
     }
 
-    /// `None` if no process could start.
-    async fn attempt(&self, job: &Job, zone: &str, slot: &Slot<'_>) -> Option<Ended> {
-        let name = &job.name;
+    /// The error says why this machine could make no attempt.
+    async fn attempt(&self, order: Order, _room: Option<SemaphorePermit<'_>>) -> Result<Ended, (GapReason, String)> {
+        let name = &order.job.name;
         self.running.borrow_mut().insert(name.clone());
-        let end = process::run(job, zone, slot, self.store, self.log, self.signals.subscribe()).await;
+        let end = process::run(&order, self.store, self.log, self.signals.subscribe()).await;
         self.running.borrow_mut().remove(name);
         // `tenure run` reports its own failures. If one of these three signals kills it, the signal has killed its command first.
         let is_unreported = |signal: &Signal| ![Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].contains(signal);
         let error = |message: String| self.log.say("error", Some(name), &message);
-        let end = end.map_err(|cause| error(format!("cannot start {name}: {cause}"))).ok()?;
+        let end = end.inspect_err(|cause| error(format!("cannot start {name}: {cause}")));
+        let end = end.map_err(|cause| (GapReason::CannotStart, format!("{cause}, on {:?}", identity::host())))?;
         if let Some(signal) = end.status.signal().and_then(|signal| Signal::try_from(signal).ok()).filter(is_unreported)
         {
             error(format!("the `tenure run` of {name} was killed by {signal}"));
@@ -330,18 +373,27 @@ impl<'a> Shared<'a> {
         if end.began.is_none() && end.status.code() == Some(USAGE.into()) {
             reload_zones();
         }
-        Some(end)
+        // The job was forgotten during the run, or the store has lost it.
+        if let Some(Began { slot, attempt, attempts }) = end.began.filter(|_| !end.status.success())
+            && let Some(Ok(None)) = clock::timeout(2 * PROBE, self.client.job(&**name).info()).await
+        {
+            let cause = Ending::from(end.status).to_string();
+            self.alerts.unrecorded(order.job.clone(), FailedAttempt { slot, attempt, attempts, cause });
+        }
+        if end.began.is_some() || end.status.success() {
+            return Ok(end);
+        }
+        let reason =
+            if end.status.code() == Some(STORE.into()) { GapReason::StoreFailed } else { GapReason::CannotStart };
+        let cause = end.error.unwrap_or_else(|| format!("its process has ended ({})", Ending::from(end.status)));
+        Err((reason, format!("{cause}, on {:?}", identity::host())))
     }
 
-    fn report(&self, name: &str, line: Wanted, notice: Notice) {
+    fn report(&self, job: &Rc<Job>, notice: Notice) {
+        let name = &job.name;
         match notice {
-            Notice::Alert(alert) => {
-                let message = format!("{} {}", clock::timestamp(clock::wall()), alert.message);
-                self.log.say(if alert.attempt == 0 { "overdue" } else { "interrupted" }, Some(name), &message);
-                if let Some(job) = line {
-                    self.alerts.add(job, alert.into());
-                }
-            }
+            Notice::Outage(error) => self.alerts.outage(job.clone(), &error),
+            Notice::Recovered => self.alerts.recovered(name),
             Notice::OtherSchedule(message) => self.log.say("other-schedule", Some(name), &message),
             Notice::Waits(error) if !error.is_transient() => {
                 self.log.say("waiting", Some(name), &format!("{name} waits: {error}"));

@@ -29,6 +29,9 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// How long the last lines may take at the end. A process in the background can keep its pipe open for ever.
 const LAST_LINES: Duration = Duration::from_secs(2);
 
+/// An attempt with the time of its start, or the error that has prevented it.
+type Announced = Result<(Began, Instant), String>;
+
 #[derive(Clone, Copy)]
 pub(super) enum Stream {
     Stdout,
@@ -84,9 +87,9 @@ impl Log {
         Ok(writer)
     }
 
-    /// The same for the stdout of a `tenure run`. If the run announces an attempt there, this logs the start and sends the attempt
-    /// with the time of its start.
-    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<(Began, Instant)>)> {
+    /// The same for the stdout of a `tenure run`. If the run announces an attempt there, this logs the start and sends the
+    /// announcement.
+    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Announced>)> {
         let ((reader, writer), (sender, receiver)) = (io::pipe()?, oneshot::channel());
         let (name, printer) = (name.to_owned(), self.printer.clone());
         thread::Builder::new().spawn(move || {
@@ -95,10 +98,12 @@ impl Log {
             match serde_json::from_slice(&first) {
                 Ok(began) => {
                     printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
-                    let _ = sender.send((began, clock::now()));
+                    let _ = sender.send(Ok((began, clock::now())));
                     first.clear();
                 }
-                Err(_) => drop(sender),
+                Err(_) => {
+                    _ = serde_json::from_slice(&first).map(|error| sender.send(Err(error))).map(|_| first.clear())
+                }
             }
             relay(first.as_slice().chain(reader), &name, Stream::Stdout, &printer);
         })?;

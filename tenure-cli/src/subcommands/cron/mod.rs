@@ -6,7 +6,7 @@
 //!     ├── with --check: print them, and exit             check.rs
 //!     ├── connect, reload on HUP, and stop on TERM       daemon.rs
 //!     ├── for each job: wait until a slot is due         jobs.rs, by the library's scheduler
-//!     ├── for an overdue job: run --on-failure           alerts.rs
+//!     ├── for each alert: run --on-failure               alerts.rs
 //!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, log.rs
 //! ```
 
@@ -57,7 +57,7 @@ pub(crate) struct Cron {
     #[arg(long)]
     keep_commands: bool,
 
-    /// For lines without their own --on-failure: run this text after a failed attempt, and when a job becomes overdue. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
+    /// For lines without their own --on-failure: run this text with /bin/sh after a failed attempt, a missed slot, or an outage of the store. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
     #[arg(long, value_name = "CMD")]
     on_failure: Option<String>,
 

@@ -5,14 +5,14 @@ use std::ffi::OsString;
 use std::future::pending;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::rc::Rc;
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, User};
-use tenure::job::internals::Slot;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::sync::watch;
 
@@ -31,28 +31,37 @@ const HIDDEN: &str = "TENURE_CRON_";
 /// After the order to kill its command, a run has this long to record that and to release its lock.
 const LAST_STEPS: Duration = Duration::from_secs(4);
 
+/// The attempt that a `tenure run` is to make.
+pub(super) struct Order {
+    pub(super) job: Rc<Job>,
+    pub(super) zone: String,
+    pub(super) slot: SystemTime,
+    pub(super) is_triggered: bool,
+}
+
 /// How a `tenure run` has ended.
 pub(super) struct Ended {
     pub(super) status: ExitStatus,
     /// `None` if it made no attempt, as when another machine was faster.
     pub(super) began: Option<Began>,
+    /// The error that has prevented the attempt.
+    pub(super) error: Option<String>,
 }
 
 /// Runs the attempt to its end, and logs its start and its end. Each new value of `signals` is sent to its command.
 pub(super) async fn run(
-    job: &Job,
-    zone: &str,
-    slot: &Slot<'_>,
+    order @ Order { job, .. }: &Order,
     store: &Choice,
     log: &Log,
     signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<Ended> {
     let ends = signal(SignalKind::child())?;
     let ((stdout, began), stderr) = (log.stdout_of_run(&job.name)?, log.pipe(&job.name, Stream::Stderr)?);
-    let child = command(job, zone, slot, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn()?;
+    let child = command(order, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn()?;
     let status = wait(child, ends, signals).await?;
-    let (began, start) = began.await.ok().unzip();
-    let ended = Ended { status, began };
+    let announced = began.await.ok().transpose();
+    let (began, start) = announced.clone().unwrap_or_default().unzip();
+    let ended = Ended { status, began, error: announced.err() };
     if let Some((began, start)) = ended.began.zip(start) {
         log.run_ended(&job.name, began, ended.status, clock::now() - start);
     }
@@ -87,42 +96,58 @@ async fn wait(
     }
 }
 
-/// Runs the line's `--on-failure`, if it has one, as a run would. The error is the cause of the hook's own failure.
+/// Runs the line's `--on-failure`, if it has one. The error is the cause of the hook's own failure.
 ///
 /// If the future is dropped, the hook goes on without its time limit.
 pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
     let prepare = |hook: &mut Command| {
-        let shell = set_surroundings(hook, job, store)?;
-        hook.args(shell).arg(script);
+        let has_shell = job.variable("SHELL").is_none_or(|shell| !shell.starts_with('/') || Path::new(shell).is_file());
+        match (job.options.has_own_hook && has_shell).then(|| set_surroundings(hook, job, store)) {
+            Some(Ok(shell)) => hook.args(shell),
+            _ => set_own_surroundings(hook, job, store).args([SHELL, "-c"]),
+        };
+        hook.arg(script);
         hook.stdout(log.pipe(&job.name, Stream::Stdout)?).stderr(log.pipe(&job.name, Stream::Stderr)?);
         Ok(())
     };
     hook::run(&job.name, failed, prepare, pending).await
 }
 
-fn command(job: &Job, zone: &str, slot: &Slot<'_>, store: &Choice) -> io::Result<Command> {
-    let time = slot.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
+fn command(Order { job, zone, slot, is_triggered }: &Order, store: &Choice) -> io::Result<Command> {
+    let time = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
     run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &time, "--from-cron"]);
-    run.args(slot.is_triggered.then_some("--triggered")).args(&job.options.words);
+    run.args(is_triggered.then_some("--triggered")).args(&job.options.words);
     if job.options.name.is_none() {
         run.arg(&job.name);
     }
     let shell = set_surroundings(&mut run, job, store)?;
-    if let Some(hook) = &job.options.on_failure {
-        let hook = shlex::try_join(shell.iter().chain([hook]).map(String::as_str)).map_err(io::Error::other)?;
-        run.arg(format!("--on-failure=exec {hook}"));
-    }
     run.arg("--").args(shell).arg(&job.command);
     Ok(run)
 }
 
-/// Sets the folder and the variables of the line. Returns the words that run a text, as their next word, with the line's shell.
-fn set_surroundings(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
+/// For a hook that has to report even a missing HOME or SHELL. The crontab's variables only add to ours, and replace none.
+fn set_own_surroundings<'a>(hook: &'a mut Command, job: &Job, store: &Choice) -> &'a mut Command {
+    let is_new =
+        |(name, _): &(&str, &str)| std::env::var_os(name).is_none() && !["HOME", "SHELL", "PATH"].contains(name);
+    let usual = usual_variables();
+    if let Some(folder) = own_folder(&usual) {
+        hook.current_dir(folder);
+    }
+    hook.envs(usual).envs(job.variables().filter(is_new)).envs(store.variables())
+}
+
+/// The variables that cron sets, and that our environment lacks.
+fn usual_variables() -> Vec<(&'static str, OsString)> {
     let user = User::from_uid(Uid::effective()).ok().flatten();
     let usual = user.into_iter().flat_map(|user| [("HOME", user.dir.into_os_string()), ("LOGNAME", user.name.into())]);
-    let usual: Vec<(&str, OsString)> = usual.filter(|(name, _)| std::env::var_os(name).is_none()).collect();
+    usual.filter(|(name, _)| std::env::var_os(name).is_none()).collect()
+}
+
+/// Sets the folder and the variables of the line. Returns the words that run a text, as their next word, with the line's shell.
+fn set_surroundings(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
+    let usual = usual_variables();
     if let Some(folder) = folder(job, &usual)? {
         run.current_dir(folder);
     }
@@ -181,16 +206,19 @@ fn may_change_login(name: &str) -> bool {
 }
 
 /// The folder of the command; `None` for ours.
-///
-/// Cron starts commands in the home. A container or a service that has chosen a working directory expects that one.
 fn folder(job: &Job, usual: &[(&str, OsString)]) -> io::Result<Option<PathBuf>> {
     if let Some(home) = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from) {
         let missing = || io::Error::other(format!("the crontab's HOME, {}, is no folder", home.display()));
         return if home.is_dir() { Ok(Some(home)) } else { Err(missing()) };
     }
+    Ok(own_folder(usual))
+}
+
+/// Cron starts commands in the home. A container or a service that has chosen a working directory expects that one.
+fn own_folder(usual: &[(&str, OsString)]) -> Option<PathBuf> {
     let home = std::env::var_os("HOME").or_else(|| Some(usual.iter().find(|(name, _)| *name == "HOME")?.1.clone()));
     let is_at_root = std::env::current_dir().is_ok_and(|folder| folder.parent().is_none());
-    Ok(home.map(PathBuf::from).filter(|home| is_at_root && home.is_dir()))
+    home.map(PathBuf::from).filter(|home| is_at_root && home.is_dir())
 }
 
 fn input(text: &str) -> io::Result<Stdio> {

@@ -46,6 +46,23 @@ impl Findings {
         self
     }
 
+    /// Reports how the tables differ from the expected ones.
+    pub(super) fn tables(&mut self, differences: tenure::Result<Vec<String>>) {
+        match differences {
+            Ok(differences) if differences.is_empty() => {}
+            Ok(differences) => {
+                let why = "With such tables, locks and jobs can fail, be lost in a crash, or be granted twice by earlier versions.";
+                self.error(
+                    "tables",
+                    crate::shared::schema::text(&differences),
+                    why,
+                    &["tenure migrate    unless a restore is still running; drop a table with other columns first"],
+                );
+            }
+            Err(error) => self.warning("skipped", error.to_string(), "So the tables were not checked.", &[]),
+        }
+    }
+
     pub(super) fn ok(&mut self, check: &'static str, found: impl Into<String>) {
         self.add(Level::Ok, check, found, "", &[]);
     }

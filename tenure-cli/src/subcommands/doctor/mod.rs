@@ -40,6 +40,7 @@ use self::server::{Facts, Role};
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
 use crate::shared::help::help;
 use crate::shared::output::Output;
+use crate::shared::schema;
 use crate::shared::store::{Choice, op_timeout};
 
 struct Doctor<'a> {
@@ -223,7 +224,12 @@ impl<'a> Doctor<'a> {
         self.is_up = true;
         file::check(path, self.store.is_default(), self.findings.at(&path.display().to_string()));
         if path.exists() {
-            match self.open(node).await {
+            let opened = self.open(node).await;
+            if opened.as_ref().err().is_none_or(schema::sqlite::may_explain) {
+                // The finding about opening has the error.
+                self.findings.tables(Ok(schema::sqlite::differences(path).unwrap_or_default()));
+            }
+            match opened {
                 Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
                 Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
             }

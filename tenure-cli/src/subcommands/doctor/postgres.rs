@@ -6,6 +6,7 @@ use tenure::store::PostgresClient;
 use super::finding::Findings;
 use super::server::CANNOT_OPEN;
 use crate::shared::exit::Failure;
+use crate::shared::schema;
 use crate::shared::store::op_timeout;
 
 /// The oldest version that works.
@@ -24,6 +25,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     };
     let Ok(mut server) = PostgresServer::new(url) else { return true };
     tables(&server, findings).await;
+    findings.tables(schema::postgres::differences(&server).await);
     primaries(&server, findings).await;
     standbys(&mut server, findings).await;
     exposed(&mut server, findings).await;
@@ -63,7 +65,7 @@ async fn tables(server: &PostgresServer, findings: &mut Findings) {
         "GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock, tenure_request, tenure_note TO this user",
         "grant it EXECUTE on the functions whose names begin with tenure_",
     ];
-    const SLOW: &str = "Locks are safe, but a crowd on one lock is slow, and its holders may lose their holds.";
+    const OLD: &str = "With its functions, a restore beside running clients can give a lock several holders, and busy locks may be slow.";
     let (table, others) = match server.lock_tables().await {
         Ok(tables) => tables,
         Err(error) => {
@@ -76,7 +78,7 @@ async fn tables(server: &PostgresServer, findings: &mut Findings) {
         findings.error("open", "this user lacks rights that locks need", "It can still list them.", &GRANTS);
     }
     if !table.is_current {
-        findings.warning("migration", "an earlier version ran the last migration", SLOW, &["tenure migrate"]);
+        findings.warning("migration", "an earlier version ran the last migration", OLD, &["tenure migrate"]);
     } else if table.may_lock && !table.has_all_rights {
         let why = "It cannot share a lock or wait for one, and it loses a hold for which somebody else waits.";
         findings.error("rights", "this user may not use tenure_request", why, &GRANTS[..1]);

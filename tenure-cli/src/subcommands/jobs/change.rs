@@ -99,7 +99,7 @@ pub(super) async fn forget(client: &Client, name: &str, out: Output) -> Result<(
     let job = client.job(name);
     let was_known = job.info().await?.is_some();
     job.forget().await?;
-    let text = if was_known { format!("forgot the job {name}") } else { format!("there is no job {name}") };
+    let text = if was_known { format!("forgot the job {name}") } else { unknown(client, name).await.message };
     report(&json!({ "name": name, "was_known": was_known }), &text, out)
 }
 

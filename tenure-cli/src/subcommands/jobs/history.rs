@@ -48,7 +48,7 @@ fn gap_row(gap: &Gap) -> Vec<String> {
         Some(slots) => format!(" {slots} slots, up to {}", exact(gap.last)),
         None => format!(" many slots, up to {}", exact(gap.last)),
     };
-    let result = format!("{}{slots}: {}", gap_result(gap), gap.reason);
+    let result = format!("{}{slots}: {}", gap_result(gap), gap.cause());
     [&exact(gap.first), "-", "-", "-", "-", &result].map(str::to_owned).into()
 }
 

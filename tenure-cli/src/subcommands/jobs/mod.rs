@@ -100,10 +100,14 @@ pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<
     Ok(0)
 }
 
-/// A default name has more parts than people remember, so this suggests names that contain the given one.
+/// A default name has more parts than people remember, so this suggests names that contain the given one, or a misspelling of it.
 async fn unknown(client: &Client, name: &str) -> Failure {
     let (jobs, part) = (client.jobs().await.unwrap_or_default(), name.to_lowercase());
-    let similar = jobs.iter().filter(|job| job.name.to_lowercase().contains(&part)).take(SUGGESTIONS);
+    let is_near = |word: &str| strsim::osa_distance(word, &part) <= (part.len() / 3).min(2);
+    let is_similar = |name: &str| {
+        name.contains(&part) || is_near(name) || name.split(|letter: char| !letter.is_alphanumeric()).any(is_near)
+    };
+    let similar = jobs.iter().filter(|job| is_similar(&job.name.to_lowercase())).take(SUGGESTIONS);
     let similar: Vec<String> = similar.map(|job| format!("{:?}", job.name)).collect();
     let hint = if similar.is_empty() { ":".to_owned() } else { format!(". Did you mean {}?", similar.join(" or ")) };
     Failure::usage(format!("there is no job {name:?}{hint} `tenure jobs` lists the jobs of this store"))

@@ -21,7 +21,7 @@ use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, queue_ttl};
 use crate::shared::locking::report::{Event, Level, Reporter, start_writer};
-use crate::shared::locking::waiting::report_outages;
+use crate::shared::locking::waiting::{refuse_own_name, report_outages};
 use crate::shared::output::Output;
 use crate::shared::process::orphans;
 use crate::shared::process::signals::Signals;
@@ -68,6 +68,7 @@ async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         client = client.purpose(purpose);
     }
+    refuse_own_name(&opened, &options.name).await?;
     Ok(client.build()?)
 }
 

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use tenure::Client;
+use tenure::record::{self, Op};
+use tenure::{Client, Key};
 
+use crate::shared::clock;
 use crate::shared::exit::{Failure, LOST, Result};
 use crate::shared::help::help;
 use crate::shared::lease::{receipt, repeat, ticket};
 use crate::shared::output::Output;
-use crate::shared::store::Choice;
+use crate::shared::store::{Choice, op_timeout};
 
 /// Release the lock of a ticket
 #[derive(Debug, Args)]
@@ -33,7 +35,12 @@ pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> R
             lease.release().await
         };
         match released.await {
-            Err(error) if error.is_lost() => Ok(was_held || receipt::exists(client, &ticket).await?),
+            Err(error) if error.is_lost() => {
+                // A minority of a quorum may still have the lease, and cannot vote for the next holder until it is released.
+                let (key, rest) = (Key::new(ticket.name())?, Op::Release(record::Release::new(ticket.id())));
+                clock::timeout(op_timeout::or(op_timeout::DEFAULT), client.store().apply(&key, &rest)).await;
+                Ok(was_held || receipt::exists(client, &ticket).await?)
+            }
             released => released.map(|()| true),
         }
     };

@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args};
+use clap::builder::{Resettable, StyledStr};
+use clap::{Arg, ArgGroup, Args};
 use tenure::job::internals::Schedule;
 
 use crate::shared::duration;
@@ -15,11 +16,27 @@ use crate::shared::supervisor::Supervision;
 
 /// Run a command while holding a lock, or once per period
 #[derive(Debug, Args)]
-#[command(after_help = help!("help.txt", "help_short.txt"))]
+#[command(override_help = short_help(), mut_args(with_heading))]
 #[command(after_long_help = help!("help.txt", "help_details.txt", "../../help/exit_codes.txt"))]
 pub(crate) struct Run {
     #[command(flatten)]
     pub(super) options: Options,
+}
+
+/// The text of `-h`. clap would also show it for `--help`, and cannot fit its own on a screen.
+fn short_help() -> Resettable<StyledStr> {
+    let mut options = std::env::args_os().take_while(|argument| argument != "--");
+    options.all(|option| option != "--help" && option != "help").then(|| help!("help_short.txt").into()).into()
+}
+
+/// Groups the options, some of which other subcommands show without a heading.
+fn with_heading(option: Arg) -> Arg {
+    match option.get_long() {
+        Some("wait" | "no-wait" | "busy-code") => option.help_heading("If the lock is busy"),
+        Some("shared" | "exclusive" | "slots") => option.help_heading("Several holders"),
+        Some("ttl" | "max-hold" | "grace" | "on-lost") => option.help_heading("While the command runs"),
+        _ => option,
+    }
 }
 
 /// Say whether a lock is free; with a command, the same as `run -n`
@@ -141,7 +158,7 @@ pub(super) struct Job {
     #[arg(long, requires = "schedule")]
     pub(super) keep_output: bool,
 
-    /// After a failed attempt, run this text with $SHELL. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
+    /// After a failed attempt or a missed slot, run this text with $SHELL. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
     #[arg(long, value_name = "CMD", requires = "schedule")]
     pub(super) on_failure: Option<OsString>,
 

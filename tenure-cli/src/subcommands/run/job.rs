@@ -30,7 +30,7 @@ const OTHER_ZONE: Duration = Duration::from_secs(59 * 60);
 
 /// The slot that this process was started for.
 pub(super) struct Due<'a> {
-    slot: Slot<'a>,
+    pub(super) slot: Slot<'a>,
     /// When this process was started; `None` if `tenure cron` chose the slot, and has given all warnings itself.
     started: Option<SystemTime>,
     is_other_schedule: bool,
@@ -52,14 +52,6 @@ impl<'a> Due<'a> {
         Ok(Self { slot, started, is_other_schedule: false })
     }
 
-    /// Reports that earlier slots were missed, unless another machine or `tenure cron` does.
-    pub(super) async fn report_missed(&self, reporter: Reporter<'_>) -> Option<FailedAttempt> {
-        self.started?;
-        let alert = self.slot.missed().await?;
-        reporter.say(&Event::Overdue { message: alert.message.clone() });
-        Some(alert.into())
-    }
-
     /// Stops unless the slot is still to be run, and this machine can run it.
     pub(super) async fn check(&mut self, patience: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
         let mut warning = None;
@@ -72,7 +64,9 @@ impl<'a> Due<'a> {
             return Err(self.skip(skipped, reporter).await);
         }
         // Otherwise a machine that can start nothing would use up the attempts of the others.
-        Ok(child::probe()?)
+        let Err(failure) = child::probe() else { return Ok(()) };
+        self.slot.give_up(Some(&failure.message)).await;
+        Err(failure.into())
     }
 
     /// Claims the next attempt at the latest slot, unless another machine has dealt with it while we waited.
@@ -128,10 +122,18 @@ pub(super) fn warn(schedule: &Schedule, store: &Choice, reporter: Reporter<'_>) 
     }
 }
 
-/// Tells `tenure cron` that the attempt has begun. The attempt goes on if `tenure cron` has died.
-pub(super) fn announce(attempt: &Attempt<'_>) {
-    let began = Began { slot: attempt.slot(), attempt: attempt.number(), attempts: attempt.last_number() };
-    let _ = writeln!(stdout(), "{}", output::json(&began));
+/// Tells `tenure cron` that the attempt has begun, or why it could not. The attempt goes on if `tenure cron` has died.
+pub(super) fn announce(attempt: Result<&Attempt<'_>, &str>) {
+    let began = |attempt: &Attempt<'_>| Began {
+        slot: attempt.slot(),
+        attempt: attempt.number(),
+        attempts: attempt.last_number(),
+    };
+    let _ = writeln!(
+        stdout(),
+        "{}",
+        attempt.map_or_else(|error| output::json(&error), |attempt| output::json(&began(attempt)))
+    );
 }
 
 /// The variables that the command of an attempt gets.
@@ -139,22 +141,14 @@ pub(super) fn environment(attempt: &Attempt<'_>) -> Vec<(&'static str, String)> 
     vec![("TENURE_SLOT", slot_name(attempt.slot())), ("TENURE_ATTEMPT", attempt.number().to_string())]
 }
 
-/// Reports the attempt before ours, if it was interrupted. Its own machine has probably told nobody.
-pub(super) fn report_interrupted(attempt: &Attempt<'_>, reporter: Reporter<'_>) -> Option<FailedAttempt> {
-    let run = attempt.interrupted()?;
-    let (slot, cause) = (run.slot, run.cause()?.to_owned());
-    reporter.say(&Event::Interrupted { slot: slot_name(slot), attempt: run.attempt, host: run.host });
-    Some(FailedAttempt { slot, attempt: run.attempt, attempts: run.attempts, cause })
-}
-
-/// Records how the command ended, and reports a failure.
+/// Records how the command ended, and reports a failure. Returns that failure, and whether the store has it.
 pub(super) async fn end(
     attempt: Attempt<'_>,
     ending: &Result<Ending>,
     output: Option<String>,
     reporter: Reporter<'_>,
     signals: &mut Signals,
-) -> Option<FailedAttempt> {
+) -> Option<(FailedAttempt, bool)> {
     let (cause, code) = match ending.as_ref().map(|ending| (ending.to_string(), ending.end())) {
         Ok((cause, End::Code(code))) => ((code != 0).then_some(cause), code),
         Ok((cause, End::Signal(signal))) => (Some(cause), signalled(signal)),
@@ -167,17 +161,20 @@ pub(super) async fn end(
             false => Event::Failed { slot: slot_name(slot), attempt: number, attempts, cause, host: None },
         });
     }
-    if let Err(error) = record(attempt.end(cause.as_deref(), Some(code), output.as_deref()), reporter, signals).await {
-        reporter.say(&Event::NotRecorded { error });
+    let recorded = record(attempt.end(cause.as_deref(), Some(code), output.as_deref()), reporter, signals).await;
+    match &recorded {
+        Ok(None) => {}
+        Ok(Some(error)) => reporter.say(&Event::NoHistory { error: error.to_string() }),
+        Err(error) => reporter.say(&Event::NotRecorded { error: error.clone() }),
     }
-    cause.map(|cause| FailedAttempt { slot, attempt: number, attempts, cause })
+    cause.map(|cause| (FailedAttempt { slot, attempt: number, attempts, cause }, recorded.is_ok()))
 }
 
-async fn record(
-    record: impl Future<Output = tenure::Result<()>>,
+async fn record<T>(
+    record: impl Future<Output = tenure::Result<T>>,
     reporter: Reporter<'_>,
     signals: &mut Signals,
-) -> Result<(), String> {
+) -> Result<T, String> {
     let mut record = pin!(record);
     let recorded = match clock::timeout(UNDISTURBED, &mut record).await {
         Some(recorded) => recorded,

@@ -7,15 +7,17 @@
 //!     ├── run CMD, and stop it on a loss              shared/supervisor/
 //!     ├── for a job: record the result                job.rs, tail.rs
 //!     ├── release the lock
-//!     └── after a failure, run --on-failure           shared/hook.rs
+//!     └── after a failure, run --on-failure           alerts.rs
 //! ```
 
+mod alerts;
 mod args;
 mod job;
 mod probe;
 mod tail;
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
+use std::rc::Rc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -24,17 +26,19 @@ use nix::unistd::setsid;
 use tenure::job::internals::{Attempt, Plan, Schedule};
 use tenure::{Client, ErrorKind, Guard, Lock};
 
-use self::args::{Options, shell};
+use self::alerts::Hook;
+use self::args::Options;
 pub(crate) use self::args::{Run, Try};
 use self::job::Due;
 use self::probe::probe;
 use self::tail::Tail;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
-use crate::shared::hook::{self, FailedAttempt};
+use crate::shared::hook::FailedAttempt;
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, guard, unless_signalled};
 use crate::shared::locking::report::{self, Event, Reporter};
+use crate::shared::locking::waiting::refuse_own_name;
 use crate::shared::output::Output;
 use crate::shared::process::child::cannot_start;
 use crate::shared::process::signals::Signals;
@@ -43,6 +47,9 @@ use crate::shared::supervisor::{Ending, Supervision, release, run_command};
 
 /// How long we wait for the store to explain a loss.
 const EXPLANATION: Duration = Duration::from_millis(200);
+
+/// How long a job that has not got its lock tries to record who has it.
+const LAST_CAUSE: Duration = Duration::from_secs(2);
 
 /// Runs the command under the lock.
 pub(crate) async fn run(store: &Choice, Run { options }: &Run, out: Output) -> Result<End> {
@@ -71,12 +78,32 @@ async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<
     let signals = signals.map_err(|error| Failure::system("cannot listen for signals", error))?;
     let (sender, writer) = report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let (supervision, reporter) = (options.supervision(), Reporter::new(&options.request, out));
-    let mut steps =
-        Steps { store, options, supervision, timing, reporter, writer: &sender, signals, duties: Duties::default() };
+    let mut of_hook = reporter;
+    of_hook.writer = Some(&sender);
+    let hook = options.job.on_failure.as_ref().map(|script| Hook::new(&options.request.name, script, store, of_hook));
+    let mut steps = Steps {
+        store,
+        options,
+        supervision,
+        timing,
+        reporter,
+        writer: &sender,
+        signals,
+        hook: hook.as_ref(),
+        duties: Duties::default(),
+    };
 
-    let end = steps.work().await;
-    let end = steps.finish(end).await;
+    let run = async {
+        let end = steps.work().await;
+        steps.finish(end).await
+    };
+    let end = tokio::select! {
+        biased;
+        end = run => end,
+        never = Hook::serve(hook.as_ref()) => match never {},
+    };
 
+    drop(hook);
     drop(sender);
     let _ = writer.join();
     end
@@ -115,6 +142,7 @@ struct Steps<'a> {
     /// Takes our messages once we hold the lock, because a blocked stderr must not stop us then.
     writer: &'a Sender<String>,
     signals: Signals,
+    hook: Option<&'a Hook<'a>>,
     duties: Duties,
 }
 
@@ -126,8 +154,10 @@ struct Duties {
     /// Whether the lock was still held when the command ended.
     was_held_to_the_end: bool,
     has_ended_by_itself: bool,
-    /// The attempt to run `--on-failure` for.
-    failed: Option<FailedAttempt>,
+    /// `tenure cron` knows that the attempt has begun.
+    has_announced: bool,
+    /// The attempt to run `--on-failure` for, and whether the store has its result.
+    failed: Option<(FailedAttempt, bool)>,
     /// The output to pass on.
     tail: Option<Tail>,
 }
@@ -136,9 +166,14 @@ impl Steps<'_> {
     async fn work(&mut self) -> Result<End, Stop> {
         let client = self.connect().await?;
         let (lock, plan) = self.describe(&client)?;
-        let due = self.find_slot(plan.as_ref()).await?;
+        if let Some(plan) = &plan {
+            let name = self.options.request.name.as_str();
+            unless_signalled(&mut self.signals, refuse_own_name(&client, name)).await??;
+            self.hook.inspect(|hook| hook.follow(plan.clone(), client.job(name)));
+        }
+        let due = self.find_slot(plan.as_deref()).await?;
         let output = self.options.job.keep_output.then(Tail::start).transpose().map_err(cannot_start)?;
-        let guard = self.acquire(&client, &lock).await?;
+        let guard = self.acquire(&client, &lock, due.as_ref()).await?;
         let ending = match due {
             Some(due) => self.run_attempt(&client, &guard, due, output).await,
             None => self.run_plain(&client, &guard).await,
@@ -148,9 +183,17 @@ impl Steps<'_> {
     }
 
     async fn finish(mut self, mut end: Result<End, Stop>) -> Result<End, Stop> {
+        if let (Err(Stop::Failure(failure)), true) = (&end, self.options.job.from_cron && !self.duties.has_announced) {
+            job::announce(Err(&failure.message));
+        }
         let was_held = self.release().await;
-        if let Some(failed) = self.duties.failed.take() {
-            self.run_hook(&failed).await;
+        if let Some(hook) = self.hook {
+            if self.duties.failed.is_some() {
+                hook.look(self.duties.failed.take());
+            }
+            let signal =
+                if let Err(Stop::End(End::Signal(signal))) = end { Signal::try_from(signal).ok() } else { None };
+            hook.finish(signal.or(self.signals.told_to_end), &mut self.signals).await;
         }
         if let Some(tail) = self.duties.tail.filter(|tail| !tail.is_passed_on()) {
             end = unless_signalled(&mut self.signals, tail.passed_on()).await.and(end);
@@ -169,12 +212,13 @@ impl Steps<'_> {
     }
 
     /// The lock, and the plan of a job.
-    fn describe(&self, client: &Client) -> Result<(Lock, Option<Plan>)> {
+    fn describe(&self, client: &Client) -> Result<(Lock, Option<Rc<Plan>>)> {
         let Options { request, ttl, job, .. } = self.options;
         let metadata = identity::metadata(&self.supervision.command[0], request.purpose.as_deref());
         let lock = acquire::lock(client, request, *ttl).meta(metadata).build()?;
         let plan = |schedule| Plan::new(client, &request.name, schedule, job.attempts, job.late);
-        Ok((lock, self.timing.schedule.clone().map(plan).transpose()?))
+        let plan = self.timing.schedule.clone().map(plan).transpose()?;
+        Ok((lock, plan.map(|plan| plan.with_hook(job.on_failure.is_some()).into())))
     }
 
     async fn find_slot<'p>(&mut self, plan: Option<&'p Plan>) -> Result<Option<Due<'p>>, Stop> {
@@ -182,24 +226,31 @@ impl Steps<'_> {
         let (job, patience) = (&self.options.job, self.timing.outage.unwrap_or_default());
         let mut due =
             unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.started, patience)).await??;
-        // A line without a hook must not take the alert from one that has a hook.
-        if job.on_failure.is_some()
-            && let Some(missed) = unless_signalled(&mut self.signals, due.report_missed(self.reporter)).await?
-            && let Some(signal) = self.run_hook(&missed).await
-        {
-            return Err(Stop::End(End::Signal(signal as i32)));
-        }
-        unless_signalled(&mut self.signals, due.check(patience, self.reporter)).await??;
+        let checked = unless_signalled(&mut self.signals, due.check(patience, self.reporter)).await?;
+        self.hook.inspect(|hook| hook.look(None));
+        checked?;
         Ok(Some(due))
     }
 
-    async fn acquire(&mut self, client: &Client, lock: &Lock) -> Result<Guard, Stop> {
+    async fn acquire(&mut self, client: &Client, lock: &Lock, due: Option<&Due<'_>>) -> Result<Guard, Stop> {
         let (request, ttl, start) = (&self.options.request, self.options.ttl, self.timing.start);
         let guard = if self.options.job.exact_slot.is_some() {
             // The scheduler that has started us waits for a busy lock.
             acquire::if_free(lock, client, ttl, self.reporter, &mut self.signals).await?
         } else {
             let guard = guard(lock, self.timing.wait, ttl / 2);
+            let guard = async {
+                let Some(Due { slot, .. }) = due else { return guard.await };
+                let guard = tokio::select! {
+                    biased;
+                    guard = guard => guard,
+                    never = slot.wait_for_lock() => match never {},
+                };
+                if guard.as_ref().map_or_else(tenure::Error::is_timeout, Option::is_none) {
+                    clock::timeout(LAST_CAUSE, slot.give_up(None)).await;
+                }
+                guard
+            };
             acquire::wait_for(guard, client, request, ttl, self.reporter, &mut self.signals).await?
         };
         self.reporter.writer = Some(self.writer);
@@ -225,7 +276,8 @@ impl Steps<'_> {
     ) -> Result<Ending, Stop> {
         let attempt = unless_signalled(&mut self.signals, due.begin(guard, self.reporter)).await??;
         if self.options.job.from_cron {
-            job::announce(&attempt);
+            job::announce(Ok(&attempt));
+            self.duties.has_announced = true;
         }
         let (tail, streams) = output.unzip();
         let mut ending = match self.report_interrupted(&attempt).await {
@@ -240,7 +292,16 @@ impl Steps<'_> {
     /// Runs the hook for the attempt before ours, if that was interrupted. This comes before the command, which may kill us as it
     /// has killed that attempt. Returns the signal that has told us to end meanwhile.
     async fn report_interrupted(&mut self, attempt: &Attempt<'_>) -> Option<Signal> {
-        self.run_hook(&job::report_interrupted(attempt, self.reporter)?).await
+        let run = attempt.interrupted().filter(|_| !self.options.job.from_cron)?;
+        let Some(hook) = self.hook else {
+            self.reporter.say(&alerts::interrupted(run));
+            return None;
+        };
+        hook.look(None);
+        tokio::select! {
+            signal = self.signals.next_fatal() => Some(signal),
+            _ = clock::timeout(alerts::ROUND, hook.until_idle()) => None,
+        }
     }
 
     async fn supervise(
@@ -286,21 +347,6 @@ impl Steps<'_> {
             self.reporter.say(&Event::Lost { reason: error.to_string() });
         }
         was_held
-    }
-
-    /// Runs `--on-failure`, and returns the last signal that we have passed on to it.
-    async fn run_hook(&mut self, failed: &FailedAttempt) -> Option<Signal> {
-        let script = self.options.job.on_failure.as_ref()?;
-        let prepare = |hook: &mut Command| {
-            hook.arg(shell()).arg("-c").arg(script).envs(self.store.variables());
-            Ok(())
-        };
-        let mut signal = None;
-        let next_signal = async || *signal.insert(self.signals.next_fatal().await);
-        if let Err(cause) = hook::run(&self.options.request.name, failed, prepare, next_signal).await {
-            self.reporter.say(&Event::HookFailed { cause });
-        }
-        signal
     }
 }
 

@@ -21,6 +21,8 @@ const CONTENDED: usize = 30;
 #[derive(Default)]
 pub(super) struct Board {
     pub(super) picture: Option<Picture>,
+    /// The store has been read, and the reader has not stopped since for lack of a browser.
+    pub(super) is_current: bool,
     /// Why the last read failed.
     pub(super) down: Option<String>,
     /// The reader's client, while the store is up.
@@ -56,6 +58,7 @@ impl Board {
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
+        let was_current = std::mem::replace(&mut self.is_current, true);
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {
             locks.sort_by_key(|lock| Reverse((lock.blocked().len(), lock.info.unreadable.is_some())));
@@ -67,7 +70,7 @@ impl Board {
             jobs.sort_by_cached_key(|job| Reverse((is_troubled(job), job.paused.is_some(), failed_at(job))));
         }
         let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
-        if let Some(before) = self.picture.take() {
+        if let Some(before) = self.picture.take().filter(|_| was_current) {
             self.remember(&before, &picture);
         }
         self.picture = Some(picture);

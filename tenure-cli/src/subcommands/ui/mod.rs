@@ -7,7 +7,7 @@
 //!                                └──▶ changes.rs ──▶ store
 //! ```
 //!
-//! Requests for data only look at the board, so more browsers add no load on the store.
+//! Requests for data only look at the board, so more browsers add no load on the store. Without a browser, nothing is read.
 
 mod access;
 mod board;
@@ -19,7 +19,7 @@ mod view;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 
@@ -33,6 +33,9 @@ use crate::shared::output::Output;
 use crate::shared::reader::{Plan, Reader};
 use crate::shared::store::Choice;
 use crate::shared::{clock, duration};
+
+/// The store is read for this long after the last request for data.
+const AUDIENCE: Duration = Duration::from_secs(10);
 
 /// Serve a web page that shows locks, leaders and jobs
 #[derive(Debug, clap::Args)]
@@ -81,8 +84,9 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
     announce(server.address, &access, out);
 
     let ((sender, board), changed) = (watch::channel(Board::default()), &Notify::new());
-    let routes = Routes { access, board, store: store.name().place(), options, changed, out };
-    let reads = read_again_and_again(reader, sender, changed, timeout);
+    let (asked, last_asked) = watch::channel(clock::now());
+    let routes = Routes { access, board, asked, store: store.name().place(), options, changed, out };
+    let reads = read_again_and_again(reader, sender, last_asked, changed, timeout);
     server.serve(async |request| routes.answer(&request).await, changes::LIMIT, reads).await;
     Ok(0)
 }
@@ -91,6 +95,7 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
 async fn read_again_and_again(
     mut reader: Reader<'_>,
     board: watch::Sender<Board>,
+    mut last_asked: watch::Receiver<Instant>,
     changed: &Notify,
     timeout: Duration,
 ) -> Infallible {
@@ -111,6 +116,10 @@ async fn read_again_and_again(
             () = clock::sleep_until(next_read) => {}
             () = changed.notified() => {}
             never = fill_in_runs(&board, timeout) => match never {},
+        }
+        if *last_asked.borrow_and_update() + AUDIENCE < clock::now() {
+            board.send_modify(|board| board.is_current = false);
+            let _ = last_asked.changed().await;
         }
     }
 }

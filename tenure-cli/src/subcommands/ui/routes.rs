@@ -1,6 +1,6 @@
 //! The answer to each request: the page's files, the state, and the changes.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Method, StatusCode};
@@ -18,7 +18,7 @@ use crate::shared::http::{Request, Response, message, respond, wrong_method};
 use crate::shared::output::Output;
 use crate::shared::{clock, duration};
 
-/// How long a request waits for the first read of the store.
+/// How long a request waits for the first read of the store, also after a time without requests.
 const FIRST_READ: Duration = Duration::from_secs(5);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -51,6 +51,8 @@ const HEADERS: [(&str, &str); 5] = [
 pub(super) struct Routes<'a> {
     pub(super) access: Access,
     pub(super) board: watch::Receiver<Board>,
+    /// The time of the last request for data or for a change.
+    pub(super) asked: watch::Sender<Instant>,
     /// The store's URL without its secrets.
     pub(super) store: String,
     pub(super) options: &'a Ui,
@@ -78,13 +80,15 @@ impl Routes<'_> {
         self.access.check_site(request.headers())?;
         if path.starts_with("/api/") {
             self.access.check_call(request.headers(), clock::now())?;
+            self.asked.send_replace(clock::now());
+            clock::timeout(FIRST_READ, self.board.clone().wait_for(|board| board.is_current)).await;
         }
         match (path, request.method()) {
             ("/api/break" | "/api/trigger" | "/api/retry" | "/api/pause" | "/api/resume", method) => match *method {
                 Method::POST => self.change(path, request).await,
                 _ => Ok(wrong_method("POST")),
             },
-            ("/api/state", &Method::GET | &Method::HEAD) => Ok(self.state(request).await),
+            ("/api/state", &Method::GET | &Method::HEAD) => Ok(self.state(request)),
             (_, &Method::GET | &Method::HEAD) => match FILES.iter().find(|(file, ..)| *file == path) {
                 Some((_, kind, text)) => Ok(respond(kind, *text)),
                 None => Err((StatusCode::NOT_FOUND, "Not found. The page is at /")),
@@ -93,15 +97,13 @@ impl Routes<'_> {
         }
     }
 
-    async fn state(&self, request: &Request) -> Response {
+    fn state(&self, request: &Request) -> Response {
         let filter = match parameter(request, "lock") {
             name if name.is_empty() => Filter::Search(parameter(request, "q").trim().to_lowercase()),
             name => Filter::Name(name),
         };
         let rows = parameter(request, "rows").parse().unwrap_or(MAX_ROWS).min(MAX_ROWS);
-        let mut board = self.board.clone();
-        clock::timeout(FIRST_READ, board.wait_for(|board| board.picture.is_some() || board.down.is_some())).await;
-        let board = board.borrow();
+        let board = self.board.borrow();
         let mut state = json!({
             "store": self.store,
             "can_break": self.options.allow_break,

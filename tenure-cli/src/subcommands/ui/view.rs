@@ -129,7 +129,7 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
     };
     json!({
         "name": info.name,
-        "kind": if leader.is_some() { "leader".to_owned() } else { kind_text(info) },
+        "kind": kind_text(info),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(brief),
         "holders": list(&info.holders, entries, None, entry),

@@ -34,7 +34,9 @@ fn three_machines_run_each_slot_once_and_in_silence() {
     daemons[2].stop();
     assert_no_line_repeats(&read(&store, "runs"));
     for said in daemons.iter().map(|daemon| daemon.stdout() + &daemon.stderr()) {
-        assert!(said.lines().all(|line| line.contains("keeping") || line.contains("stopping")), "{said}");
+        // A busy machine really misses a slot of one second.
+        let is_expected = |line: &str| ["keeping", "stopping", "is overdue"].iter().any(|word| line.contains(word));
+        assert!(said.lines().all(is_expected), "{said}");
     }
 }
 

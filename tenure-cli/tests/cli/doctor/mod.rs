@@ -7,6 +7,7 @@ mod files;
 mod groups;
 mod keys;
 mod servers;
+mod tables;
 mod writes;
 
 use std::process::Command;

@@ -182,7 +182,12 @@ fn on_failure_gets_the_cause_after_the_release_and_changes_no_exit_code() {
     let (code, said) = run(&store, &options, "kill -9 $$");
     assert!(code == 137 && said.starts_with("x 20 1/2 killed by SIGKILL\n"), "{said}");
     assert!(said.ends_with("the command of --on-failure for x failed: exit code 9"), "{said}");
-    assert_eq!(run(&store, &options, "true"), (0, String::new()));
+    let mended = ["--attempts=2", "--on-failure", "echo again $TENURE_CAUSE"];
+    eventually("a later run tries the hook again", || {
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        run(&store, &mended, "true") == (0, "again killed by SIGKILL".to_owned())
+    });
+    assert_eq!(run(&store, &mended, "true"), (0, String::new()));
 }
 
 #[test]

@@ -375,3 +375,19 @@ fn a_file_that_does_not_exist_is_no_healthy_store() {
     assert_eq!(store.code(&["run", "x", "--", "true"]), 0);
     eventually("the store is there", || ui.state("")["down"].is_null());
 }
+
+#[test]
+#[ignore = "ci: it waits for ten seconds"]
+fn the_store_is_only_read_while_somebody_looks() {
+    let server = testkit::Redis::start();
+    let store = Store::at(testkit::patient(&server.url()));
+    let ui = Ui::start(&store, &[OFTEN]);
+    assert_eq!(ui.picture("")["totals"]["held"], 0);
+    eventually("the reads have stopped", || {
+        server.command(&["CONFIG", "RESETSTAT"]);
+        std::thread::sleep(Duration::from_secs(2));
+        !server.command(&["INFO", "commandstats"]).contains("cmdstat_scan")
+    });
+    let _holder = store.hold(&["deploy"]);
+    assert_eq!(ui.state("")["picture"]["totals"]["held"], 1);
+}

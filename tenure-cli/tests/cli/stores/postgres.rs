@@ -165,7 +165,11 @@ fn doctor_finds_what_splits_or_slows_the_locks() {
     server.psql(&format!("CREATE SCHEMA second; SET search_path = second; {}", Postgres::MIGRATION));
     finds(server.url(), "further tables for locks");
     server.psql("DROP TABLE tenure_request CASCADE");
-    finds(server.url(), "an earlier version");
+    finds(server.url(), "the table tenure_request is missing");
+    let report = text(&Store::at(server.url()).output(&["doctor"]).stdout);
+    assert!(!report.contains("GRANT"), "{report}");
+    other.psql("CREATE OR REPLACE FUNCTION tenure_acquire(lock_name text, id text, ttl bigint, new_data bytea) RETURNS text LANGUAGE sql AS 'SELECT id'");
+    finds(other.url(), "an earlier version");
 }
 
 #[test]
@@ -196,4 +200,18 @@ fn migrate_fails_for_a_user_who_cannot_replace_old_functions() {
     server.psql(&Postgres::MIGRATION.replace("tenure_refuse('TN002')", "''"));
     let output = store.output(&["migrate"]);
     assert!(!output.status.success() && text(&output.stderr).contains("who owns the tables"), "{output:?}");
+}
+
+#[test]
+fn a_history_that_the_store_refuses_is_reported_and_costs_no_alert() {
+    let server = testkit::Postgres::start_fast();
+    server.psql(&format!("{} ALTER TABLE tenure_note ADD CONSTRAINT quota CHECK (name = 'x')", Postgres::MIGRATION));
+    let store = Store::at(testkit::patient(&server.url()));
+    let run =
+        || store.output(&["run", "-q", "--every=1s", "-w=1m", "--on-failure=echo $TENURE_CAUSE", "x", "--", "false"]);
+    let first = run();
+    assert!(text(&first.stderr).contains("cannot add this attempt to the history of x"), "{first:?}");
+    assert!(text(&first.stdout).contains("exit code 1\n"), "{first:?}");
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    assert!(text(&run().stdout).contains("overdue: the slot"));
 }

@@ -97,3 +97,18 @@ fn a_majority_that_does_not_answer_is_an_error_in_time() {
     servers[..2].iter().for_each(Redis::resume);
     assert!(code(output.status) == 69 && text(&output.stderr).contains("within 1s"), "{output:?}");
 }
+
+#[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
+fn the_release_of_a_lost_lease_clears_what_a_node_still_has_of_it() {
+    let servers = servers(3);
+    let hosts: Vec<String> = servers.iter().map(host).collect();
+    let store = Store::at(format!("redlock://{}?node_timeout=5s", hosts.join(",")));
+    let ticket = format!("--ticket-file={}", store.path("ticket").display());
+    assert_eq!([store.code(&["quorum", "init"]), store.code(&["acquire", "a", "--for=60s", &ticket])], [0, 0]);
+    let nodes: Vec<_> = servers.iter().map(|server| Store::at(server.url())).collect();
+    servers[1..].iter().for_each(|server| assert_eq!(server.command(&["DEL", "tenure:{a}"]).trim(), ":1"));
+    assert_eq!(nodes[0].counts("a"), (1, 0));
+    assert!(text(&store.output(&["release", &ticket]).stderr).contains("lost the lock"));
+    assert_eq!(nodes[0].counts("a"), (0, 0));
+}

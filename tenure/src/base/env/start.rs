@@ -1,17 +1,19 @@
 //! Work that begins in its caller, and then needs no further poll of the caller.
 
-use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Wake};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use super::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::PerProcess;
 
 /// The result of work in a task. Dropping it ends the task. If the work panics, so does this future.
 pub(crate) struct Started<T>(oneshot::Receiver<std::thread::Result<Result<T>>>);
@@ -40,50 +42,81 @@ pub(crate) fn with_result<T>(work: impl Future<Output = Result<T>>) -> (impl Fut
     (task, Started(result))
 }
 
-/// Takes the first step of `work` now, and the others on tenure's `thread`, or else in the caller's runtime. So a request is sent
-/// before this returns, and the thread only wakes up for the reply.
+/// With more operations under way than this, tenure's thread is awake anyway. An operation then costs less if it stays there.
+const FEW: usize = 8;
+/// After so many steps at most, the connections and the renewal task get their turn. A step in a crowd can take a millisecond.
+const STEPS: usize = 32;
+
+/// Runs `work` on tenure's `thread`, or else in the caller's runtime. Unless the thread is busy, the caller takes the first step.
+/// So a request is sent before this returns, and the thread only wakes up for the reply.
 pub(crate) fn start_on<T: Send + 'static>(thread: Option<Handle>, work: BoxFuture<'static, Result<T>>) -> Started<T> {
     let (task, result) = with_result(work);
-    let Some(runtime) = thread else {
-        super::start(task);
-        return result;
-    };
-    let (mut task, dormant) = (Trace::carry(task).boxed(), Arc::new(Dormant { runtime, state: Mutex::default() }));
-    // Its timers belong to the thread, and it does not wait for the caller's next turn.
-    let (_entered, waker) = (dormant.runtime.enter(), dormant.clone().into());
-    if tokio::task::unconstrained(&mut task).poll_unpin(&mut Context::from_waker(&waker)).is_pending() {
-        dormant.change(|state| state.task = Some(task));
+    match thread {
+        Some(runtime) => Operation::start(&runtime, Trace::carry(task).boxed()),
+        None => super::start(task),
     }
     result
 }
 
-/// A task that is spawned when it is woken for the first time.
-struct Dormant {
-    runtime: Handle,
+/// A task that costs less than one of tokio, and whose first step any thread can take.
+struct Operation {
     state: Mutex<State>,
+    woken: UnboundedSender<Arc<Self>>,
 }
 
-#[derive(Default)]
 struct State {
+    /// `None` during a step, and after the last one.
     task: Option<BoxFuture<'static, ()>>,
-    is_woken: bool,
+    /// The thread has wanted to take a step while the caller took the first one.
+    was_woken: bool,
 }
 
-impl Dormant {
-    fn change(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut state);
-        if state.is_woken
-            && let Some(task) = state.task.take()
-        {
-            drop(state);
-            self.runtime.spawn(task);
+impl Operation {
+    fn start(runtime: &Handle, task: BoxFuture<'static, ()>) {
+        static WOKEN: PerProcess<OnceLock<UnboundedSender<Arc<Operation>>>> = PerProcess::new();
+        let woken = WOKEN.get().get_or_init(|| {
+            let (sender, mut woken) = unbounded_channel::<Arc<Self>>();
+            runtime.spawn(async move {
+                let mut ready = Vec::new();
+                while woken.recv_many(&mut ready, STEPS).await > 0 {
+                    ready.drain(..).for_each(|operation| _ = catch_unwind(AssertUnwindSafe(|| operation.step())));
+                    if !woken.is_empty() {
+                        tokio::task::yield_now().await;
+                    }
+                }
+            });
+            sender
+        });
+        let operation =
+            Arc::new(Self { state: Mutex::new(State { task: Some(task), was_woken: false }), woken: woken.clone() });
+        if woken.strong_count() > FEW {
+            return operation.wake();
         }
+        // Its timers belong to the thread.
+        let _entered = runtime.enter();
+        operation.step();
+    }
+
+    fn step(self: Arc<Self>) {
+        let mut state = self.state();
+        state.was_woken = state.task.is_none();
+        let Some(mut task) = state.task.take() else { return };
+        drop(state);
+        let waker = Waker::from(self.clone());
+        if tokio::task::unconstrained(&mut task).poll_unpin(&mut Context::from_waker(&waker)).is_pending() {
+            let mut state = self.state();
+            state.task = Some(task);
+            state.was_woken.then(|| waker.wake());
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Wake for Dormant {
+impl Wake for Operation {
     fn wake(self: Arc<Self>) {
-        self.change(|state| state.is_woken = true);
+        let _ = self.woken.send(self.clone());
     }
 }

@@ -21,18 +21,7 @@ const BOOT_CLOCK: ClockId = ClockId::Monotonic;
 /// Microseconds on a clock that never goes back, and goes on during a suspend.
 #[inline]
 pub(in crate::base) fn now() -> u64 {
-    micros(BOOT_CLOCK)
-}
-
-/// Microseconds since the Unix epoch.
-#[inline]
-pub(in crate::base) fn wall() -> u64 {
-    micros(ClockId::Realtime)
-}
-
-#[inline]
-fn micros(clock: ClockId) -> u64 {
-    let time = clock_gettime(clock);
+    let time = clock_gettime(BOOT_CLOCK);
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000
 }
 

@@ -6,7 +6,7 @@ use std::fs::Metadata;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 /// Windows has Unix sockets, but tokio cannot use them.
 pub(crate) const HAS_UNIX_SOCKETS: bool = false;
@@ -22,11 +22,6 @@ pub(in crate::base) fn now() -> u64 {
     const DAY: u64 = 86_400_000_000;
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     DAY + START.elapsed().as_micros() as u64
-}
-
-/// Microseconds since the Unix epoch.
-pub(in crate::base) fn wall() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
 /// Windows has no `fork`.

@@ -98,6 +98,7 @@ macro_rules! option_setters {
         ///
         /// After a crash of the holder, others wait this long. And a holder that is cut off from the store loses the lock
         /// after this time.
+        #[doc(alias("expiry", "with_expiry", "with_ttl", "lease_time"))]
         pub fn ttl(mut self, ttl: Duration) -> Self {
             self.set().ttl = ttl;
             self
@@ -183,6 +184,7 @@ macro_rules! option_setters {
 
         /// Asks the store again up to `times` times, each after `interval`, and then gives up: the plain form of
         /// [`retry`](Self::retry).
+        #[doc(alias("set_retry", "with_tries", "with_retry_delay"))]
         pub fn retry_every(self, times: u32, interval: Duration) -> Self {
             self.retry(move || std::iter::repeat_n(interval, times as usize))
         }
@@ -192,7 +194,7 @@ macro_rules! option_setters {
         ///
         /// An exclusive lock may then pass from task to task without the store, each time with a later fence, until another process
         /// asks for it. If the notification of that is lost, the other process waits up to 5 s longer. This does not apply to a
-        /// quorum or a ring, to an [owner](crate::Client::owner), and with [`retry`](Self::retry).
+        /// quorum, a ring or Kubernetes, to an [owner](crate::Client::owner), and with [`retry`](Self::retry).
         ///
         /// If the process has more than eight readers, further ones may share a hold and its fence.
         ///

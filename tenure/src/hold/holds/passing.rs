@@ -56,7 +56,9 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     if let Some(task) = holds.store.executor().spawn(renewal) {
         let _ = task.await;
     }
-    if hold.remaining(before) < whole - whole / 20 {
+    // The renewal may show that the store's clock was set back. The task would have to wait until it has caught up.
+    let is_fence_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + whole / 10;
+    if is_fence_ahead || hold.remaining(before) < whole - whole / 20 {
         decline(holds, hold);
     }
 }

@@ -182,19 +182,29 @@ fn code_for(url: &str) -> Result<&'static Code> {
 fn find(url: &str) -> Result<(&'static Driver, Scheme)> {
     let given = url.split_once(':').map_or("", |(scheme, _)| scheme);
     let of = |driver: &'static Driver| Some((driver, driver.urls.iter().find_map(|family| family.find(given))?));
-    DRIVERS.iter().find_map(of).ok_or_else(|| unknown(given))
+    DRIVERS.iter().find_map(of).ok_or_else(|| unknown(url, given))
 }
 
-fn unknown(scheme: &str) -> Error {
+fn unknown(url: &str, scheme: &str) -> Error {
     let families = DRIVERS.iter().filter(|driver| driver.code.is_ok()).flat_map(|driver| driver.urls);
-    let known: Vec<String> = families.flat_map(|family| family.examples()).collect();
+    let known: Vec<String> = families.clone().flat_map(|family| family.examples()).collect();
     // The text before the first colon may be a whole URL without a scheme, with a password in it.
     let is_plain = scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
     let named = match is_plain && (1..=16).contains(&scheme.len()) {
         true => format!("no store has the URL scheme {scheme:?}"),
         false => "the store's URL has no scheme".to_owned(),
     };
-    invalid(format!("{named}. Use one of {}", known.join(", ")))
+    let names = families.flat_map(|family| family.names.iter().chain(family.tls_names));
+    let similar = names.map(|name| (strsim::osa_distance(name, scheme.get(..24).unwrap_or(scheme)), name)).min();
+    let port = url.rsplit(':').next().and_then(|rest| rest.split('/').next()?.parse::<u16>().ok());
+    let guess = match (port.filter(|_| !url.contains("://")), similar) {
+        (Some(5432 | 6432), _) => " Did you mean postgres://HOST:PORT/DATABASE?".to_owned(),
+        (Some(2379), _) => " Did you mean etcd://HOST:PORT?".to_owned(),
+        (Some(_), _) => " Did you mean redis://HOST:PORT?".to_owned(),
+        (None, Some((..=2, name))) => format!(" Did you mean {name:?}?"),
+        (None, _) => String::new(),
+    };
+    invalid(format!("{named}.{guess} Use one of {}", known.join(", ")))
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ pub(crate) struct Load {
     pub(crate) reads: usize,
     /// More would wait at the node, where an urgent renewal cannot overtake them.
     pub(crate) renewals: usize,
-    /// The store's own time limit. A load must not delay the answers for so long.
+    /// A load must not delay the answers for so long, even if their time limit is longer.
     pub(crate) answer_within: Duration,
 }
 

@@ -96,6 +96,20 @@ async fn no_fence_is_ahead_of_the_stores_clock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_next_task_does_not_wait_for_a_store_whose_clock_was_set_back() {
+    let (locks, store) = client();
+    let guard = mutex(&locks).lock().await.unwrap();
+    let next = waiter(&mutex(&locks));
+    let (fence, begun) = (guard.fence(), Instant::now());
+    // The hold has to be renewed when it is passed on.
+    tokio::time::sleep(guard.remaining() / 10).await;
+    store.set_back(ms(3_600_000));
+    drop(guard);
+    assert!(next.await.unwrap().unwrap().fence() > fence);
+    assert!(begun.elapsed() < ms(10_000), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_crowded_local_queue_delays_other_processes_by_a_tenth_of_a_second_at_most() {
     for hold in [1, 5, 30, 250] {
         let (ours, theirs, _store) = two_clients();

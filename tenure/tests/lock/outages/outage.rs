@@ -65,6 +65,18 @@ async fn a_timeout_says_whether_the_lock_was_busy_or_the_store_away() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_request_that_the_timeout_cut_off_does_not_hide_the_cause_of_an_outage() {
+    let (locks, store) = client();
+    store.fault(Fault::Refuse);
+    let fall_silent = async {
+        tokio::time::sleep(ms(100)).await;
+        store.fault(Fault::Hang);
+    };
+    let error = tokio::join!(locks.lock("a").timeout(ms(1_000)).into_future(), fall_silent).0.unwrap_err().to_string();
+    assert!(error.contains("has failed for 1s: the test refuses"), "{error}");
+}
+
 /// A request that the timeout interrupted does not count as an outage if the store has answered others.
 #[tokio::test(start_paused = true)]
 async fn a_request_that_the_timeout_cut_off_does_not_make_a_busy_lock_an_outage() {

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::checks::jobs::rare_job;
 use crate::deployment::Deployment;
-use crate::incident::Incident::MembersChange;
+use crate::deployment::incident::Incident::MembersChange;
 use crate::world::{World, ended, patiently, queued, soon};
 
 /// A change of members waits for as long as this.

@@ -12,6 +12,7 @@ pub(crate) mod outages;
 pub(crate) mod owners;
 pub(crate) mod program;
 pub(crate) mod rights;
+pub(crate) mod routines;
 pub(crate) mod running;
 pub(crate) mod servers;
 pub(crate) mod sharing;

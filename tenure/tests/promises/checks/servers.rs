@@ -7,8 +7,8 @@ use tenure::store::Lazy;
 use tenure::{Client, ErrorKind, Result};
 
 use crate::copies::Copies;
+use crate::deployment::incident::Incident;
 use crate::deployment::{Deployment, Kind, LOCK_AHEAD, LONGEST_TTL, Servers};
-use crate::incident::Incident;
 use crate::users::User;
 use crate::world::{LONG, World, client_at, ended, is_free, ms, patiently};
 

@@ -198,3 +198,25 @@ async fn a_late_renewal_of_a_guard_does_not_bring_back_its_hold() {
     assert!(matches!(outcome, Outcome::NotHeld { .. }), "{outcome:?}");
     assert_eq!(entries(&nodes), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_rest_of_an_ended_lease_at_one_node_keeps_no_waiter_from_the_lock() {
+    for (kind, n) in KINDS {
+        for node in 0..n {
+            let nodes = nodes(n);
+            let [client, first, second] = [1, 2, 3].map(|seed| Peer::of(&nodes, seed));
+            let lease = lock_of(&client, kind).lease(secs(2)).await.unwrap();
+            sleep(ms(100)).await;
+            extend_at(&nodes[node]);
+            let _other_permit =
+                if kind == "semaphore" { lock_of(&client, kind).try_lock().await.unwrap() } else { None };
+            let wait = async |waiter: &Peer| {
+                let lock = if kind == "semaphore" { waiter.locks.semaphore("a", 2) } else { waiter.locks.lock("a") };
+                let guard = lock.ttl(secs(5)).queue_ttl(secs(1)).timeout(secs(5)).await;
+                let guard = guard.unwrap_or_else(|error| panic!("a {kind} at node {node}: {error}"));
+                assert!(!lease.is_held() && guard.fence() > lease.fence());
+            };
+            tokio::join!(wait(&first), wait(&second));
+        }
+    }
+}

@@ -36,6 +36,25 @@ async fn a_failed_attempt_is_released_at_nodes_that_answer_late_or_never() {
     assert!(is_clear(&nodes[4..], "a"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_failed_attempt_does_not_wait_for_a_node_that_refuses_its_release() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    warm_up(&client).await;
+    nodes[..2].iter().for_each(|node| _ = node.apply_now(&key("a"), &stranger(7, secs(9), 1)));
+    client.links[..2].iter().for_each(|link| link.delay(ms(20)));
+    let (start, lock) = (Instant::now(), client.lock("a"));
+    let refuse_after_the_grant = async {
+        sleep(ms(15)).await;
+        assert_eq!(nodes[2].crowd("a"), (1, 0));
+        nodes[2].fault(Fault::Refuse);
+    };
+    assert!(tokio::join!(lock.try_lock(), refuse_after_the_grant).0.unwrap().is_none());
+    assert!(start.elapsed() < LIMIT, "{:?}", start.elapsed());
+    nodes[2].fault(Fault::None);
+    until("the release is repeated", secs(2), || is_clear(&nodes[2..], "a")).await;
+}
+
 /// Otherwise the client's work grows with each second of an outage, and the nodes get all of it when they return.
 #[tokio::test(start_paused = true)]
 async fn the_attempts_of_a_release_do_not_pile_up_during_an_outage() {

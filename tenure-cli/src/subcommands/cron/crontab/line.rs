@@ -126,3 +126,12 @@ pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
     let reads_input = super::name::program(command).is_some_and(|program| INPUT_READERS.contains(&program.as_str()));
     input.is_empty() || is_open || is_in_value || !reads_input
 }
+
+/// Whether the command seems to start a tenure that takes the lock of that name.
+pub(super) fn takes_lock(command: &str, name: &str) -> bool {
+    let words: Vec<_> = command.split_whitespace().map(|word| word.trim_matches(['"', '\'', '(', ';'])).collect();
+    words.split(|word| word.rsplit('/').next() == Some("tenure")).skip(1).any(|arguments| {
+        let own = arguments.iter().take_while(|word| !["--", "-c", "&&", "||", "|"].contains(word));
+        own.skip_while(|word| !["run", "try", "lead", "acquire"].contains(word)).skip(1).any(|word| *word == name)
+    })
+}

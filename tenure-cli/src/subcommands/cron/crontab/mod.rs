@@ -72,7 +72,8 @@ impl Job {
     }
 
     pub(super) fn plan(&self, client: &Client, schedule: Schedule) -> tenure::Result<Plan> {
-        Plan::new(client, &self.name, schedule, self.options.attempts, self.options.late)
+        let plan = Plan::new(client, &self.name, schedule, self.options.attempts, self.options.late)?;
+        Ok(plan.with_hook(self.options.on_failure.is_some()))
     }
 }
 
@@ -323,6 +324,11 @@ impl Parser {
         if let Some(owner) = self.names.owner(&name).filter(|_| options.name.is_some()) {
             let first = self.jobs[owner].line;
             return Err(format!("the job in line {first} has the name {name:?} too. Give each job its own"));
+        }
+        if line::takes_lock(&command, &name) {
+            self.warn(format!(
+                "the command asks tenure for {name:?}, which this job holds already, so it would never run. Write only the command behind `--`"
+            ));
         }
         let variables = Variables { above: self.variables.len(), ..Variables::default() };
         let label = if self.keep_commands { label::whole(&command) } else { label::without_secrets(&command) };

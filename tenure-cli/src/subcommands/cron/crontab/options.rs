@@ -15,6 +15,8 @@ pub(crate) struct Options {
     pub(crate) name: Option<String>,
     pub(crate) zone: Option<String>,
     pub(crate) on_failure: Option<String>,
+    /// The hook is from the comment, and not from the command line.
+    pub(crate) has_own_hook: bool,
     pub(crate) attempts: u32,
     pub(crate) late: Option<Duration>,
     pub(super) ttl: Option<Duration>,
@@ -22,7 +24,16 @@ pub(crate) struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { words: Vec::new(), name: None, zone: None, on_failure: None, attempts: 1, late: None, ttl: None }
+        Self {
+            words: Vec::new(),
+            name: None,
+            zone: None,
+            on_failure: None,
+            has_own_hook: false,
+            attempts: 1,
+            late: None,
+            ttl: None,
+        }
     }
 }
 
@@ -89,6 +100,7 @@ impl Reader {
             words,
             name,
             zone: value(&matches, "tz"),
+            has_own_hook: on_failure.is_some(),
             on_failure,
             attempts,
             late: value(&matches, "late"),

@@ -1,5 +1,7 @@
 //! The driver of etcd.
 
+use std::time::Duration;
+
 use crate::base::env::Executor;
 use crate::store::builtin::driver::{Code, Driver};
 #[cfg(all(feature = "etcd", feature = "internals"))]
@@ -34,7 +36,8 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
         // Each operation takes several requests, and much of the thread's time.
-        load: Load { operations: 64, reads: 32, renewals: 128, ..Load::USUAL },
+        // After a conflict, an operation takes three times the usual round trips. It must still end within the default `op_timeout`.
+        load: Load { operations: 64, reads: 32, renewals: 128, answer_within: Duration::from_secs(1) },
         waiting: Waiting::USUAL,
         executor: Executor::Thread,
     },

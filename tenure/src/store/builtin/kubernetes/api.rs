@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::connection::{Answer, Connection, request};
 use super::errors::{after_write, ambiguous, explain};
-use super::lease::{KIND, Kind, Lease};
+use super::lease::{Kind, Lease};
 use crate::base::env::Env;
 use crate::base::error::{Error, Result};
 use crate::record::Micros;
@@ -110,18 +110,19 @@ impl Api {
         Some(lease)
     }
 
-    /// The Leases that have the label of that kind.
-    pub(super) async fn list(&self, kind: Kind) -> Result<Vec<Lease>> {
+    /// The Leases whose labels match the selector. It reads no further page once it `has_enough`.
+    pub(super) async fn list(&self, selector: &str, has_enough: fn(&[Lease]) -> bool) -> Result<Vec<Lease>> {
+        let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC).to_string();
         let (mut leases, mut next) = (Vec::new(), String::new());
         loop {
-            let query = format!("?labelSelector={KIND}%3D{}&limit={PAGE}&continue={next}", kind.word());
+            let query = format!("?labelSelector={selector}&limit={PAGE}&continue={next}");
             let mut answer = self.send(Method::GET, &query, None).await?;
             let Some(Value::Array(items)) = answer.body.get_mut("items").map(Value::take) else {
                 return Err(self.refused(&answer, "list"));
             };
             let now = answer.date()?;
             leases.extend(items.into_iter().filter_map(|item| self.parse(item, now)));
-            match answer.body["metadata"]["continue"].as_str() {
+            match answer.body["metadata"]["continue"].as_str().filter(|_| !has_enough(&leases)) {
                 None | Some("") => return Ok(leases),
                 Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),
             }

@@ -11,6 +11,9 @@ use crate::record::Micros;
 
 /// The label that has the [`Kind`].
 pub(super) const KIND: &str = "tenure/kind";
+/// The label that has the [`HOUR`] of the last write, counted from 1970.
+pub(super) const WRITTEN: &str = "tenure/hour";
+pub(super) const HOUR: Micros = 3600 * 1_000_000;
 const NAME: &str = "tenure/name";
 const DATA: &str = "tenure/data";
 /// Marks a Lease that tenure has created.
@@ -90,6 +93,11 @@ impl Lease {
         Key::new(self.annotation(NAME)?).ok().filter(|key| kind.name(key) == self.name())
     }
 
+    /// The same, and for the Lease of another library the lock that shares it.
+    pub(super) fn any_key(&self, kind: Kind) -> Option<Key> {
+        self.key(kind).or_else(|| Key::new(self.name()).ok().filter(|key| kind.name(key) == self.name()))
+    }
+
     pub(super) fn was_created_by_us(&self) -> bool {
         self.annotation(CREATED).is_some()
     }
@@ -110,6 +118,7 @@ impl Lease {
     pub(super) fn set_data(&mut self, kind: Kind, key: &Key, data: &[u8]) {
         let metadata = &mut self.json["metadata"];
         metadata["labels"][KIND] = kind.word().into();
+        metadata["labels"][WRITTEN] = (self.now / HOUR).to_string().into();
         metadata["annotations"][NAME] = key.as_str().into();
         metadata["annotations"][DATA] = STANDARD.encode(data).into();
     }

@@ -15,7 +15,7 @@ use hyper::body::Body;
 
 use self::api::{Api, Decision};
 use self::connection::{Cause, Connection, direct};
-use self::lease::{Kind, Lease};
+use self::lease::{KIND, Kind, Lease};
 use self::upkeep::Upkeep;
 use crate::base::duration::within;
 use crate::base::env::{Executor, unblock, with_result};
@@ -178,11 +178,13 @@ impl Kubernetes {
     }
 
     async fn leases(&self, kind: Kind) -> Result<HashMap<Key, Lease>> {
-        let leases = self.run(|inner| async move { inner.api.list(kind).await }).await?;
+        // A Lease that only another library has used lacks our label.
+        let selector = format!("{KIND}{}=note", if kind == Kind::Lock { "!" } else { "" });
+        let leases = self.run(|inner| async move { inner.api.list(&selector, |_| false).await }).await?;
         if leases.is_empty() {
             self.check_namespace().await?;
         }
-        Ok(leases.into_iter().filter_map(|lease| Some((lease.key(kind)?, lease))).collect())
+        Ok(leases.into_iter().filter_map(|lease| Some((lease.any_key(kind)?, lease))).collect())
     }
 
     async fn check_namespace(&self) -> Result<()> {
@@ -199,10 +201,10 @@ impl Kubernetes {
 
 impl Inner {
     async fn apply(self: Arc<Self>, key: Key, op: Op, padding: Duration) -> Result<Reply> {
-        let (mut role, mut creates) = (Role::None, false);
+        let (mut role, mut created_at) = (Role::None, None);
         let decide = |lease: &mut Lease| {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
-            creates = !lease.exists() && matches!(decision, Decision::Write(_));
+            created_at = (!lease.exists() && matches!(decision, Decision::Write(_))).then_some(lease.now);
             let (Decision::Write(reply) | Decision::Keep(reply)) = &mut decision;
             // A release that finds its own write must not report the lock as lost.
             match (&op, &mut reply.outcome) {
@@ -214,8 +216,8 @@ impl Inner {
         };
         let reply = self.api.change(&Kind::Lock.name(&key), matches!(op, Op::Renew(_)), decide).await;
         // This also follows a refusal, because our old Leases may have used up the namespace's quota.
-        if creates {
-            self.executor.spawn(async move { self.upkeep.after_creation(&self.api).await });
+        if let Some(now) = created_at {
+            self.executor.spawn(async move { self.upkeep.after_creation(&self.api, now).await });
         }
         // A proxy may have repeated the write, and passed on only the second answer. So the holder must not rely on a refusal.
         if matches!(op, Op::Release(_)) && role == Role::Holder { reply.map_err(errors::ambiguous) } else { reply }
@@ -247,7 +249,6 @@ impl Store for Kubernetes {
             Err(error) if error.kind() != ErrorKind::Denied => return vec![Err(error); keys.len()],
             listed => listed.unwrap_or_default(),
         };
-        // A Lease that only another library has used lacks our label.
         let read = |key| async move {
             match listed.get(key) {
                 Some(lease) => locks::read(lease, self.padding()),

@@ -45,5 +45,9 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
 };
 
 fn check(url: &str) -> Result<()> {
-    if url == "memory:" { Ok(()) } else { Err(invalid("the memory store has no options. Use `memory:`")) }
+    if matches!(url, "memory:" | "memory://") {
+        Ok(())
+    } else {
+        Err(invalid("the memory store has no options. Use `memory:`"))
+    }
 }

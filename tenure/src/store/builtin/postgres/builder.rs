@@ -102,6 +102,7 @@ impl PostgresBuilder {
         };
         let mut database = Database::new(connections);
         let (table, others) = database.find_table(&self.schemas).await?;
+        database.was_complete = table.has_apply;
         database.schema = (!table.is_default(&others)).then(|| table.schema.as_str().into());
         if let (None, Connections::Own(pool)) = (&database.schema, &database.connections) {
             pool.connector.expect_table_in(&table.schema);
@@ -109,18 +110,21 @@ impl PostgresBuilder {
         if table.may_lock && !table.is_current {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {
-                tracing::info!(server, "busy locks are slow until the table's owner runs `tenure migrate`")
+                tracing::info!(
+                    server,
+                    "the functions are of an earlier version: the table's owner should run `tenure migrate`"
+                )
             });
         }
         let hub = Hub::new();
         let listener = Box::pin(self.listen(&database, &hub)).await;
         let inbox = listener.as_ref().map(|listener| listener.inbox.clone()).unwrap_or_default();
         Ok(Postgres(Arc::new(Inner {
+            upkeep: Upkeep::new(&table, database.location()),
             database,
             hub,
             inbox,
             listener,
-            upkeep: Upkeep::new(&table),
             lines: Lines::new(self.pool_size),
             turns: Turns::new(),
         })))

@@ -77,7 +77,7 @@ impl PostgresServer {
     pub(super) async fn migrate_locks(&self) -> Result<()> {
         let statements = set_search_path("LOCAL", &self.0.connector.options.schemas) + super::Postgres::MIGRATION;
         self.write(async |client| client.batch_execute(&statements).await).await?;
-        self.lock_tables().await.map(drop)
+        self.lock_tables().await?.0.has_rule(self.location()).map(drop)
     }
 
     /// Its URL without a password: `postgres://host:port/database`.

@@ -46,13 +46,21 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             ErrorKind::Missing,
             "has no locks where this transaction looks. Begin it in the locks' database, with their schema in its search_path",
         ),
-        "42P01" | "42883" => (
+        "42P10" => (
+            ErrorKind::Unavailable,
+            "has a table of tenure without its primary key. If a restore is running, wait for its end. Otherwise run `tenure migrate` as the owner of the tables",
+        ),
+        "42P01" | "42883" | "42704" => (
             ErrorKind::Missing,
             "lacks a table or function. `tenure migrate` creates those for locks, and `tenure tx migration --dialect postgres` \
              prints the SQL for transactions",
         ),
         "53300" => (ErrorKind::Unavailable, "accepts no further connection: lower pool_size, or raise its limit"),
-        "40001" | "40P01" | "55P03" | "57014" => (ErrorKind::Unavailable, "could not do it now: try again"),
+        "42703" => (ErrorKind::Unsupported, "lacks a column. If the table is one of tenure, drop it and migrate again"),
+        // The first three come while tables and functions are being replaced.
+        "XX000" | "42804" | "55000" | "40001" | "40P01" | "55P03" | "57014" => {
+            (ErrorKind::Unavailable, "could not do it now: try again")
+        }
         "25006" => (ErrorKind::Unavailable, "accepts no writes: it is a replica, or the transaction is read-only"),
         _ if is_away(code) => (ErrorKind::Unavailable, "is not available"),
         _ if code.starts_with("53") || code.starts_with("58") => {

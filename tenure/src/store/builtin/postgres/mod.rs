@@ -71,6 +71,34 @@ pub(crate) use self::locks::verify::verify;
 /// and then the lock is free after its ttl. A standby that takes over may lack the last grants, unless it is one of the
 /// `synchronous_standby_names`. The store waits for those also with `synchronous_commit = local`, and fails if the wait is cancelled.
 /// [Over the program's own client](Self::over), the user needs the role `pg_read_all_stats` to notice that.
+///
+/// # Further options of the URL
+///
+/// `docs/stores/postgres.md` has the common options.
+///
+/// * `tcp_user_timeout` is 5 s by default. A number means milliseconds, but values up to 300 mean seconds.
+/// * `keepalives_idle`, `keepalives_interval` and `keepalives_count` are 20 s, 2.5 s and 3. Only lower values take effect.
+/// * **Times** also take units, as in `connect_timeout=1500ms`.
+/// * **As in libpq:** `host`, `hostaddr`, `port`, `dbname`, `user`, `password`, `passfile`, `service`, `options`,
+///   `application_name`, `fallback_application_name`, `keepalives`, `load_balance_hosts`, `channel_binding`, `sslmode`,
+///   `sslrootcert`, `sslcrl`, `sslcert`, `sslkey`, `sslnegotiation`, `sslsni`, `sslcertmode`, `ssl_min_protocol_version`,
+///   `ssl`, `requiressl`.
+/// * **Other clients' spellings:** `ApplicationName`, `connectTimeout`, `keepalives_retries`, `ssl-mode`, `ssl-root-cert`,
+///   `ssl-ca`, `ssl-cert`, `ssl-key`, `sslmode=no-verify`, and `sslaccept=strict` for `verify-full`.
+/// * **Ignored:** `client_encoding`, `sslcompression`, `sslpassword`, `ssl_max_protocol_version`, `krbsrvname`, `gsslib`,
+///   `gssdelegation`, `min_protocol_version`, `max_protocol_version`, `supa`, `workaround`, `connection_limit`, `pool_timeout`,
+///   `socket_timeout`, `statement_cache_size`, `statement-cache-capacity`, `prepared_statements`, `prepareThreshold`, `pool`,
+///   `pool_mode`, `pool_max_conns`, `pool_min_conns`, `encoding`, `charset`, `serverVersion`, `timezone`, `TimeZone`,
+///   `uselibpqcompat`.
+///
+/// Any other option is refused by name. tenure differs from `psql` in these ways:
+///
+/// * `verify-full` without a root file trusts the system's authorities. A certificate file that the URL names must exist. A
+///   repeated `host` adds a host.
+/// * Kerberos, OAuth, keys with a passphrase and the curve P-521 are not supported. With a server on that curve,
+///   `sslmode=prefer` connects without TLS.
+/// * It refuses safeguards that it cannot check: `gssencmode=require`, `sslcertmode=require`, `sslcrldir`, `requirepeer`, and
+///   `require_auth` except for `scram-sha-256` with `channel_binding=require`.
 #[derive(Clone)]
 pub struct Postgres(Arc<Inner>);
 
@@ -92,6 +120,7 @@ impl Postgres {
         include_str!("sql/row.sql"),
         include_str!("sql/record.sql"),
         include_str!("sql/rule.sql"),
+        include_str!("sql/repair.sql"),
         include_str!("sql/rights.sql")
     );
 

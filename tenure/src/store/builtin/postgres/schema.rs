@@ -24,8 +24,9 @@ pub struct LockTable {
     /// The last migration was this version's.
     pub is_current: bool,
     /// The server has the rule, of this version or of an earlier one.
-    has_apply: bool,
-    /// The user has the same rights on `tenure_request` and its functions.
+    pub(super) has_apply: bool,
+    has_key: bool,
+    /// The user has the same rights on `tenure_request` and its functions, if that table exists.
     pub has_all_rights: bool,
 }
 
@@ -37,9 +38,10 @@ pub(super) const TABLES: &str = "
         'may_enter', has_schema_privilege(space.oid, 'USAGE'),
         'may_read', has_any_column_privilege(locks.oid, 'SELECT'),
         'may_lock', may_write AND may_call IS TRUE,
-        'is_current', is_current IS TRUE AND requests IS NOT NULL,
+        'is_current', is_current IS TRUE,
+        'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = locks.oid AND indisunique AND indisvalid),
         'has_apply', has_apply IS TRUE AND requests IS NOT NULL,
-        'has_all_rights', (has_same AND may_call AND has_table_privilege(requests, 'SELECT')) IS TRUE)::text
+        'has_all_rights', requests IS NULL OR (has_same AND may_call AND has_table_privilege(requests, 'SELECT')) IS TRUE)::text
     FROM pg_class locks JOIN pg_namespace space ON space.oid = relnamespace,
     LATERAL (SELECT max(oid) AS requests FROM pg_class WHERE relname = 'tenure_request' AND relnamespace = space.oid) tables,
     LATERAL (SELECT bool_and(has_table_privilege(locks.oid, one)) AS may_write,
@@ -47,14 +49,18 @@ pub(super) const TABLES: &str = "
              FROM unnest('{INSERT,UPDATE,DELETE}'::text[]) one) rights,
     LATERAL (SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_call,
                     bool_or(proname = 'tenure_apply') AS has_apply,
-                    bool_or(CASE proname WHEN 'tenure_acquire' THEN prosrc LIKE '%tenure_refuse%' END) AS is_current
+                    bool_or(CASE proname WHEN 'tenure_acquire' THEN prosrc LIKE '%tenure_refuse%ON CONFLICT (name)%' END) AS is_current
              FROM pg_proc WHERE proname IN ('tenure_verify', 'tenure_acquire', 'tenure_apply') AND pronamespace = space.oid) functions
     WHERE relname = 'tenure_lock'";
 
 impl LockTable {
-    /// Whether the server can carry out the rule for this user.
-    pub(super) fn has_rule(&self) -> bool {
-        self.has_apply && self.has_all_rights
+    /// Whether the server can carry out the rule for this user. It fails without the table's key, which older functions do not notice.
+    pub(super) fn has_rule(&self, location: &str) -> Result<bool> {
+        if self.has_key {
+            Ok(self.has_apply && self.has_all_rights)
+        } else {
+            Err(refused(location, "42P10", "tenure_lock"))
+        }
     }
 
     /// Whether the search path leads to this table, and to none of the others.
@@ -87,7 +93,9 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
     others.sort_by_key(|table| rank(table).unwrap_or(usize::MAX));
     let fail = |kind, what: String| Err(Error::new(kind, format!("{location} {what}")));
     if others.is_empty() {
-        return fail(ErrorKind::Missing, "lacks the table for locks. `tenure migrate` creates it".into());
+        let what =
+            "lacks the table for locks. If a restore is running, wait for its end. Otherwise run `tenure migrate`";
+        return fail(ErrorKind::Missing, what.into());
     }
     let table = others.remove(0);
     let name = &table.schema;

@@ -23,21 +23,20 @@ pub(super) struct Upkeep {
 
 struct State {
     has_rule: Result<bool>,
-    check_at: Moment,
+    checked_at: Moment,
     clean_at: Moment,
     /// The name after which the next unused rows are looked for.
     after: String,
 }
 
 impl Upkeep {
-    pub(super) fn new(table: &LockTable) -> Self {
+    pub(super) fn new(table: &LockTable, location: &str) -> Self {
         let now = Env::system().now();
-        let state =
-            State { has_rule: Ok(table.has_rule()), check_at: now + EVERY, clean_at: now, after: String::new() };
+        let state = State { has_rule: table.has_rule(location), checked_at: now, clean_at: now, after: String::new() };
         Self { schema: table.schema.clone(), state: Mutex::new(state) }
     }
 
-    /// Whether the server carries out the rule. It fails while another table hides the one that the store has opened.
+    /// Whether the server carries out the rule. It fails while the table lacks its key, or another one hides it.
     pub(super) fn has_rule(&self) -> Result<bool> {
         self.state().has_rule.clone()
     }
@@ -50,9 +49,10 @@ impl Upkeep {
 /// Does what is due, in the background. A client that only reads deletes nothing.
 pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
     let (now, mut state) = (Env::system().now(), store.upkeep.state());
-    let (checks, cleans) = (now >= state.check_at, may_write && now >= state.clean_at);
+    let pause = if state.has_rule.is_ok() { EVERY } else { EVERY / 20 };
+    let (checks, cleans) = (now - state.checked_at >= pause, may_write && now >= state.clean_at);
     if checks {
-        state.check_at = now + EVERY;
+        state.checked_at = now;
     }
     if cleans {
         // Not another one while this one may still run.
@@ -76,7 +76,7 @@ async fn check(Inner { database, upkeep, .. }: &Inner) {
     let named = Vec::from_iter(database.schema.as_deref().map(str::to_owned));
     match schema::find_again(database.location(), &rows, &named, &upkeep.schema) {
         Err(error) if error.kind() != ErrorKind::Mismatch => {}
-        found => upkeep.state().has_rule = found.map(|table| table.has_rule()),
+        found => upkeep.state().has_rule = found.and_then(|table| table.has_rule(database.location())),
     }
 }
 

@@ -7,26 +7,27 @@
 //!   watch ◀── Hub ◀────────────── topologies/ ◀───── connection/ ◀── PUBLISH
 //! ```
 //!
-//! `keys.rs` names the keys and channels. `probe.rs` checks the servers when the store is opened.
+//! `apply.rs` chooses the way of each operation, and `keys.rs` names the keys and channels. `open.rs` connects, and has `probe.rs` check
+//! the servers.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::{BoxFuture, join_all};
-use redis::{Cmd, Value};
-use tracing::Level;
+use futures_util::future::join_all;
+use redis::Cmd;
 
-use crate::base::env::{self, Env, Executor};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::env::Executor;
+#[cfg(doc)]
+use crate::base::error::ErrorKind;
+use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::lateness::{is_patient, patiently};
-use crate::record::{Notification, Op, Outcome, Reply, RequestId, Txid};
-use crate::store::shared::commit::{Commit, CommitStore, Verdict};
+use crate::record::{Notification, Op, Reply, RequestId};
+use crate::store::shared::commit::CommitStore;
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
+mod apply;
 mod builder;
 #[cfg(feature = "internals")]
 pub(crate) mod commands;
@@ -38,6 +39,7 @@ pub(crate) mod inspect;
 mod keys;
 pub(crate) mod locks;
 mod notes;
+mod open;
 mod probe;
 mod properties;
 mod scripts;
@@ -46,18 +48,15 @@ mod url;
 
 pub use self::builder::RedisBuilder;
 use self::builder::Source;
-use self::connection::join::{self, Part};
 use self::connection::transport::Transport;
 pub use self::connection::user_connection::RedisConnection;
 use self::keys::Keys;
 use self::locks::read::Search;
-use self::locks::take_free::{Contended, TakeOutcome};
-use self::probe::{Probed, probe};
-use self::scripts::{COMMIT, LOCK, RESOLVE, Script};
+use self::locks::take_free::Contended;
+use self::probe::Probed;
 use self::topologies::Servers;
 pub(super) use self::topologies::replica::find_replica;
-use self::topologies::server::{Ready, ServerConnection};
-use self::url::{Config, Place};
+use self::url::Config;
 
 /// A store on one Redis or Valkey server, 6.0 or newer, on the master behind Sentinels, or on a cluster.
 ///
@@ -95,7 +94,13 @@ use self::url::{Config, Place};
 /// | `protocol` | `2`: do not ask for RESP3; then waiters poll | `3`, if the server has it |
 ///
 /// `valkey` may stand for `redis`, and `unix` for `redis+unix`. `#insecure` at the end turns the check of certificates off.
-/// `docs/stores/redis.md` also lists the options of other clients that are understood.
+///
+/// URLs of other clients also work. tenure understands `username`, `pass`, `socket_connect_timeout`, `socket_timeout`, `ssl`,
+/// `ssl_ca_certs`, `ssl_certfile`, `ssl_keyfile`, and `ssl_check_hostname=false` together with `ca`. `ssl_cert_reqs=none` and
+/// `skip_verify=true` mean `#insecure`. It ignores `client_name`, `decode_responses`, `dial_timeout`, `encoding`,
+/// `encoding_errors`, `family`, `health_check_interval`, `max_connections`, `max_retries`, `min_idle_conns`, `pool_size`,
+/// `read_timeout`, `retry_on_error`, `retry_on_timeout`, `socket_keepalive`, `timeout` and `write_timeout`, and refuses any
+/// other option.
 ///
 /// # Sentinels
 ///
@@ -238,290 +243,6 @@ impl Redis {
     pub fn builder(url: &str) -> RedisBuilder {
         RedisBuilder::new(Source::Url(url.to_owned()))
     }
-
-    /// Opens a store. Commands go to the program's connection `user`, if there is one.
-    async fn open(config: Config, user: Option<Arc<dyn RedisConnection>>) -> Result<Self> {
-        match (Self::open_at(config.clone(), user).await, &config.place) {
-            // Some providers have shards behind one address, and no command CLUSTER.
-            (Err(error), Place::Cluster { seeds }) if seeds.len() == 1 && !error.is_transient() => {
-                match Self::open_at(config.at(&seeds[0]), None).await {
-                    Ok(store) if store.0.keys.is_sharded => Ok(store),
-                    Ok(_) => {
-                        let message =
-                            format!("Redis at {} is not a cluster. Use redis://, or rediss:// for TLS", seeds[0]);
-                        Err(Error::with_source(ErrorKind::Unsupported, message, error))
-                    }
-                    Err(_) => Err(error),
-                }
-            }
-            (opened, _) => opened,
-        }
-    }
-
-    fn open_at(config: Config, user: Option<Arc<dyn RedisConnection>>) -> BoxFuture<'static, Result<Self>> {
-        Box::pin(async move {
-            let (env, hub, mut keys) = (Env::system(), Hub::new(), Keys::of(&config));
-            let executor = if user.is_some() { Executor::Caller } else { Executor::Thread };
-            let inbox: Arc<str> = keys.inbox(env.bits()).into();
-            let connect = {
-                let (env, hub, inbox) = (env.clone(), hub.clone(), inbox.clone());
-                move |config, target| {
-                    ServerConnection::with_inbox(config, target, env.clone(), hub.clone(), inbox.clone(), user.clone())
-                }
-            };
-            let servers = Servers::open(&config, env, connect).await?;
-            let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::of_reading)?;
-            keys.is_sharded = probed.is_sharded;
-            if probed.lacks_common_clock && probed.read_only.is_none() {
-                let line = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
-                env::log(Level::WARN, move || tracing::warn!("{line}"));
-            }
-            // Slower replicas count as gone, because the connection's other commands wait for them.
-            let limit = Duration::from_millis(500).min(config.response_timeout / 2).as_millis().max(1) as u64;
-            let wait = redis::cmd("WAIT").arg(config.replicas).arg(limit).take();
-            Ok(Self(Arc::new(Inner {
-                server: config.server,
-                common: keys.common().filter(|_| !probed.lacks_common_clock),
-                contended: Contended::new(),
-                keys,
-                hub,
-                inbox: if probed.has_pushes { inbox } else { "".into() },
-                notifies_holders: AtomicBool::new(false),
-                servers,
-                replicas: (config.replicas > 0).then_some((config.replicas, wait)),
-                is_replica: probed.is_replica.into(),
-                probed,
-                stale_reads: config.read_replica,
-                executor,
-            })))
-        })
-    }
-
-    /// Carries out an operation by the shortest way. `may_delete` allows a conditional delete, which the script may have to follow.
-    async fn apply_one(&self, key: &Key, op: &Op, may_delete: bool) -> Result<Reply> {
-        let Inner { servers, keys, inbox, replicas, common, contended, .. } = &*self.0;
-        let lock = keys.encode(key);
-        let clock = keys.clock(&lock);
-        // With `replicas=k`, `WAIT` has to follow each write.
-        let master = replicas.is_none().then(|| servers.master_of(&lock)).flatten();
-        let mut free = TakeOutcome::No;
-        if let Some(session) = master.as_deref().and_then(ServerConnection::ready) {
-            if self.is_joinable(op) {
-                let answer = self.renew_or_release(&session, &lock, &clock, op, may_delete).await;
-                if let Some(answer) = answer.inspect_err(|_| servers.refresh())? {
-                    return self.reply(key, op, answer, &Ok(()));
-                }
-            } else if matches!(op, Op::Acquire(_)) && common.is_none() && !contended.of(key).load(Relaxed) {
-                let taken = locks::take_free::take(&session, keys.slot(&lock), &lock, &clock, op, inbox).await;
-                free = taken.inspect_err(|_| servers.refresh())?;
-            }
-        }
-        if let TakeOutcome::Granted(reply) = free {
-            self.subscribe_after(key, op, reply);
-            return Ok(reply);
-        }
-        // In a box, so that the future of a free lock stays small.
-        free.and_then(Box::pin(self.apply_by_script(key, op, &lock, &clock)).await)
-    }
-
-    async fn apply_by_script(&self, key: &Key, op: &Op, lock: &str, clock: &str) -> Result<Reply> {
-        let mut answers = self.run(lock, &LOCK, &[self.command(lock, Some(clock), op)]).await;
-        // While a cluster moves the slot, it may refuse commands with two keys.
-        if answers.as_ref().is_ok_and(|(values, _)| errors::has_code(&values[0], "TRYAGAIN")) {
-            answers = self.run(lock, &LOCK, &[self.command(lock, None, op)]).await;
-        }
-        let (mut values, acknowledged) = answers?;
-        self.reply(key, op, values.pop().unwrap_or_default(), &acknowledged)
-    }
-
-    /// Whether `joined.lua` can carry out the operation.
-    fn is_joinable(&self, op: &Op) -> bool {
-        self.0.probed.has_ranges
-            && match op {
-                Op::Acquire(_) => false,
-                Op::Renew(_) => true,
-                Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
-            }
-    }
-
-    /// The script's answer to a joinable operation. `None` if the server has not run it: then the caller loads the script, or asks
-    /// another node.
-    async fn renew_or_release(
-        &self,
-        session: &Ready<'_>,
-        lock: &str,
-        clock: &str,
-        op: &Op,
-        may_delete: bool,
-    ) -> Result<Option<Value>> {
-        // A delete between the commands of other tasks would keep them from being joined. With shards they seldom are.
-        let deletes = may_delete
-            && matches!(op, Op::Release(_))
-            && session.delete().is_usable()
-            && (self.0.keys.is_sharded || session.is_quiet());
-        let answer = async {
-            if deletes && Box::pin(session.release(lock, op.id())).await? {
-                return Ok(Value::Int(1));
-            }
-            session.delete().forget(op.id());
-            let call = Part::Call([self.command(lock, Some(clock), op)]);
-            Ok::<_, Error>(session.write(Some(self.0.keys.slot(lock)), call).await?.pop().unwrap_or_default())
-        };
-        match answer.await {
-            Err(error) if error.kind() == ErrorKind::Unavailable => Ok(None),
-            Ok(Value::Nil) => Ok(None),
-            Ok(Value::ServerError(error)) if matches!(error.code(), "NOSCRIPT" | "MOVED" | "ASK" | "TRYAGAIN") => {
-                Ok(None)
-            }
-            Ok(error @ Value::ServerError(_)) => {
-                if ["CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN"]
-                    .iter()
-                    .any(|code| errors::has_code(&error, code))
-                {
-                    self.0.servers.refresh();
-                }
-                Ok(Some(error))
-            }
-            answer => answer.map(Some),
-        }
-    }
-
-    /// Carries out operations on a single server, in their order. Renewals and releases that follow each other share calls.
-    async fn apply_in_one_write(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        let keys = &self.0.keys;
-        let call = |(key, op): &(Key, Op)| {
-            let lock = keys.encode(key);
-            (self.is_joinable(op).then(|| keys.slot(&lock)), self.command(&lock, Some(&keys.clock(&lock)), op))
-        };
-        let calls: Vec<_> = ops.iter().map(call).collect();
-        let runs = calls.chunk_by(|(one, _), (next, _)| one.is_some() && one == next);
-        let groups: Vec<Vec<&Cmd>> = runs
-            .flat_map(|run| run.chunks(join::CALL))
-            .map(|group| group.iter().map(|(_, call)| call).collect())
-            .collect();
-        let command = |group: &Vec<&Cmd>| if let [call] = group[..] { call.clone() } else { join::call(group) };
-        let (values, acknowledged) = match self.run("", &LOCK, &groups.iter().map(command).collect::<Vec<_>>()).await {
-            Ok(answers) => answers,
-            Err(error) => return vec![Err(error); ops.len()],
-        };
-        let answers = groups.iter().zip(values).flat_map(|(group, value)| match group.len() {
-            1 => vec![value],
-            count if errors::has_code(&value, "TRYAGAIN") => vec![Value::Nil; count],
-            count => join::answers(value, count),
-        });
-        let answers: Vec<Value> = answers.collect();
-        let refused = calls.iter().zip(&answers).filter(|(_, answer)| **answer == Value::Nil);
-        let refused: Vec<Cmd> = refused.map(|((_, call), _)| call.clone()).collect();
-        let mut again = match refused.is_empty() {
-            true => Ok((Vec::new(), Ok(()))),
-            false => self.run("", &LOCK, &refused).await,
-        }
-        .map(|(values, acknowledged)| (values.into_iter(), acknowledged));
-        let reply = |((key, op), answer): (&(Key, Op), Value)| match (answer, &mut again) {
-            (Value::Nil, Ok((values, acknowledged))) => {
-                self.reply(key, op, values.next().unwrap_or_default(), acknowledged)
-            }
-            (Value::Nil, Err(error)) => Err(error.clone()),
-            (answer, _) => self.reply(key, op, answer, &acknowledged),
-        };
-        ops.iter().zip(answers).map(reply).collect()
-    }
-
-    /// The call of the script for an operation.
-    fn command(&self, lock: &str, clock: Option<&str>, op: &Op) -> Cmd {
-        let mut command = match (clock, &self.0.common) {
-            (Some(own), Some(common)) => {
-                locks::lock_script::command_with(lock, &[own, &common.clock(lock)], op, &self.0.inbox)
-            }
-            _ => locks::lock_script::command_with(lock, clock.as_slice(), op, &self.0.inbox),
-        };
-        if !self.0.probed.has_ranges {
-            command.arg("whole");
-        }
-        command
-    }
-
-    /// Runs a script on a lock. With `replicas=k` the second result is an error if too few replicas have what was written: a
-    /// failover may undo it.
-    ///
-    /// Nothing is released here: the client asks again with the same id, and releases the lock when it gives up. A release from
-    /// here could arrive late, and end a hold that was confirmed meanwhile.
-    async fn run(&self, lock: &str, script: &Script, commands: &[Cmd]) -> Result<(Vec<Value>, Result<()>)> {
-        let Some((required, wait)) = &self.0.replicas else {
-            return Ok((self.0.servers.run(lock, script, commands, None).await?, Ok(())));
-        };
-        let mut values = self.0.servers.run(lock, script, commands, Some(wait)).await?;
-        let count: u32 = values.pop().and_then(|count| redis::from_redis_value(count).ok()).unwrap_or(0);
-        if count >= *required {
-            return Ok((values, Ok(())));
-        }
-        let message =
-            format!("the write was acknowledged by {count} of the {required} required replicas, so it does not count");
-        Ok((values, Err(Error::new(ErrorKind::NoReply, message))))
-    }
-
-    fn reply(&self, key: &Key, op: &Op, value: Value, acknowledged: &Result<()>) -> Result<Reply> {
-        if self.0.is_replica.load(Relaxed) && matches!(&value, Value::ServerError(error) if error.code() == "READONLY")
-        {
-            let message = format!(
-                "lock {key:?}: Redis at {} is a replica and cannot grant locks. Connect to its master, or use redis-sentinel://",
-                self.0.server
-            );
-            return Err(Error::new(ErrorKind::Unsupported, message));
-        }
-        let reply =
-            locks::lock_script::reply(op, &self.check(key, value)?).map_err(|error| self.explain(key, &error))?;
-        // A write on each reply would make the threads compete for this memory.
-        if self.0.is_replica.load(Relaxed) {
-            self.0.is_replica.store(false, Relaxed);
-        }
-        if let Op::Acquire(_) = op {
-            self.0.contended.of(key).store(!matches!(reply.outcome, Outcome::Held { waiting: 0, .. }), Relaxed);
-        }
-        if let Outcome::Held { .. } = reply.outcome {
-            acknowledged.clone()?;
-        }
-        self.subscribe_after(key, op, reply);
-        Ok(reply)
-    }
-
-    /// The server's answer about a lock, unless it is an error.
-    fn check(&self, key: &Key, value: Value) -> Result<Value> {
-        let Value::ServerError(error) = value else { return Ok(value) };
-        // In a cluster, the operator has to know which node refuses.
-        let master = self.0.servers.master_of(&self.0.keys.encode(key));
-        Err(errors::refused(
-            master.as_deref().map_or(&self.0.server, Transport::server),
-            &format!("lock {key:?}"),
-            &error,
-        ))
-    }
-
-    fn explain(&self, key: &Key, error: &Error) -> Error {
-        Error::new(error.kind(), format!("lock {key:?}: Redis at {}: {error}", self.0.server))
-    }
-
-    /// Subscribes to notifications as soon as there can be one for this client.
-    fn subscribe_after(&self, key: &Key, op: &Op, reply: Reply) {
-        let is_notified = match (op, reply.outcome) {
-            (Op::Acquire(_), Outcome::Held { .. }) => self.0.notifies_holders.load(Relaxed),
-            (Op::Acquire(acquire), Outcome::Busy { .. }) => !acquire.queue_ttl.is_zero(),
-            _ => false,
-        };
-        if is_notified
-            && !self.0.inbox.is_empty()
-            && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))
-        {
-            master.subscribe();
-        }
-    }
-
-    async fn settle(&self, txid: &Txid, script: &Script, command: Cmd) -> Result<Verdict> {
-        let Inner { server, keys, .. } = &*self.0;
-        let (mut values, acknowledged) = self.run(&keys.outcome(txid), script, &[command]).await?;
-        let verdict = locks::commit::verdict(server, keys, txid, values.pop().unwrap_or_default())?;
-        acknowledged.and(Ok(verdict))
-    }
 }
 
 impl fmt::Debug for Redis {
@@ -537,22 +258,7 @@ impl Store for Redis {
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        // The release of a dropped guard comes this way. Its program may end or block before it could send a second command.
-        match (ops, &self.0.servers) {
-            ([(key, op)], _) => vec![self.apply_one(key, op, false).await],
-            (_, Servers::Cluster(_)) => {
-                // On the thread of the sockets, none of them writes before all operations are ready to be joined.
-                let (store, all) = (self.clone(), ops.to_vec());
-                let replies =
-                    async move { Ok(join_all(all.iter().map(|(key, op)| store.apply_one(key, op, false))).await) };
-                self.0
-                    .executor
-                    .run(patiently(is_patient(), replies))
-                    .await
-                    .unwrap_or_else(|error| vec![Err(error); ops.len()])
-            }
-            _ => self.apply_in_one_write(ops).await,
-        }
+        self.apply_all(ops).await
     }
 
     async fn flush(&self) {
@@ -619,7 +325,7 @@ impl Store for Redis {
     }
 
     fn node_of(&self, key: &Key) -> usize {
-        self.0.servers.node_of(&self.0.keys.encode(key))
+        if self.0.keys.is_sharded { self.0.servers.node_of(&self.0.keys.encode(key)) } else { 0 }
     }
 
     async fn mark(&self, is_new: bool) -> Result<()> {
@@ -638,21 +344,5 @@ impl Store for Redis {
         let (stale_reads, notifications) = (self.0.stale_reads, !self.0.inbox.is_empty());
         let kept_since = self.0.servers.kept_since();
         Capabilities { polled: true, notifications, stale_reads, kept_since, ..Capabilities::new("redis") }
-    }
-}
-
-#[async_trait]
-impl CommitStore for Redis {
-    async fn commit(&self, commit: &Commit) -> Result<Verdict> {
-        self.settle(
-            &commit.txid,
-            &COMMIT,
-            locks::commit::commit_command(&self.0.keys, commit, self.0.replicas.is_some())?,
-        )
-        .await
-    }
-
-    async fn resolve(&self, txid: &Txid) -> Result<Verdict> {
-        self.settle(txid, &RESOLVE, locks::commit::resolve_command(&self.0.keys, txid, self.0.replicas.is_some())).await
     }
 }

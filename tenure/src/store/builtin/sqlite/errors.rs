@@ -38,7 +38,15 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
         Some(DatabaseCorrupt) => {
             (ErrorKind::Corrupt, "is damaged. It was left alone. Stop all processes that use it, and move it away")
         }
-        _ => (ErrorKind::Corrupt, "has lost some of its contents"),
+        _ => {
+            (ErrorKind::Corrupt, "has lost some of its contents. If it has locks, `tenure migrate` repairs its tables")
+        }
     };
     Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error)
+}
+
+/// A dump in SQL is loaded after its tables were dropped. That must end no wait, campaign or schedule.
+pub(super) fn of_open_file(error: Error) -> Error {
+    let is_gone = error.kind() == ErrorKind::Corrupt && error.to_string().contains(": no such table");
+    if is_gone { Error::with_source(ErrorKind::Unavailable, error.to_string(), error) } else { error }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use rusqlite::{Connection, OpenFlags, Transaction, TransactionBehavior};
 
 use super::errors::{explain, is_busy, missing};
+use super::fork::OpenFile;
 use super::format::{APPLICATION_ID, Format, SCHEMA};
 use super::place::{Files, check_only_path, create, create_folders, missing_beside, removed_in_use};
 use super::url::{Create, Options};
@@ -39,6 +40,7 @@ pub(super) struct File {
     files: Files,
     /// The length at which the write-ahead log is cut.
     log_limit: Cell<u64>,
+    _open: OpenFile,
 }
 
 impl File {
@@ -51,9 +53,10 @@ impl File {
             Create::File => create(path)?,
             Create::Folders => create_folders(path).and_then(|()| create(path))?,
         }
+        let open = OpenFile::new(path)?;
         check_only_path(path)?;
         check_log(options)?;
-        let file = Self::connect(options)?;
+        let file = Self::connect(options, open.clone())?;
         if file.format == Format::Second {
             return Ok(file);
         }
@@ -61,10 +64,10 @@ impl File {
         if let Err(error) = alone(path).and_then(|mut connection| Format::migrate(&mut connection)) {
             tracing::debug!(path = %path.display(), %error, "the file keeps its first format for now");
         }
-        Self::connect(options)
+        Self::connect(options, open)
     }
 
-    fn connect(options: &Options) -> Result<Self> {
+    fn connect(options: &Options, open: OpenFile) -> Result<Self> {
         let mut file = Self {
             connection: connection(&options.path).map_err(|error| explain(&options.path, error))?,
             format: Format::Second,
@@ -74,6 +77,7 @@ impl File {
             env: Env::system(),
             files: Files::default(),
             log_limit: Cell::new(LEFT_LOG),
+            _open: open,
         };
         file.format = file.set_up(options)?;
         file.files = Files::opened(&file.path);
@@ -141,7 +145,9 @@ impl File {
             (APPLICATION_ID, 2) => return Ok(Some(Format::Second)),
             (0, 0) if tables == 0 => return Ok(None),
             (APPLICATION_ID, _) => "was made by another version of tenure. It was left alone. Upgrade this program",
-            _ => "is a SQLite database with something else in it. It was left alone. Use another file",
+            _ => {
+                "is a SQLite database with something else in it. It was left alone. Use another file, or `tenure migrate` if it was restored from a dump"
+            }
         };
         let message = format!("{} {found}", self.path.display());
         Err(Error::new(ErrorKind::Foreign, message))

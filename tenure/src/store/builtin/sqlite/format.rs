@@ -18,6 +18,9 @@ pub(super) const SCHEMA: &str = "
     PRAGMA user_version = 2;
 ";
 
+/// It fails if the table has lost its key, so that no lock gets a second row.
+const SAVE: &str = "INSERT INTO record VALUES (?1, ?2, ?3) ON CONFLICT (name) DO UPDATE SET value = ?2, expires = ?3";
+
 /// The `user_version` of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -36,7 +39,7 @@ impl Format {
     pub(super) fn save(self, connection: &Connection, name: &str, record: &Record) -> rusqlite::Result<()> {
         let (save, bytes) = match self {
             Self::First => (legacy::SAVE, legacy::encode(record.clone())),
-            Self::Second => ("INSERT OR REPLACE INTO record VALUES (?1, ?2, ?3)", record.to_bytes()),
+            Self::Second => (SAVE, record.to_bytes()),
         };
         connection.prepare_cached(save)?.execute(params![name, bytes, record.expires as i64]).map(drop)
     }

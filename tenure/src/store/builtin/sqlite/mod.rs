@@ -35,6 +35,7 @@ mod clock;
 pub(super) mod driver;
 mod errors;
 mod file;
+mod fork;
 mod format;
 mod legacy;
 mod notes;
@@ -113,7 +114,7 @@ impl Sqlite {
     /// * [`ErrorKind::Missing`] if there is no such folder;
     /// * [`ErrorKind::Foreign`] if the file is something else, or of a later version;
     /// * [`ErrorKind::Corrupt`] if it is damaged;
-    /// * [`ErrorKind::Unsupported`] if it has several hard links or is a mount point;
+    /// * [`ErrorKind::Unsupported`] if it has several hard links, is a mount point, or was open before a `fork`;
     /// * [`ErrorKind::Unavailable`] if others kept it locked, or the disk is full;
     /// * [`ErrorKind::Invalid`] if no file can have that path.
     ///
@@ -164,7 +165,7 @@ impl Sqlite {
     async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Worker) -> Result<T> + Send + 'static) -> Result<T> {
         let (reply_to, answer) = oneshot::channel();
         self.start(move |worker| drop(reply_to.send(work(worker))))?;
-        answer.await.map_err(|_| ended(&self.0.path))?
+        answer.await.map_err(|_| ended(&self.0.path))?.map_err(errors::of_open_file)
     }
 
     fn start(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
@@ -181,9 +182,11 @@ fn ended(path: &Path) -> Error {
 
 // For the journal of `tenure-transactions`.
 #[cfg(feature = "internals")]
-pub use self::errors::explain as sqlite_explain;
+pub use self::{errors::explain as sqlite_explain, fork::OpenFile as SqliteOpenFile, place::create as sqlite_create};
+
+/// The `application_id` of a file, and the statements that create its tables.
 #[cfg(feature = "internals")]
-pub use self::place::create as sqlite_create;
+pub const SQLITE_SCHEMA: (i64, [&str; 2]) = (format::APPLICATION_ID, [format::SCHEMA, notes::TABLE]);
 
 /// The file of a `sqlite:` URL, by its absolute path, its `busy_timeout`, and whether it may be created.
 ///
@@ -207,7 +210,7 @@ impl Store for Sqlite {
         let (reply_to, answer) = oneshot::channel();
         let _ = self.0.requests.send(Request { key: key.clone(), op: op.clone(), reply_to });
         self.start(Worker::apply)?;
-        answer.await.map_err(|_| ended(&self.0.path))?
+        answer.await.map_err(|_| ended(&self.0.path))?.map_err(errors::of_open_file)
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {

@@ -9,10 +9,10 @@ use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
 
 /// A version has 16 bytes, the highest first. So SQLite compares versions as numbers.
-const TABLE: &str =
+pub(super) const TABLE: &str =
     "CREATE TABLE IF NOT EXISTS note (name TEXT PRIMARY KEY, version BLOB NOT NULL, value BLOB NOT NULL) STRICT";
 const RAISE: &str =
-    "INSERT INTO note VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE SET version = ?2, value = ?3 WHERE version < ?2";
+    "INSERT INTO note VALUES (?1, ?2, ?3) ON CONFLICT (name) DO UPDATE SET version = ?2, value = ?3 WHERE version < ?2";
 
 #[async_trait]
 impl NoteStore for Sqlite {

@@ -17,6 +17,7 @@ use rustix::io::Errno;
 
 use crate::base::env::Micros;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::PerProcess;
 use crate::store::shared::url::short;
 
 /// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so. Root creates it
@@ -29,8 +30,8 @@ use crate::store::shared::url::short;
 pub fn create(path: &Path) -> Result<()> {
     // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of SQLite.
     // So this opens only a file that is new.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _only = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    static ONE_AT_A_TIME: PerProcess<Mutex<()>> = PerProcess::new();
+    let _only = ONE_AT_A_TIME.get().lock().unwrap_or_else(PoisonError::into_inner);
 
     // In this order, because another process may create the file and then its shared memory just now.
     let [_, shared] = beside(path);
@@ -202,7 +203,7 @@ pub(super) struct Files([(PathBuf, Identity); 3]);
 const YOUNG: i64 = 10;
 
 /// Device and inode; `None` if there is no file.
-type Identity = Option<(u64, u64)>;
+pub(super) type Identity = Option<(u64, u64)>;
 
 impl Files {
     /// Call it when SQLite has opened all of them.
@@ -251,6 +252,6 @@ impl Files {
     }
 }
 
-fn identity(file: Metadata) -> (u64, u64) {
+pub(super) fn identity(file: Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }

@@ -61,6 +61,7 @@ impl Worker {
 
     /// An error of SQLite rolls back the whole transaction. An error of a single operation is its answer.
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
+        self.clock.follow(&tx, self.file.format).map_err(|error| self.file.explain(error))?;
         let mut notifications = Vec::new();
         let mut replies = Vec::with_capacity(requests.len());
         for requests in requests.chunk_by(|one, other| one.key == other.key) {

@@ -12,6 +12,7 @@ use tokio::sync::{oneshot, watch};
 use self::dial::{Chosen, Cluster};
 use super::errors::{explain, needs_connection, needs_login, says};
 use super::locks::crowd::{Crowd, Crowds};
+use super::locks::recent::Recent;
 use super::locks::stored::{LeaseTime, found, seconds};
 use super::url::Config;
 use crate::base::env::{Env, Executor, Moment};
@@ -80,6 +81,7 @@ struct Session {
     unanswered: Mutex<Option<Moment>>,
     standing: watch::Sender<Standing>,
     crowds: Crowds,
+    recent: Arc<Recent>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,6 +99,7 @@ impl Session {
             unanswered: Mutex::default(),
             standing: watch::Sender::new(Standing::Used),
             crowds: Crowds::default(),
+            recent: Arc::default(),
         })
     }
 
@@ -154,8 +157,9 @@ impl Connection {
         current.clone()
     }
 
-    pub(super) async fn crowd(&self, key: &Key) -> Result<Arc<Crowd>> {
-        Ok(self.session().await?.crowds.of(key))
+    /// The state that an operation on this lock shares with others of the present session.
+    pub(super) async fn shared(&self, key: &Key) -> Result<(Arc<Crowd>, Arc<Recent>)> {
+        self.session().await.map(|session| (session.crowds.of(key), session.recent.clone()))
     }
 
     /// Closes our own connection when its requests have ended. The next request connects again.
@@ -203,7 +207,7 @@ impl Connection {
         self.transact(&*self.session().await?, transaction, ErrorKind::NoReply).await
     }
 
-    /// Each operation begins with a read. So a connection that ended while it was idle makes none fail.
+    /// After a pause, each operation begins with a read. So a connection that ended while it was idle makes none fail.
     pub(super) async fn read(&self, requests: Vec<TxnOp>) -> Result<TxnResponse> {
         let (session, transaction) = (self.session().await?, Txn::new().and_then(requests));
         let reply = self.transact(&session, transaction.clone(), ErrorKind::Unavailable).await;

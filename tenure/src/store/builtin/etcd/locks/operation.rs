@@ -7,20 +7,26 @@
 //!
 //! In a crowd most operations read only a sample. If it shows a waiter ahead, that waiter looks after the grants. A renewal
 //! never reads more than a sample.
+//!
+//! A client that has just used a free lock guesses what it would read. The conditions of its write check that guess.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_client::{Compare, CompareOp, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use super::crowd::Crowd;
 use super::plan::{Basis, MAX_GRANTS, NOBODY, Plan, only_reads};
+use super::recent::{Lease, Recent};
 use super::stored::{Keys, Lock, found, seconds};
 use crate::base::backoff::Backoff;
-use crate::base::env::Env;
+use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Record, Refusal, Release, Reply, RequestId};
+use crate::record::{
+    Acquire, Inbox, Micros, Op, Outcome, Permits, Record, Refusal, Release, Reply, RequestId, Role, micros,
+};
 use crate::store::builtin::etcd::connection::Connection;
 use crate::store::builtin::etcd::errors::is_full;
 
@@ -30,6 +36,9 @@ const TRY_TTL: Duration = Duration::from_secs(2);
 const GRANTS_WAIT: Duration = Duration::from_millis(100);
 /// How long the read for these grants may take. No caller limits it, and other operations wait behind it if its member hangs.
 const GRANTS_READ: Duration = Duration::from_secs(2);
+/// After this time without the reply to a guess, the operation reads. If etcd's leader has died, a read ends with the election,
+/// but a write only after 7 s.
+const GUESS_WAIT: Duration = Duration::from_millis(500);
 /// How many holders a lock can have. Each of them takes three writes for a renewal, and a grant reads them all.
 const MAX_HOLDERS: usize = 1_000;
 
@@ -39,9 +48,11 @@ pub(crate) struct Operation<'a> {
     key: &'a Key,
     keys: Keys,
     crowd: Arc<Crowd>,
+    recent: Arc<Recent>,
     spare: Option<Spare>,
     /// It has joined the queue after a conflict.
     has_joined: bool,
+    begun: Moment,
 }
 
 /// The new lease of a write that had a conflict. The next attempt uses it.
@@ -51,27 +62,121 @@ struct Spare {
     purpose: (Micros, Option<i64>),
 }
 
+enum Guess {
+    Right(Reply),
+    /// Nothing was written. The reply may have had a sample of the lock.
+    Wrong(Option<Lock>),
+}
+
 impl<'a> Operation<'a> {
     pub(crate) async fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Result<Self> {
-        let (keys, crowd) = (Keys::new(&connection.prefix, key), connection.crowd(key).await?);
-        Ok(Self { connection, inbox, key, keys, crowd, spare: None, has_joined: false })
+        let (keys, (crowd, recent)) = (Keys::new(&connection.prefix, key), connection.shared(key).await?);
+        Ok(Self {
+            connection,
+            inbox,
+            key,
+            keys,
+            crowd,
+            recent,
+            spare: None,
+            has_joined: false,
+            begun: Env::system().now(),
+        })
     }
 
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
-        match self.attempts(op).await {
+        let guesser = Self {
+            keys: self.keys.clone(),
+            crowd: self.crowd.clone(),
+            recent: self.recent.clone(),
+            spare: None,
+            ..self
+        };
+        let expects_free =
+            matches!(op, Op::Acquire(op) if op.permits == Permits::EXCLUSIVE) && self.recent.expects_free();
+        let granting = expects_free.then(|| guesser.crowd.begin_granting()).flatten();
+        let mut guess = pin!(guesser.guess(op, granting.is_some()));
+        let mut guessed = Env::system().timeout(GUESS_WAIT, &mut guess).await;
+        drop(granting);
+        let sample = match &mut guessed {
+            Some(Ok(Guess::Right(reply))) => return Ok(*reply),
+            Some(Ok(Guess::Wrong(sample))) => sample.take(),
+            Some(Err(_)) | None => None,
+        };
+        let reply = match self.attempts(op, sample).await {
             Err(error) if is_full(&error) => self.without_space(op).await.ok_or(error),
             reply => reply,
+        };
+        // A guess without a reply may have been written, or may still be. Only these two outcomes are true either way.
+        if let Ok(Reply { outcome: Outcome::Held { .. } | Outcome::NotHeld { was: Role::Holder }, .. }) = reply {
+            return reply;
+        }
+        if reply.as_ref().is_err_and(Error::is_ambiguous) {
+            return reply;
+        }
+        match if let Some(guessed) = guessed { guessed } else { guess.await } {
+            Ok(Guess::Right(reply)) => Ok(reply),
+            // A full etcd may write and still refuse, but it does not write later.
+            Err(error) if is_full(&error) && expects_free => {
+                if self.sample(op).await.is_ok_and(|lock| lock.entry(op.id()).is_none()) { reply } else { Err(error) }
+            }
+            Err(error) if error.is_ambiguous() => Err(error),
+            _ => reply,
         }
     }
 
-    async fn attempts(&mut self, op: &Op) -> Result<Reply> {
-        if let Some(reply) = self.first_attempt(op).await? {
+    /// Takes a lock that is probably free, or releases one that probably nobody else wants, without reading it first.
+    async fn guess(&self, op: &Op, expects_free: bool) -> Result<Guess> {
+        let (Self { connection, recent, keys, .. }, env) = (self, Env::system());
+        let (lock, lease, basis) = match (op, recent.take(&(op.id(), self.key.clone()))) {
+            (Op::Release(op), Some((lock, lease))) if op.tombstone.is_zero() => {
+                (lock.later(env.wall()), lease, Basis::Folder)
+            }
+            (Op::Acquire(op), None) if expects_free => {
+                let lease = self.reusable_lease(micros(op.ttl)).await?;
+                (Lock::new(std::iter::empty(), env.wall())?, Some(lease), Basis::Free)
+            }
+            _ => return Ok(Guess::Wrong(None)),
+        };
+        let (plan, new_lease) =
+            (self.plan(&lock, op, basis), lease.filter(|_| basis == Basis::Free).map(|lease| lease.id));
+        let Some(transaction) = plan.transaction(&connection.prefix, keys, new_lease) else {
+            return Ok(Guess::Wrong(None));
+        };
+        let reply = connection.write(transaction.or_else(keys.sample(op))).await;
+        recent.guessed(reply.as_ref().is_ok_and(TxnResponse::succeeded), self.begun);
+        let reply = reply?;
+        new_lease.inspect(|id| self.remember(&plan, &reply, *id, lease));
+        let unused = if reply.succeeded() { plan.old_lease() } else { new_lease };
+        unused.filter(|_| !lease.is_some_and(|lease| recent.keep(lease))).inspect(|id| connection.revoke(*id));
+        Ok(match reply.succeeded() {
+            true => Guess::Right(plan.reply),
+            false => Guess::Wrong(Some(Lock::new(found(&reply), env.wall())?)),
+        })
+    }
+
+    async fn reusable_lease(&self, ttl: Micros) -> Result<Lease> {
+        if let Some(unused) = self.recent.lease(ttl) {
+            return Ok(unused);
+        }
+        let lease = Lease::new(ttl, |term| self.connection.lease(term)).await?;
+        let (recent, connection) = (Arc::downgrade(&self.recent), Arc::downgrade(self.connection));
+        self.connection.executor.spawn(async move {
+            if Recent::retire(recent, lease).await {
+                connection.upgrade().inspect(|connection| connection.revoke(lease.id));
+            }
+        });
+        Ok(lease)
+    }
+
+    async fn attempts(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
+        if let Some(reply) = self.first_attempt(op, sample).await? {
             return Ok(reply);
         }
         let (env, mut backoff) = (Env::system(), Backoff::default());
         loop {
             match self.after_conflict(op, backoff.failures).await {
-                Ok(Some(reply)) => return Ok(reply),
+                Ok(Some(reply)) => return Ok(unless_stale(reply, op, env.now() - self.begun)),
                 Ok(None) => env.sleep(backoff.failed(&env) / 8).await,
                 // The client has to release what may be in the queue.
                 Err(error) if self.has_joined => {
@@ -83,8 +188,9 @@ impl<'a> Operation<'a> {
     }
 
     /// `None` after a conflict.
-    async fn first_attempt(&mut self, op: &Op) -> Result<Option<Reply>> {
-        let (mut lock, mut basis) = (self.sample(op).await?, Basis::Clock);
+    async fn first_attempt(&mut self, op: &Op, sample: Option<Lock>) -> Result<Option<Reply>> {
+        let mut lock = if let Some(sample) = sample { sample.into() } else { self.sample(op).await? };
+        let mut basis = Basis::Clock;
         if only_reads(op) || (!lock.is_whole && matches!(op, Op::Renew(_))) {
             basis = Basis::Nothing;
         } else if !lock.is_whole {
@@ -265,7 +371,9 @@ impl<'a> Operation<'a> {
             None => None,
         };
         let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, lease) else { return Ok(true) };
-        let is_written = self.connection.write(transaction).await?.succeeded();
+        let reply = self.connection.write(transaction).await?;
+        let is_written = reply.succeeded();
+        lease.inspect(|lease| self.remember(plan, &reply, *lease, None));
         let unused = match is_written {
             true => plan.old_lease(),
             false => lease.and_then(|lease| self.spare.replace(Spare { lease, purpose })).map(|spare| spare.lease),
@@ -273,11 +381,30 @@ impl<'a> Operation<'a> {
         unused.into_iter().for_each(|lease| self.connection.revoke(lease));
         Ok(is_written)
     }
+
+    /// Remembers the grant of a free lock, so that its release needs no read.
+    fn remember(&self, plan: &Plan<'_>, reply: &TxnResponse, lease: i64, reusable: Option<Lease>) {
+        let header = reply.header().filter(|_| reply.succeeded());
+        if let Some(lock) = header.and_then(|header| plan.taken_alone(header.revision(), lease)) {
+            self.recent.remember((plan.id, self.key.clone()), lock, reusable, self.begun);
+        }
+    }
 }
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
         self.spare.iter().for_each(|spare| self.connection.revoke(spare.lease));
+    }
+}
+
+/// A hold counts from the beginning of its operation. If conflicts have used up much of the ttl, it could end before its first
+/// renewal. So this answers `Busy` instead. The waiter asks again at once, and its hold counts from that request.
+fn unless_stale(reply: Reply, op: &Op, took: Duration) -> Reply {
+    match (op, reply.outcome) {
+        (Op::Acquire(op), Outcome::Held { .. }) if !op.queue_ttl.is_zero() && took > op.ttl / 3 => {
+            Reply { outcome: Outcome::Busy { ahead: 0, retry_in: Duration::ZERO }, ..reply }
+        }
+        _ => reply,
     }
 }
 

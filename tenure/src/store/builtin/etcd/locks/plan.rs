@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_client::{Compare, CompareOp, PutOptions, Txn, TxnOp};
 
-use super::stored::{Keys, LeaseTime, Lock, part, seconds};
+use super::stored::{Keys, LeaseTime, Lock, STEP, part, seconds};
 use crate::record::{
     Entry, Inbox, Micros, Notification, NotificationKind, Op, Outcome, Record, Reply, RequestId, micros,
 };
@@ -27,6 +27,8 @@ pub(super) enum Basis {
     /// None of the lock's keys was written. This does not show a holder that came and went. So it is only enough for grants to
     /// waiters that nobody can overtake.
     Folder,
+    /// The lock was not read. It has no keys, and its clock is early enough.
+    Free,
     /// This waiter is still in the lock. The operation grants nothing.
     Behind(RequestId),
     /// Nothing, so that no other client can make it fail. The operation grants nothing.
@@ -35,7 +37,7 @@ pub(super) enum Basis {
 
 pub(super) struct Plan<'a> {
     lock: &'a Lock,
-    id: RequestId,
+    pub(super) id: RequestId,
     basis: Basis,
     /// The record afterwards.
     record: Record,
@@ -113,6 +115,12 @@ impl<'a> Plan<'a> {
         self.lease_before().filter(|_| self.needs_lease() || part(&self.record, self.id, 0).is_none())
     }
 
+    /// The lock after the plan was written at that revision, if it has granted a lock without any keys.
+    pub(super) fn taken_alone(&self, revision: i64, lease: i64) -> Option<Lock> {
+        let is_alone = self.lock.count == 0 && matches!(self.reply.outcome, Outcome::Held { .. });
+        is_alone.then(|| Lock::alone(self.record.clone(), self.lock.now, revision, lease, self.ttl))
+    }
+
     /// The request's entry afterwards.
     fn entry(&self) -> Option<&Entry> {
         self.record.holders.iter().chain(&self.record.queue).find(|entry| entry.id == self.id)
@@ -183,6 +191,11 @@ impl<'a> Plan<'a> {
                     conditions.push(Compare::create_revision(folder, CompareOp::Less, lock.revision + 1).with_prefix());
                 }
             }
+            Basis::Free => {
+                // etcd compares text, so a wrong clock must not have fewer digits. Without the key, the condition fails.
+                conditions.push(Compare::value(&*keys.clock, CompareOp::Less, format!("{:016}", lock.now - STEP + 1)));
+                conditions.push(Compare::create_revision(folder, CompareOp::Equal, 0).with_prefix());
+            }
             Basis::Folder => {
                 conditions.push(Compare::mod_revision(folder, CompareOp::Less, lock.revision + 1).with_prefix())
             }
@@ -201,7 +214,11 @@ impl<'a> Plan<'a> {
                 .when([Compare::value(clock, CompareOp::Greater, &*time)])
                 .and_then([TxnOp::put(clock, "", Some(PutOptions::new().with_ignore_value()))])
                 .or_else([TxnOp::put(clock, &*time, None)]);
-            changes.push(if self.basis == Basis::Clock { TxnOp::put(clock, time, None) } else { TxnOp::txn(raise) });
+            changes.push(if matches!(self.basis, Basis::Clock | Basis::Free) {
+                TxnOp::put(clock, time, None)
+            } else {
+                TxnOp::txn(raise)
+            });
         }
     }
 }

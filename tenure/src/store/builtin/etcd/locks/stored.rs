@@ -10,6 +10,7 @@ use crate::base::key::Key;
 use crate::record::{Entry, Micros, Op, Record, RequestId};
 
 /// The keys of a lock.
+#[derive(Clone)]
 pub(crate) struct Keys {
     /// The keys of all requests begin with it.
     pub(crate) folder: String,
@@ -120,6 +121,9 @@ pub(crate) fn seconds(ttl: Micros) -> u64 {
 
 /// When somebody asks again about a request that should have expired.
 const OVERDUE: Micros = 500_000;
+/// The least time between two changes of a lock. Clients ignore notifications that are older than the last reply, in milliseconds.
+/// The step also leaves room for the fences that a process gives out by itself: it passes a hold on 999 times at most.
+pub(super) const STEP: Micros = 1_000;
 
 impl Lock {
     /// The lock by the replies to [`Keys::read`] or [`Keys::sample`].
@@ -135,9 +139,7 @@ impl Lock {
         keys.extend(found.flat_map(|own| own.keys));
         keys.sort_by(|one, other| (one.create_revision(), one.key()).cmp(&(other.create_revision(), other.key())));
         keys.dedup_by(|one, other| one.key() == other.key());
-        // Clients ignore notifications that are older than the last reply, in milliseconds. The step also leaves room for the fences
-        // that a process gives out by itself: it passes a hold on 999 times at most.
-        let now = wall.max(last + 1_000);
+        let now = wall.max(last + STEP);
         let (mut record, mut requests) = (Record::default(), HashMap::new());
         for key in keys {
             let id = key.key_str().ok().and_then(|key| RequestId::parse(key.rsplit('/').next()?));
@@ -182,6 +184,21 @@ impl Lock {
             clock: clock.map_or(0, |clock| clock.mod_revision()),
             revision,
         })
+    }
+
+    /// The lock after a write at that revision has left it with one holder.
+    pub(super) fn alone(record: Record, now: Micros, revision: i64, lease: i64, ttl: Micros) -> Self {
+        let request =
+            |holder: &Entry| (holder.id, Request { revision, created: revision, lease, ttl, limit: record.limit });
+        let requests = record.holders.iter().map(request).collect();
+        Self { record, requests, is_whole: true, count: 1, now, clock: revision, revision }
+    }
+
+    /// The same lock at a later time, if none of its keys has changed or expired.
+    pub(super) fn later(mut self, wall: Micros) -> Self {
+        (self.now, self.record.expires) = (wall.max(self.now + STEP), Micros::MAX);
+        self.record.holders.iter_mut().for_each(|holder| holder.until = self.now + OVERDUE);
+        self
     }
 
     /// The entry of a holder or a waiter.

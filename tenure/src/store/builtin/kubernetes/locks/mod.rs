@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::api::Decision;
-use super::lease::{Kind, Lease};
+use super::lease::{HOUR, Kind, Lease};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Entry, Inbox, Micros, Op, Outcome, Permits, Record, Reply, Role, micros};
@@ -19,7 +19,7 @@ const MAX_REQUESTS: usize = 100;
 /// The largest record that takes a new request. Annotations may have 256 KiB, and base64 adds a third.
 const MAX_BYTES: usize = 180 * 1024;
 /// So long after its record has expired, each server's clock has passed a lock's last fence.
-const KEPT: Micros = 3600 * 1_000_000;
+const KEPT: Micros = HOUR;
 
 /// Carries out an operation on the Lease.
 pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) -> Result<Decision<Reply>> {
@@ -30,6 +30,10 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
     }
     // The record must not forget its fence, because this server's clock may be behind the one that gave it out.
     before.expires = before.expires.max(now + 1);
+    if before.fence == 0 {
+        // Somebody may just have deleted the Lease. No server's clock has reached this fence yet.
+        before.fence = now + micros(padding);
+    }
     let mut record = before.clone();
     let (mut reply, _) = record.apply(&padded(op, padding), now, &Inbox::default());
     if let Outcome::Held { until, .. } = &mut reply.outcome {
@@ -77,10 +81,12 @@ pub(super) fn is_abandoned(lease: &Lease) -> bool {
 /// The record, and the holder of another library if the Lease has one.
 fn load(lease: &Lease, padding: Duration) -> Result<(Record, Option<Entry>)> {
     let mut record = lease.data(Record::from_bytes)?.unwrap_or_default();
-    if spec::names_holder_of(lease, &record) {
+    // A manifest that is applied again may put any name into the `spec`, or none.
+    let is_held = record.holders.iter().any(|holder| holder.until > lease.now);
+    if spec::names_holder_of(lease, &record) || (is_held && !spec::was_taken_over(lease, &record)) {
         return Ok((record, None));
     }
-    // Another library has taken the Lease over, and has left our annotations as they were.
+    // Another library has left our annotations as they were.
     record.holders.clear();
     Ok((record, spec::foreign_holder(lease, padding)))
 }

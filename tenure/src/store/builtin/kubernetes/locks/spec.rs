@@ -45,6 +45,14 @@ pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
     names_holder_of(lease, record) || (identity(lease).is_none() && is_our_time)
 }
 
+/// Whether another library has written its time since our holders came. That library's clock may be a minute behind. A manifest may
+/// also have the time, so a `spec` without a holder only counts in the form in which client-go releases a Lease.
+pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
+    let since = record.holders.first().map_or(0, |first| first.since);
+    (identity(lease).is_some() || lease.json["spec"]["leaseDurationSeconds"] == 1)
+        && time(&lease.json["spec"]["renewTime"]).is_some_and(|time| time % SECOND != 0 && time + 60 * SECOND > since)
+}
+
 /// The holder in the `spec`, unless it has expired.
 pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> {
     let (identity, metadata, spec) = (identity(lease)?, &lease.json["metadata"], &lease.json["spec"]);

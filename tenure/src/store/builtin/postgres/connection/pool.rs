@@ -431,8 +431,8 @@ impl InUse {
             Err(PostgresError::Refused { code, .. }) if code == "40001" && is_direct => {
                 session.client.batch_execute("SET default_transaction_isolation = 'read committed'").await.is_ok()
             }
-            // With this code, its server is a replica now. The next connection may reach the primary.
-            Err(PostgresError::Refused { code, .. }) => code != "25006" && !is_away(code),
+            // Its server is a replica now, or its plans are for a table that was replaced. A new connection may work.
+            Err(PostgresError::Refused { code, .. }) => code != "25006" && code != "42804" && !is_away(code),
             // After another error it may still be busy.
             rows => rows.is_ok(),
         };

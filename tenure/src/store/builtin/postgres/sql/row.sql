@@ -42,29 +42,30 @@ $$ BEGIN RETURN CASE WHEN new > last AND new <= greatest(clock, last + 1000000) 
 CREATE OR REPLACE FUNCTION tenure_acquire(lock_name text, id text, ttl bigint, new_data bytea) RETURNS text
 LANGUAGE plpgsql SET enable_seqscan = off SET lock_timeout = '3s' AS $$
 DECLARE
-    expires bigint;
     entry tenure_lock;
     clock bigint := tenure_now();
 BEGIN
     IF starts_with(current_query(), 'SELECT tenure_') THEN
         RETURN tenure_refuse('TN002');
     END IF;
-    SELECT until INTO expires FROM tenure_lock WHERE name = lock_name;
-    IF expires > clock THEN
-        RETURN 'later';
-    ELSIF FOUND THEN
+    -- This fails if the table lacks its key, as during a restore. A lock could then have several rows.
+    -- It comes first, because a transaction that reads a table before it writes it can deadlock with REINDEX.
+    -- The condition keeps it from waiting for a transaction that changes the row.
+    INSERT INTO tenure_lock SELECT lock_name, clock, greatest(clock, tenure_deleted_fence() + 1), clock + ttl, id, new_data
+    WHERE NOT EXISTS (SELECT FROM tenure_lock WHERE name = lock_name) ON CONFLICT (name) DO NOTHING RETURNING * INTO entry;
+    IF NOT FOUND THEN
         UPDATE tenure_lock
         SET version = version + 1, fence = greatest(fence + 1, clock), until = clock + ttl, holder = id, data = new_data
         WHERE name = (SELECT name FROM tenure_lock WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED)
         RETURNING * INTO entry;
-    ELSE
-        INSERT INTO tenure_lock VALUES (lock_name, clock, greatest(clock, tenure_deleted_fence() + 1), clock + ttl, id, new_data)
-        ON CONFLICT DO NOTHING RETURNING * INTO entry;
+    END IF;
+    IF NOT FOUND THEN
+        RETURN 'later';
     END IF;
     IF current_setting('synchronous_commit') IN ('off', 'local') THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
-    RETURN CASE WHEN entry.name IS NULL THEN 'later' ELSE tenure_reply(true, clock, entry) END;
+    RETURN tenure_reply(true, clock, entry);
 END $$;
 
 -- Renews the hold of the only holder, or releases it if `ttl` is -1.

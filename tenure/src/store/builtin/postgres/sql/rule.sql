@@ -32,7 +32,7 @@ BEGIN
         DELETE FROM tenure_request
         WHERE name = state.name AND until > 0 AND until BETWEEN state.swept AND state.clock AND role <> 'holder' RETURNING role
     )
-    SELECT state.waiters - count(*) INTO state.waiters FROM gone WHERE role = 'waiter';
+    SELECT greatest(state.waiters - count(*), 0) INTO state.waiters FROM gone WHERE role = 'waiter';
     state.is_stalled := false;
     FOR hold IN SELECT * FROM tenure_request WHERE name = state.name AND until > 0 AND until BETWEEN state.swept AND state.clock
                 UNION ALL SELECT * FROM tenure_request WHERE name = state.name AND until = 0 LOOP
@@ -143,7 +143,7 @@ BEGIN
     END IF;
     IF own.key IS NOT NULL THEN
         DELETE FROM tenure_request WHERE key = own.key;
-        state.waiters := state.waiters - 1;
+        state.waiters := greatest(state.waiters - 1, 0);
     END IF;
     IF state.granted_fence IS NOT NULL THEN
         INSERT INTO tenure_request VALUES (fresh.key, op.name, op.id, 'holder', state.clock + op.ttl, false, state.last_grant,
@@ -254,6 +254,9 @@ DECLARE
     state tenure_lock_state;
     own tenure_request;
 BEGIN
+    -- As in `tenure_acquire`, this fails if a table lacks its key, and has to come first.
+    WITH locks AS (INSERT INTO tenure_lock SELECT WHERE false ON CONFLICT (name) DO NOTHING)
+    INSERT INTO tenure_request SELECT WHERE false ON CONFLICT (key) DO NOTHING;
     IF op.queue_ttl = 0 OR op.inbox = '' THEN
         state.clock := tenure_now();
         state.outcome := tenure_on_poll(op, state.clock);
@@ -268,7 +271,7 @@ BEGIN
         -- with the fences of deleted locks.
         INSERT INTO tenure_lock
         SELECT op.name, tenure_now(), CASE WHEN op.verb = 'acquire' AND op.fence BETWEEN 1 AND deleted / 2 THEN 0 ELSE deleted END, 0
-        FROM tenure_deleted_fence() deleted ON CONFLICT DO NOTHING;
+        FROM tenure_deleted_fence() deleted ON CONFLICT (name) DO NOTHING;
     END LOOP;
     state := tenure_state_of(entry, tenure_now());
     IF state.waiters IS NULL THEN
@@ -277,9 +280,11 @@ BEGIN
             RETURN 'damaged';
         END IF;
     END IF;
-    IF state.holders IS NULL THEN
+    -- A restore of only one table makes the counts wrong, so renewals check them. In a crowd, only some of them do.
+    IF state.holders IS NULL OR op.verb = 'renew' AND random() * state.holders < 16 OR state.holders < 0 THEN
         state := tenure_count(state);
     END IF;
+    state.waiters := greatest(state.waiters, 0);
 
     PERFORM FROM tenure_request WHERE name = op.name AND until > 0 AND until BETWEEN state.swept AND state.clock LIMIT 1;
     IF FOUND OR state.is_stalled OR entry.until <= state.clock THEN
@@ -296,6 +301,9 @@ BEGIN
         state := tenure_on_release(state, op, own);
     ELSIF op.verb = 'acquire' AND (own.until = 0 OR own.role = 'tombstone') THEN
         state.outcome := 'released';
+    ELSIF own.role = 'holder' AND op.verb = 'renew' AND state.taken > state.capacity AND own.fence <> state.fence AND NOT state.is_stalled THEN
+        state := tenure_end_hold(state, own);
+        state.outcome := 'not_held none';
     ELSIF own.role = 'holder' THEN
         state := tenure_on_extend(state, op, own);
     ELSIF op.verb = 'acquire' THEN

@@ -29,6 +29,16 @@ IF FOUND THEN
 END IF;
 PERFORM set_config('search_path', coalesce(home, quote_ident(current_schema()), ''), true);
 
+IF (SELECT count(*) < 8 FROM pg_index WHERE indrelid IN (to_regclass('tenure_lock'), to_regclass('tenure_request'), to_regclass('tenure_note'))) THEN
+    -- With the keys, clients would add rows before those of the dump, which would then be refused.
+    IF EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'pg_restore' AND datname = current_database()) THEN
+        RAISE 'pg_restore is still running in this database' USING ERRCODE = '55P03';
+    ELSIF to_regproc('tenure_refuse') IS NOT NULL AND to_regclass('tenure_lock') IS NOT NULL THEN
+        -- Clients lock this table first. In another order, a repair would deadlock with them.
+        LOCK TABLE tenure_lock;
+    END IF;
+END IF;
+
 -- One row for each lock. Only the name is indexed, so that Postgres can update a row in place.
 CREATE TABLE IF NOT EXISTS tenure_lock (
     name    text COLLATE "C" PRIMARY KEY,
@@ -45,35 +55,37 @@ CREATE TABLE IF NOT EXISTS tenure_note (
     value   bytea NOT NULL
 );
 
--- `CREATE INDEX IF NOT EXISTS` would lock a table that is in use.
-IF to_regclass('tenure_request') IS NULL THEN
-    -- The holders, waiters and tombstones of locks. A lone exclusive holder needs no row here.
-    CREATE TABLE tenure_request (
-        key       text COLLATE "C" PRIMARY KEY,  -- the id and the name; a tombstone has a `-` before them
-        name      text COLLATE "C" NOT NULL,
-        id        text COLLATE "C" NOT NULL,
-        role      text COLLATE "C" NOT NULL,     -- holder, waiter or tombstone
-        until     bigint NOT NULL,               -- 0: the hold has ended, but a verified transaction keeps its permits
-        is_copied boolean NOT NULL,              -- it came from a record that a client wrote
-        place     bigint,                        -- the order among the holders, or among the waiters
-        owner     bytea,
-        permits   bigint,
-        capacity  bigint,                        -- the permits that the lock has
-        since     bigint,
-        fence     bigint,
-        inbox     text,
-        meta      bytea
-    ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
-    -- Each statement repeats the condition of one index. So a plan that was made for an empty table also suits a full one.
-    CREATE INDEX tenure_request_holders ON tenure_request (name) WHERE role = 'holder';
-    CREATE INDEX tenure_request_queue ON tenure_request (name, place) WHERE role = 'waiter';
-    CREATE INDEX tenure_request_expiry ON tenure_request (name, until) WHERE until > 0;
-    CREATE INDEX tenure_request_owners ON tenure_request (name, owner) WHERE owner IS NOT NULL;
-END IF;
+-- The holders, waiters and tombstones of locks. A lone exclusive holder needs no row here.
+CREATE TABLE IF NOT EXISTS tenure_request (
+    key       text COLLATE "C" PRIMARY KEY,  -- the id and the name; a tombstone has a `-` before them
+    name      text COLLATE "C" NOT NULL,
+    id        text COLLATE "C" NOT NULL,
+    role      text COLLATE "C" NOT NULL,     -- holder, waiter or tombstone
+    until     bigint NOT NULL,               -- 0: the hold has ended, but a verified transaction keeps its permits
+    is_copied boolean NOT NULL,              -- it came from a record that a client wrote
+    place     bigint,                        -- the order among the holders, or among the waiters
+    owner     bytea,
+    permits   bigint,
+    capacity  bigint,                        -- the permits that the lock has
+    since     bigint,
+    fence     bigint,
+    inbox     text,
+    meta      bytea
+) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
 
-IF to_regclass('tenure_request_kept') IS NULL THEN
-    CREATE INDEX tenure_request_kept ON tenure_request (name) WHERE until = 0;
-END IF;
+-- Each statement repeats the condition of one index. So a plan that was made for an empty table also suits a full one.
+-- `CREATE INDEX IF NOT EXISTS` would lock a table that is in use.
+FOR command IN
+    SELECT format('CREATE INDEX %s ON tenure_request %s', name, definition) FROM (VALUES
+        ('tenure_request_holders', '(name) WHERE role = ''holder'''),
+        ('tenure_request_queue', '(name, place) WHERE role = ''waiter'''),
+        ('tenure_request_expiry', '(name, until) WHERE until > 0'),
+        ('tenure_request_owners', '(name, owner) WHERE owner IS NOT NULL'),
+        ('tenure_request_kept', '(name) WHERE until = 0')
+    ) indexes (name, definition) WHERE to_regclass(name) IS NULL
+LOOP
+    EXECUTE command;
+END LOOP;
 
 -- An earlier version has the types tenure_op and tenure_state, and functions on them. They stay, because a call of them may be
 -- under way, and because its migration may run again.

@@ -18,7 +18,7 @@ use super::requests::State;
 use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit, is_remembered};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
-use crate::record::{Acquire, Op, Outcome, Refusal, Renew, Reply, micros};
+use crate::record::{Acquire, Inbox, Op, Outcome, Refusal, Renew, Reply, micros};
 use crate::store::builtin::quorum::node::{Trust, with_reasons};
 use crate::store::builtin::quorum::{Inner, unavailable};
 
@@ -31,7 +31,7 @@ pub(super) const SLOW: Duration = Duration::from_millis(5);
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
 
-/// For so long a new request lets a holder go first whom only the home knows. After that it assumes that the home missed a release.
+/// For so long a request lets a holder go first whom only the home knows. After that it assumes that the home missed a release.
 const DEFERRAL: Duration = Duration::from_millis(100);
 
 /// Where the fence of a round comes from.
@@ -77,6 +77,12 @@ impl Inner {
                 None => match self.ask_home(&ballot, home).await {
                     Ok(Reply { outcome: Outcome::Held { fence: granted, .. }, .. }) => {
                         (ballot.home, fence) = (Some(home), granted);
+                    }
+                    Ok(reply @ Reply { outcome: Outcome::Busy { ahead: 0, .. }, .. })
+                        if self.is_free_without(&ballot, home).await =>
+                    {
+                        self.requests().get(op.id).into_iter().for_each(|request| request.has_deferred = true);
+                        return Ok(Reply { outcome: Outcome::Busy { ahead: 0, retry_in: DEFERRAL }, ..reply });
                     }
                     Ok(reply) => return Ok(reply),
                     // There is no other queue to go to, so it keeps its entry.
@@ -294,6 +300,18 @@ impl Inner {
     async fn ask_home(self: &Arc<Self>, ballot: &Ballot<'_>, home: usize) -> Result<Reply> {
         let id = self.requests().get(ballot.op.id).map_or(ballot.op.id, |request| request.id_at(home));
         self.ask(home, ballot.key, &Op::Acquire(Acquire { id, ..ballot.op.clone() })).await
+    }
+
+    /// Whether the other nodes are enough, and would grant the request. The home may have the rest of a hold that has ended.
+    async fn is_free_without(&self, ballot: &Ballot<'_>, home: usize) -> bool {
+        let others = ballot.nodes.iter().copied().filter(|node| *node != home && self.node(*node).is_well());
+        let free = join_all(others.map(|node| async move {
+            let mut seen = self.record_at(node, ballot.key).await.ok()?;
+            let (reply, _) = seen.record.apply(&Op::Acquire(ballot.op.clone()), seen.now, &Inbox::default());
+            matches!(reply.outcome, Outcome::Held { .. }).then_some(node)
+        }));
+        let free = free.await;
+        ballot.voters.agree(|node| free.contains(&Some(node)))
     }
 
     /// The latest fence that the nodes remember which do not agree on `fence`; `None` if too few remember theirs.

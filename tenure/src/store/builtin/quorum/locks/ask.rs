@@ -208,7 +208,7 @@ impl Inner {
         self.release_later(key, releases)
     }
 
-    /// The same, and waits until it is done, but no longer than for one node's answer.
+    /// The same, and waits for the nodes' first answers, but no longer than one answer may take.
     pub(super) async fn give_up_now(self: &Arc<Self>, key: &Key, id: RequestId) {
         if let Some(released) = self.give_up(key, id, None) {
             let _ = self.env.timeout(self.node_timeout, released).await;

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Op, Release, RequestId};
@@ -74,6 +75,7 @@ impl Background {
 
 impl Inner {
     /// Releases what those nodes may have, in the background, until each answer is certain or everything has expired.
+    /// The returned task ends when each node has been asked once.
     pub(crate) fn release_later(
         self: &Arc<Self>,
         key: &Key,
@@ -85,7 +87,7 @@ impl Inner {
         let add = |(node, release)| self.background.add(node, key, release);
         let (inner, places) = (self.clone(), releases.into_iter().map(add).collect::<Vec<_>>());
         self.executor.spawn(async move {
-            join_all(places.into_iter().map(|place| inner.repeat_release(place))).await;
+            join_all(places.into_iter().map(|place| inner.begin_release(place))).await;
         })
     }
 
@@ -114,10 +116,19 @@ impl Inner {
         join_all(stores.iter().map(|store| store.flush())).await;
     }
 
-    async fn repeat_release(&self, place: Place) {
+    async fn begin_release(self: &Arc<Self>, place: Place) {
         let give_up_at = self.env.now() + self.longest_ttl;
-        while self.env.now() < give_up_at && self.try_release(place).await.is_err() {
+        if self.try_release(place).await.is_err() {
+            self.executor.spawn(self.clone().repeat_release(place, give_up_at));
+        }
+    }
+
+    async fn repeat_release(self: Arc<Self>, place: Place, give_up_at: Moment) {
+        loop {
             self.env.sleep(self.env.jitter(2 * self.node_timeout)).await;
+            if self.env.now() >= give_up_at || self.try_release(place).await.is_ok() {
+                break;
+            }
         }
         self.background.releases().by_place.remove(&place);
     }

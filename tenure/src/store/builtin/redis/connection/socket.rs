@@ -461,7 +461,7 @@ mod tests {
         let ((ended, mut ends), shared) = (tokio::sync::mpsc::unbounded_channel(), Arc::new(Mutex::new(None)));
         let seen: Arc<Mutex<Option<Arc<Shared>>>> = shared.clone();
         let on_push = move |_| ended.send(seen.lock().unwrap().take().unwrap().state().is_closed).unwrap();
-        let socket = Socket::new(Env::steady(), "", Box::new(ours), Duration::from_secs(60), Box::new(on_push));
+        let socket = Socket::new(Env::steady(0), "", Box::new(ours), Duration::from_secs(60), Box::new(on_push));
         *shared.lock().unwrap() = Some(socket.shared.clone());
         drop(theirs);
         assert_eq!(ends.recv().await, Some(false));

@@ -5,10 +5,11 @@ use redis::{Cmd, Value};
 
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::record::Txid;
-use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::keys::Keys;
+use crate::store::builtin::redis::scripts::Script;
 pub use crate::store::builtin::redis::scripts::{COMMIT, RESOLVE};
-use crate::store::shared::commit::{Commit, CommitStep, Shown, Verdict};
+use crate::store::builtin::redis::{Inner, Redis, errors};
+use crate::store::shared::commit::{Commit, CommitStep, CommitStore, Shown, Verdict};
 
 /// A larger transaction would block the server for too long.
 const STEPS: usize = 1_000;
@@ -147,4 +148,22 @@ fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
         b'F' | b'T' => Verdict::TooLate,
         _ => return None,
     })
+}
+
+#[async_trait::async_trait]
+impl CommitStore for Redis {
+    async fn commit(&self, commit: &Commit) -> Result<Verdict> {
+        settle(self, &commit.txid, &COMMIT, commit_command(&self.0.keys, commit, self.0.replicas.is_some())?).await
+    }
+
+    async fn resolve(&self, txid: &Txid) -> Result<Verdict> {
+        settle(self, txid, &RESOLVE, resolve_command(&self.0.keys, txid, self.0.replicas.is_some())).await
+    }
+}
+
+async fn settle(store: &Redis, txid: &Txid, script: &Script, command: Cmd) -> Result<Verdict> {
+    let Inner { server, keys, .. } = &*store.0;
+    let (mut values, acknowledged) = store.run(&keys.outcome(txid), script, &[command]).await?;
+    let verdict = verdict(server, keys, txid, values.pop().unwrap_or_default())?;
+    acknowledged.and(Ok(verdict))
 }

@@ -59,19 +59,29 @@ impl Namespace {
         }
     }
 
-    /// As in a cluster, the balancer leaves a server out until it is ready.
-    pub(crate) fn restart_in_turn(&mut self) {
-        for server in &mut self.own {
-            server.kill();
-            self.ready.lock().unwrap().retain(|port| *port != server.port());
-            server.restart();
-            self.ready.lock().unwrap().push(server.port());
-        }
+    pub(crate) fn server(&self) -> &Kubernetes {
+        self.own.first().unwrap_or_else(|| Kubernetes::shared())
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        self.own.iter().map(Kubernetes::pid).collect()
+    }
+
+    /// As in a cluster, the balancer leaves the server out until it is ready again.
+    pub(super) fn kill(&mut self, n: usize) {
+        self.own[n].kill();
+        self.ready.lock().unwrap().retain(|port| *port != self.own[n].port());
+    }
+
+    pub(super) fn restart(&mut self, n: usize) {
+        self.kill(n);
+        self.own[n].restart();
+        self.ready.lock().unwrap().push(self.own[n].port());
     }
 
     /// The URL for an account of another namespace that may only read this one.
     pub(crate) fn add_reader(&self) -> String {
-        let (server, namespace) = (self.own.first().unwrap_or_else(|| Kubernetes::shared()), &self.account.namespace);
+        let (server, namespace) = (self.server(), &self.account.namespace);
         let user = format!("--serviceaccount={namespace}-reader:shop");
         server.kubectl(&["-n", namespace, "create", "role", "reader", "--verb=get,list", "--resource=leases"]);
         server.kubectl(&["-n", namespace, "create", "rolebinding", "reader", "--role=reader", &user]);

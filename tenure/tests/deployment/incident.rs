@@ -7,10 +7,11 @@ use std::process::Command;
 
 use tenure::block_on;
 use tenure::store::{ChangeStep, Quorum};
-use testkit::{Cluster, Etcd, Postgres, Redis, SentinelGroup, eventually};
+use testkit::{Cluster, Etcd, Redis, SentinelGroup, eventually};
 use tokio::sync::Notify;
 
-use crate::deployment::{Deployment, Kind, MEMBERS_TTL, Servers, never_fail_over};
+use super::servers::never_fail_over;
+use super::{Deployment, Kind, MEMBERS_TTL, Servers};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Incident {
@@ -53,7 +54,7 @@ impl Incident {
         let is_joint = Notify::new();
         block_on(async {
             tokio::select! {
-                () = change_members(deployment, &[0, 1, 3], |_| is_joint.notify_one()) => unreachable!("it takes a minute"),
+                () = change_members(deployment, replaced(deployment), |_| is_joint.notify_one()) => unreachable!("it takes a minute"),
                 () = is_joint.notified() => {}
             }
         });
@@ -62,12 +63,9 @@ impl Incident {
 
     pub(crate) fn happen(self, deployment: &Deployment) {
         if self == Self::MembersChange && deployment.kind.has_members() {
-            return block_on(change_members(deployment, &[0, 1, 3], drop));
+            return block_on(change_members(deployment, replaced(deployment), drop));
         }
         match (self, &mut *deployment.servers()) {
-            (Self::MinorityDown | Self::WrongClock, Servers::Redis(nodes)) => nodes[0].kill(),
-            (Self::MinorityDown, Servers::Postgres(nodes)) => nodes[0].kill(),
-            (Self::MinorityDown, Servers::Etcd(members)) => members[0].kill(),
             (Self::MinorityDown, Servers::Sentinel(group)) => {
                 group.sentinels[2].kill();
                 replace_the_master(group);
@@ -76,12 +74,10 @@ impl Incident {
                 promote(cluster, 3);
                 cluster.nodes[0].kill();
             }
-            (Self::RollingRestart, Servers::Redis(nodes)) => nodes.iter_mut().for_each(Redis::restart),
-            (Self::RollingRestart, Servers::Postgres(nodes)) => nodes.iter_mut().for_each(Postgres::restart),
-            (Self::RollingRestart, Servers::Etcd(members)) => members.iter_mut().for_each(Etcd::restart),
-            (Self::RollingRestart, Servers::Kubernetes(namespace)) => namespace.restart_in_turn(),
+            (Self::MinorityDown | Self::WrongClock, servers) => servers.kill(0),
             (Self::RollingRestart, Servers::Sentinel(group)) => restart_behind_sentinels(group),
             (Self::RollingRestart, Servers::Cluster(cluster)) => restart_cluster(cluster),
+            (Self::RollingRestart, servers) => (0..servers.pids().len()).for_each(|n| servers.restart(n)),
             (Self::MembersChange, Servers::Etcd(members)) => remove_the_first(members),
             (Self::MembersChange, Servers::Cluster(cluster)) => empty_the_first_shard(cluster),
             _ => unreachable!("{self:?} cannot happen to {:?}", deployment.kind),
@@ -92,22 +88,23 @@ impl Incident {
     pub(crate) fn undo(self, deployment: &Deployment) {
         match self {
             _ if !deployment.kind.has_members() => {}
-            Self::MembersChange => block_on(change_members(deployment, &[0, 1, 2], drop)),
-            Self::MinorityDown | Self::WrongClock => match &mut *deployment.servers() {
-                Servers::Redis(nodes) => nodes[0].restart(),
-                Servers::Postgres(nodes) => nodes[0].restart(),
-                _ => unreachable!("members are Redis or Postgres"),
-            },
+            Self::MembersChange => block_on(change_members(deployment, (0..deployment.setup.count).collect(), drop)),
+            Self::MinorityDown | Self::WrongClock => deployment.servers().restart(0),
             Self::RollingRestart => {}
         }
     }
 }
 
-async fn change_members(deployment: &Deployment, members: &[usize], progress: impl Fn(ChangeStep) + Send + Sync) {
+/// The members with the spare server in place of the last one.
+fn replaced(deployment: &Deployment) -> Vec<usize> {
+    (0..deployment.setup.count - 1).chain([deployment.setup.count]).collect()
+}
+
+async fn change_members(deployment: &Deployment, members: Vec<usize>, progress: impl Fn(ChangeStep) + Send + Sync) {
     let names: Vec<String> = members.iter().map(|n| deployment.member_name(*n)).collect();
     let quorum = Quorum::connect(&deployment.url()).await.unwrap();
     quorum.change_members(&names.iter().map(String::as_str).collect::<Vec<_>>(), progress).await.unwrap();
-    *deployment.named.lock().unwrap() = members.to_vec();
+    *deployment.named.lock().unwrap() = members;
 }
 
 /// Kills the first node when its replicas have all of its data, and promotes one of them.

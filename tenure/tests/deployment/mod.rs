@@ -1,16 +1,26 @@
 //! The servers of each store, and how a client reaches them: directly, or through a network of its own.
+//!
+//! The promises and the chaos runs share this folder. `servers.rs` and `kubernetes.rs` start the servers, `incident.rs` has their
+//! failures, and `routine.rs` has the everyday work of their operators.
+
+#![allow(dead_code, reason = "each of the two programs uses a part")]
+
+pub(crate) mod incident;
+mod kubernetes;
+pub(crate) mod routine;
+pub(crate) mod servers;
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tenure::store::{self, Memory, Quorum, Store};
+use tenure::store::{self, Quorum, Store};
 use tenure::{Result, block_on};
-use testkit::{Clock, Cluster, Etcd, Link, Postgres, Redis, SentinelGroup};
+use testkit::{Clock, Etcd, Link, PgBouncer, Redis, eventually};
 
-use crate::incident::Incident;
-use crate::kubernetes::Namespace;
-use crate::world::patiently;
+use self::incident::Incident;
+use self::kubernetes::Namespace;
+pub(crate) use self::servers::{Disk, Kind, Servers, Setup};
 
 /// The `longest_ttl` of a quorum or a ring, unless a check waits for a change of members to end.
 pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(60);
@@ -20,61 +30,6 @@ pub(crate) const MEMBERS_TTL: Duration = Duration::from_secs(3);
 pub(crate) const LOCK_AHEAD: &str = "ahead";
 /// A busy machine must not look like a server that is down.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// In milliseconds. A failover may lose locks, so a busy machine must not cause one.
-const FAILOVER_AFTER: &str = "600000";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Memory,
-    Sqlite,
-    Postgres,
-    Etcd,
-    Kubernetes,
-    Redis,
-    Sentinel,
-    Cluster,
-    RedisQuorum,
-    PostgresQuorum,
-    Ring,
-}
-
-impl Kind {
-    pub(crate) const ALL: [Self; 11] = [
-        Self::Memory,
-        Self::Sqlite,
-        Self::Postgres,
-        Self::Etcd,
-        Self::Kubernetes,
-        Self::Redis,
-        Self::Sentinel,
-        Self::Cluster,
-        Self::RedisQuorum,
-        Self::PostgresQuorum,
-        Self::Ring,
-    ];
-
-    /// Its name in tests.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::Sqlite => "sqlite",
-            Self::Postgres => "postgres",
-            Self::Etcd => "etcd",
-            Self::Kubernetes => "kubernetes",
-            Self::Redis => "redis",
-            Self::Sentinel => "sentinel",
-            Self::Cluster => "cluster",
-            Self::RedisQuorum => "quorum_of_redis",
-            Self::PostgresQuorum => "quorum_of_postgres",
-            Self::Ring => "ring",
-        }
-    }
-
-    /// Whether it is a quorum or a ring.
-    pub(crate) fn has_members(self) -> bool {
-        matches!(self, Self::RedisQuorum | Self::PostgresQuorum | Self::Ring)
-    }
-}
 
 /// The time limits of a store itself.
 #[derive(Clone, Copy)]
@@ -84,120 +39,101 @@ pub(crate) enum Limits {
 }
 
 impl Limits {
-    fn url(self, with_long_limits: String) -> String {
+    pub(crate) fn url(self, with_long_limits: String) -> String {
         match self {
             Self::Long => with_long_limits,
-            Self::Default => with_long_limits.replace(&format!("?response_timeout={REPLY_TIMEOUT:?}"), ""),
+            Self::Default => {
+                let (start, options) = with_long_limits.split_once('?').unwrap_or((&with_long_limits, ""));
+                let options: Vec<_> = options.split('&').filter(|option| !option.contains("_timeout=")).collect();
+                format!("{start}?{}", options.join("&")).trim_end_matches('?').to_owned()
+            }
         }
     }
-}
-
-pub(crate) enum Servers {
-    Memory(Memory),
-    Sqlite(tempfile::TempDir),
-    /// One server, or the nodes of a quorum.
-    Postgres(Vec<Postgres>),
-    /// One server, or the nodes of a quorum or a ring.
-    Redis(Vec<Redis>),
-    Etcd(Vec<Etcd>),
-    Kubernetes(Namespace),
-    Sentinel(SentinelGroup),
-    Cluster(Cluster),
 }
 
 pub(crate) struct Deployment {
     pub(crate) kind: Kind,
     /// What happens to the servers, or has happened.
     pub(crate) incident: Option<Incident>,
-    longest_ttl: Duration,
+    pub(crate) setup: Setup,
     /// Of all servers. Those that a URL names at first come first.
     pub(crate) ports: Vec<u16>,
     /// The servers that a URL names now, as indexes of `ports`.
     pub(crate) named: Mutex<Vec<usize>>,
     /// For Kubernetes. Clients also need it during an incident, which keeps `servers` locked.
     url_start: String,
+    /// The links of [`Setup::has_network`], which `ports` then names.
+    pub(crate) network: Vec<Link>,
+    pub(crate) pooler: Option<PgBouncer>,
     servers: Mutex<Servers>,
-    /// It has to outlive its server.
-    _wrong_clock: Option<Clock>,
+    /// They have to outlive their servers.
+    pub(crate) clocks: Vec<Clock>,
 }
 
 impl Deployment {
     /// Starts the servers that the incident needs. The incident does not happen yet.
     pub(crate) fn start(kind: Kind, incident: Option<Incident>, longest_ttl: Duration) -> Self {
         let wrong_clock = (incident == Some(Incident::WrongClock)).then(a_day_ahead);
-        let (count, spare) = size(kind, incident);
-        let redis = |n: usize| match &wrong_clock {
-            Some(clock) if n == count - 1 => Redis::start_by_clock(clock),
-            _ if incident.is_some() => Redis::start_durable(),
-            _ => Redis::start(),
-        };
-        let servers = match kind {
-            Kind::Memory => Servers::Memory(Memory::new()),
-            Kind::Sqlite => Servers::Sqlite(tempfile::tempdir().unwrap()),
-            Kind::Postgres | Kind::PostgresQuorum => {
-                Servers::Postgres((0..count + spare).map(|_| postgres(None)).collect())
-            }
-            Kind::Redis | Kind::RedisQuorum | Kind::Ring => Servers::Redis((0..count + spare).map(redis).collect()),
-            Kind::Etcd => Servers::Etcd(Etcd::start_cluster(count)),
-            Kind::Kubernetes if incident.is_some() => Servers::Kubernetes(Namespace::on_two_servers()),
-            Kind::Kubernetes => Servers::Kubernetes(Namespace::on_shared_server()),
-            Kind::Sentinel => Servers::Sentinel(sentinels()),
-            Kind::Cluster => Servers::Cluster(cluster()),
-        };
-        Self::of(kind, incident, longest_ttl, servers, wrong_clock)
+        Self { incident, ..Self::start_with(setup(kind, incident, longest_ttl), wrong_clock.into_iter().collect()) }
+    }
+
+    /// The last servers go by these clocks.
+    pub(crate) fn start_with(setup: Setup, clocks: Vec<Clock>) -> Self {
+        Self::of(setup, Servers::start(&setup, &clocks), clocks)
     }
 
     /// Two separate deployments that are as alike as the default settings make them.
     pub(crate) fn start_twins(kind: Kind) -> [Self; 2] {
         match kind {
-            Kind::Etcd => {
-                Etcd::start_twins().map(|one| Self::of(kind, None, LONGEST_TTL, Servers::Etcd(vec![one]), None))
-            }
+            Kind::Etcd => Etcd::start_twins()
+                .map(|one| Self::of(setup(kind, None, LONGEST_TTL), Servers::Etcd(vec![one]), Vec::new())),
             _ => [(); 2].map(|()| Self::start(kind, None, LONGEST_TTL)),
         }
     }
 
     /// A deployment whose time is a day ahead. To the store, the clock of this process is a day behind.
     pub(crate) fn start_ahead(kind: Kind) -> Self {
-        let (clock, count) = (a_day_ahead(), size(kind, None).0);
-        let servers = match kind {
-            Kind::Postgres | Kind::PostgresQuorum => {
-                Servers::Postgres((0..count).map(|_| postgres(Some(&clock))).collect())
-            }
-            Kind::Redis | Kind::RedisQuorum | Kind::Ring => {
-                Servers::Redis((0..count).map(|_| Redis::start_by_clock(&clock)).collect())
-            }
-            Kind::Etcd => Servers::Etcd(vec![etcd_ahead(&clock)]),
-            Kind::Kubernetes => Servers::Kubernetes(Namespace::a_day_ahead()),
-            _ => unreachable!("the catalog has an exception for {kind:?}"),
-        };
-        Self::of(kind, None, LONGEST_TTL, servers, Some(clock))
+        let setup = setup(kind, None, LONGEST_TTL);
+        match kind {
+            Kind::Etcd => Self::of(setup, Servers::Etcd(vec![etcd_ahead(&a_day_ahead())]), Vec::new()),
+            Kind::Kubernetes => Self::of(setup, Servers::Kubernetes(Namespace::a_day_ahead()), Vec::new()),
+            _ => Self::start_with(setup, (0..setup.count).map(|_| a_day_ahead()).collect()),
+        }
     }
 
-    fn of(
-        kind: Kind,
-        incident: Option<Incident>,
-        longest_ttl: Duration,
-        servers: Servers,
-        wrong_clock: Option<Clock>,
-    ) -> Self {
-        let deployment = Self {
-            kind,
-            incident,
-            longest_ttl,
-            ports: servers.ports(),
-            named: Mutex::new((0..size(kind, incident).0).collect()),
+    fn of(setup: Setup, servers: Servers, clocks: Vec<Clock>) -> Self {
+        let pooler = match &servers {
+            // By default, PgBouncer leaves a server alone for 15 s after a failure.
+            Servers::Postgres(servers) if setup.has_pooler => {
+                Some(PgBouncer::start_with(&servers[0], "server_login_retry = 1"))
+            }
+            _ => None,
+        };
+        let ports = pooler.as_ref().map_or_else(|| servers.ports(), |pooler| vec![pooler.port()]);
+        let mut deployment = Self {
+            kind: setup.kind,
+            incident: None,
+            setup,
+            named: Mutex::new((0..setup.count.min(ports.len())).collect()),
+            ports,
             url_start: if let Servers::Kubernetes(namespace) = &servers {
                 namespace.url_start()
             } else {
                 String::new()
             },
+            network: Vec::new(),
+            pooler,
             servers: Mutex::new(servers),
-            _wrong_clock: wrong_clock,
+            clocks,
         };
-        if kind.has_members() {
+        if setup.has_network {
+            deployment.network = deployment.links();
+            deployment.ports = deployment.network.iter().map(Link::port).collect();
+        }
+        if setup.kind.has_members() {
             let init = async || Quorum::connect(&deployment.url()).await?.init().await;
-            outside_of_async(|| block_on(patiently(init)).unwrap());
+            let is_done = || block_on(init()).inspect_err(|error| assert!(error.is_transient(), "{error}")).is_ok();
+            outside_of_async(|| eventually("the members are set up", is_done));
         }
         deployment
     }
@@ -251,9 +187,9 @@ impl Deployment {
             (0..ports.len()).map(|n| (self.member_name(n), limits.url(self.server_url(ports[n])))).collect();
         let mut builder = if self.kind == Kind::Ring { Quorum::ring() } else { Quorum::builder() };
         if let Limits::Long = limits {
-            builder = builder.node_timeout(self.node_timeout());
+            builder = builder.node_timeout(self.setup.node_timeout);
         }
-        builder = builder.longest_ttl(self.longest_ttl).members_ttl(MEMBERS_TTL).retention(MEMBERS_TTL);
+        builder = builder.longest_ttl(self.setup.longest_ttl).members_ttl(MEMBERS_TTL).retention(MEMBERS_TTL);
         let named = self.named.lock().unwrap().clone();
         for (name, url) in named.into_iter().map(|n| &nodes[n]) {
             let node = match store::open(url).await {
@@ -272,12 +208,6 @@ impl Deployment {
             async move { store::open(&url).await }
         };
         builder.opener(open).build()
-    }
-
-    /// A quorum waits this long for a slow node, and renews nothing meanwhile if its members are due to be read. So it has to be a small
-    /// part of the ttl, as it is by default.
-    fn node_timeout(&self) -> Duration {
-        self.longest_ttl / 12
     }
 
     /// The name of a server among the members of a quorum or a ring.
@@ -307,10 +237,9 @@ impl Deployment {
     fn url_of(&self, ports: Vec<u16>) -> String {
         let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
         let redis = format!("response_timeout={REPLY_TIMEOUT:?}");
+        let Setup { node_timeout, longest_ttl, members_ttl, .. } = self.setup;
         let members = format!(
-            "node_timeout={:?}&longest_ttl={:?}&members_ttl={MEMBERS_TTL:?}&retention={MEMBERS_TTL:?}",
-            self.node_timeout(),
-            self.longest_ttl
+            "node_timeout={node_timeout:?}&longest_ttl={longest_ttl:?}&members_ttl={members_ttl:?}&retention={members_ttl:?}"
         );
         match self.kind {
             Kind::Memory => "memory:".to_owned(),
@@ -318,7 +247,8 @@ impl Deployment {
                 Servers::Sqlite(folder) => format!("sqlite:{}/locks.db?busy_timeout=10s", folder.path().display()),
                 _ => unreachable!("the servers are of the deployment's kind"),
             },
-            Kind::Postgres | Kind::Redis => self.server_url(ports[0]),
+            Kind::Postgres => format!("postgres://{hosts}/postgres"),
+            Kind::Redis => self.server_url(ports[0]),
             Kind::Etcd => format!("etcd://{hosts}"),
             Kind::Kubernetes => format!("{}{hosts}", self.url_start),
             Kind::Sentinel => format!("redis-sentinel://{hosts}/mymaster?{redis}"),
@@ -333,53 +263,34 @@ impl Deployment {
     }
 }
 
-impl Servers {
-    fn ports(&self) -> Vec<u16> {
-        let ports = |nodes: &[Redis]| nodes.iter().map(Redis::port).collect::<Vec<_>>();
-        match self {
-            Self::Memory(_) | Self::Sqlite(_) => Vec::new(),
-            Self::Postgres(servers) => servers.iter().map(Postgres::port).collect(),
-            Self::Redis(servers) => ports(servers),
-            Self::Etcd(members) => members.iter().map(Etcd::port).collect(),
-            Self::Sentinel(group) => group.sentinels.iter().map(|one| one.port()).chain(ports(&group.nodes)).collect(),
-            Self::Kubernetes(namespace) => vec![namespace.port()],
-            Self::Cluster(cluster) => ports(&cluster.nodes),
-        }
-    }
-}
-
-/// How many servers a URL names, and how many more wait to become members.
-fn size(kind: Kind, incident: Option<Incident>) -> (usize, usize) {
-    let named = match kind {
+fn setup(kind: Kind, incident: Option<Incident>, longest_ttl: Duration) -> Setup {
+    let count = match kind {
         Kind::Memory | Kind::Sqlite => 0,
-        Kind::Postgres | Kind::Redis | Kind::Kubernetes => 1,
-        Kind::Etcd if incident.is_none() => 1,
+        Kind::Postgres | Kind::Redis => 1,
+        Kind::Etcd | Kind::Kubernetes if incident.is_none() => 1,
+        Kind::Kubernetes => 2,
         _ => 3,
     };
-    (named, usize::from(kind.has_members() && incident == Some(Incident::MembersChange)))
+    Setup {
+        kind,
+        count,
+        spare: usize::from(kind.has_members() && incident == Some(Incident::MembersChange)),
+        disk: if incident.is_some() { Disk::Always } else { Disk::None },
+        fails_over: false,
+        connections: 600,
+        has_pooler: false,
+        has_network: false,
+        longest_ttl,
+        members_ttl: MEMBERS_TTL,
+        // A quorum waits this long for a slow node, and renews nothing meanwhile if its members are due to be read. So it has to be a
+        // small part of the ttl, as it is by default.
+        node_timeout: longest_ttl / 12,
+    }
 }
 
 /// `block_on` panics in async code.
 fn outside_of_async(work: impl FnOnce() + Send) {
     std::thread::scope(|scope| _ = scope.spawn(work));
-}
-
-/// A server that has been in use: it has deleted an unused lock.
-///
-/// It trusts this system's user. The name of a member has no login, and an unoptimised build takes long to hash a password.
-fn postgres(clock: Option<&Clock>) -> Postgres {
-    let settings = ["fsync=off", "max_connections=600"];
-    let server =
-        clock.map_or_else(|| Postgres::start_with(&settings), |clock| Postgres::start_by_clock(&settings, clock));
-    let user = String::from_utf8(std::process::Command::new("id").arg("-un").output().unwrap().stdout).unwrap();
-    if user.trim() != "postgres" {
-        server.psql(&format!("CREATE ROLE \"{}\" SUPERUSER LOGIN", user.trim()));
-    }
-    std::fs::write(server.dir().join("data/pg_hba.conf"), "host all,replication all 127.0.0.1/32 trust\n").unwrap();
-    server.psql("SELECT pg_reload_conf()");
-    server.psql(store::Postgres::MIGRATION);
-    server.psql("INSERT INTO tenure_lock VALUES ('unused', 1, tenure_now() - 120000000, 0); SELECT tenure_clean('')");
-    server
 }
 
 /// etcd has no time of its own. Its keys `tenure/clock/…` keep that of the clients, so this writes the time of a client with that clock.
@@ -391,24 +302,6 @@ fn etcd_ahead(clock: &Clock) -> Etcd {
     let (key, time) = found.split_once('\n').expect("the lock has left its clock");
     etcd.etcdctl(&["put", key, &(time.parse::<i64>().unwrap() + clock.ahead()).to_string()]);
     etcd
-}
-
-fn sentinels() -> SentinelGroup {
-    let group = SentinelGroup::start();
-    for sentinel in &group.sentinels {
-        assert_eq!(sentinel.command(&["SENTINEL", "SET", "mymaster", "down-after-milliseconds", FAILOVER_AFTER]), "");
-    }
-    group
-}
-
-fn cluster() -> Cluster {
-    let cluster = Cluster::start_with_timeout(10_000);
-    cluster.nodes.iter().for_each(never_fail_over);
-    cluster
-}
-
-pub(crate) fn never_fail_over(node: &Redis) {
-    assert_eq!(node.command(&["CONFIG", "SET", "cluster-node-timeout", FAILOVER_AFTER]), "");
 }
 
 fn a_day_ahead() -> Clock {

@@ -1,0 +1,44 @@
+//! A second server as a synchronous standby, which can be promoted.
+
+use super::Postgres;
+use super::program::program;
+use crate::eventually;
+
+impl Postgres {
+    /// Replaces its data by a copy of the primary's, and waits until each commit there depends on this server.
+    pub fn follow(&mut self, primary: &Self) {
+        self.kill();
+        std::fs::remove_dir_all(self.dir().join("data")).expect("it has data");
+        let mut copy = program("pg_basebackup", self.dir());
+        copy.args(["-D", "data", "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "-d", &primary.url()]);
+        assert!(copy.status().is_ok_and(|status| status.success()), "pg_basebackup has failed");
+        self.restart();
+        primary.wait_for_standbys("*");
+        // Once the standby has confirmed a commit, it also has all earlier ones.
+        primary.psql("SELECT pg_logical_emit_message(true, 'testkit', '')");
+    }
+
+    /// Makes a standby a primary that waits for no standby.
+    pub fn promote(&self) {
+        self.set_standbys("");
+        assert_eq!(self.psql("SELECT pg_promote()"), "t");
+    }
+
+    /// Whether it accepts writes.
+    pub fn is_primary(&self) -> bool {
+        self.psql("SELECT pg_is_in_recovery()") == "f"
+    }
+
+    pub(super) fn wait_for_standbys(&self, names: &str) {
+        self.set_standbys(names);
+        // The checkpointer tells the other processes to wait. It has read the new setting when it has made a checkpoint.
+        self.psql("CHECKPOINT");
+        eventually("the standby confirms", || self.psql("SELECT sync_state FROM pg_stat_replication") == "sync");
+    }
+
+    fn set_standbys(&self, names: &str) {
+        self.psql(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
+        self.psql("SELECT pg_reload_conf()");
+        eventually("the setting is read", || self.psql("SHOW synchronous_standby_names") == names);
+    }
+}

@@ -1,0 +1,113 @@
+//! A client that has just used a free lock writes without reading first, and uses a lease for one hold after another.
+
+use tenure::record::{Acquire, Op, Outcome, Refusal, Release, Role};
+use tenure::store::{Etcd, Store};
+
+use crate::common::requests::*;
+use crate::keys;
+use crate::terms::seconds_left;
+
+async fn connect(port: u16) -> Etcd {
+    within(Etcd::connect(&patient(&format!("etcd://127.0.0.1:{port}")))).await.unwrap()
+}
+
+/// Afterwards the store expects the next lock to be free.
+async fn take_and_release(store: &Etcd, name: &str) {
+    hold(store, name, 100).await;
+    assert_eq!(done(store, name, release(100)).await, Outcome::NotHeld { was: Role::Holder });
+    // The lock's clock may be ahead by a step for each change.
+    tokio::time::sleep(ms(3)).await;
+}
+
+#[tokio::test]
+async fn free_locks_in_a_row_need_no_reads_and_leave_no_leases() {
+    let server = testkit::Etcd::start();
+    let store = connect(server.port()).await;
+    for _ in 0..100 {
+        take_and_release(&store, "a").await;
+    }
+    let calls = ["Txn", "LeaseGrant"].map(|method| server.calls(method));
+    assert!(calls[0] < 300 && calls[1] < 100, "{calls:?}");
+    until("no lease is left", async || server.etcdctl(&["lease", "list"]).lines().count() == 1).await;
+}
+
+#[tokio::test]
+async fn a_guess_overlooks_no_holder_waiter_tombstone_or_later_fence() {
+    let server = testkit::Etcd::start();
+    let (ours, theirs) = (connect(server.port()).await, connect(server.port()).await);
+    take_and_release(&theirs, "ahead").await;
+    let clock = keys(&server).remove(0);
+    let ahead = server.etcdctl(&["get", &clock, "--print-value-only"]).trim().parse::<u64>().unwrap() + 3_600_000_000;
+    server.etcdctl(&["put", &clock, &ahead.to_string()]);
+    for name in ["held", "cancelled"] {
+        hold(&theirs, name, 1).await;
+    }
+    done(&theirs, "cancelled", Op::Release(Release { id: request(1).id, tombstone: secs(600), fence: 0 })).await;
+    let guess = async |name, id| {
+        take_and_release(&ours, "free").await;
+        done(&ours, name, try_acquire(id)).await
+    };
+    assert!(matches!(guess("ahead", 2).await, Outcome::Held { fence, .. } if fence > ahead));
+    assert!(matches!(guess("held", 2).await, Outcome::Busy { .. }));
+    assert_eq!(guess("cancelled", 1).await, Outcome::Refused(Refusal::AlreadyReleased));
+    assert!(is_held(guess("free", 2).await));
+    done(&theirs, "free", acquire(3)).await;
+    done(&ours, "free", release(2)).await;
+    assert_eq!(holders(&ours, "free").await, [request(3).id]);
+}
+
+#[tokio::test]
+async fn a_hold_on_a_used_lease_has_its_whole_ttl_and_outlives_the_end_of_another() {
+    let server = testkit::Etcd::start();
+    let (ours, theirs) = (connect(server.port()).await, connect(server.port()).await);
+    for name in ["a", "b", "c"] {
+        take_and_release(&ours, name).await;
+    }
+    done(&ours, "c", Op::Acquire(Acquire { ttl: secs(600), ..request(1) })).await;
+    hold(&ours, "a", 1).await;
+    done(&theirs, "a", release(1)).await;
+    assert_eq!(done(&ours, "a", release(1)).await, Outcome::NotHeld { was: Role::None });
+    for _ in 0..2 {
+        take_and_release(&ours, "a").await;
+    }
+    hold(&ours, "b", 1).await;
+    // Unused leases are revoked after a second.
+    tokio::time::sleep(secs(2)).await;
+    assert_eq!(holders(&ours, "b").await, [request(1).id]);
+    assert!(seconds_left(&server, "c") > 500);
+}
+
+#[tokio::test]
+async fn a_guess_on_a_connection_that_was_closed_does_not_fail() {
+    let server = testkit::Etcd::start();
+    let link = testkit::Link::to(server.port());
+    let store = connect(link.port()).await;
+    for _ in 0..2 {
+        take_and_release(&store, "a").await;
+    }
+    link.close_at_next_use();
+    hold(&store, "a", 1).await;
+}
+
+#[tokio::test]
+async fn a_store_that_turns_slow_during_a_guess_gives_the_true_answer() {
+    let server = testkit::Etcd::start();
+    let link = testkit::Link::to(server.port());
+    let store = connect(link.port()).await;
+    hold(&store, "a", 1).await;
+    link.delay(ms(350));
+    assert_eq!(done(&store, "a", release(1)).await, Outcome::NotHeld { was: Role::Holder });
+}
+
+#[tokio::test]
+async fn a_guess_that_a_full_etcd_has_refused_leaves_no_doubt() {
+    use etcd_client::{AlarmAction, AlarmType};
+    let server = testkit::Etcd::start();
+    let store = connect(server.port()).await;
+    let mut admin = etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], None).await.unwrap();
+    for _ in 0..2 {
+        take_and_release(&store, "a").await;
+    }
+    admin.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
+    assert!(!store.apply(&key("a"), &acquire(1)).await.unwrap_err().is_ambiguous());
+}

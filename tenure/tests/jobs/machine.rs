@@ -1,0 +1,209 @@
+//! A machine with a hook, which takes the steps of `tenure cron`, or those of a `tenure run` that an outside cron starts.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tenure::internals::Env;
+use tenure::job::GapReason;
+use tenure::job::internals::{Alert, Notice, Plan, Schedule, Scheduler, Slot};
+use tenure::{Client, Guard, Lock, Result};
+use tokio::task::JoinSet;
+
+use crate::world::{Link, World, second, secs, sleep};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Options {
+    pub(crate) period: u64,
+    pub(crate) has_scheduler: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Work {
+    Takes(u64),
+    Fails,
+    Crashes,
+}
+
+/// The behaviour of the hook for each alert.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Hook {
+    /// It works after so many failures.
+    Fails(usize),
+    /// Its first call never reports a result.
+    Dies,
+}
+
+impl Default for Hook {
+    fn default() -> Self {
+        Self::Fails(0)
+    }
+}
+
+/// The slot, the attempt and the cause that the hook was called with.
+pub(crate) type Call = (u64, u32, String);
+
+/// The orders for all machines, and what their hooks have got.
+#[derive(Default)]
+pub(crate) struct Script(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    work: BTreeMap<u64, Work>,
+    hook: Hook,
+    calls: Vec<Call>,
+    outages: usize,
+}
+
+impl Script {
+    pub(crate) fn plan(&self, slot: u64, work: Work) {
+        self.state().work.insert(slot, work);
+    }
+
+    pub(crate) fn set_hook(&self, hook: Hook) {
+        self.state().hook = hook;
+    }
+
+    pub(crate) fn take_calls(&self) -> Vec<Call> {
+        std::mem::take(&mut self.state().calls)
+    }
+
+    pub(crate) fn take_outages(&self) -> usize {
+        std::mem::take(&mut self.state().outages)
+    }
+
+    /// Whether the hook has succeeded; `None` if it has died.
+    fn call(&self, Alert { slot, attempt, cause, .. }: &Alert) -> Option<bool> {
+        let mut state = self.state();
+        let earlier = state.calls.iter().filter(|call| (call.0, call.1) == (second(*slot), *attempt)).count();
+        state.calls.push((second(*slot), *attempt, cause.clone()));
+        match state.hook {
+            Hook::Fails(times) => Some(earlier >= times),
+            Hook::Dies => (earlier > 0).then_some(true),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap()
+    }
+}
+
+/// All of its processes end when it is dropped.
+pub(crate) struct Machine {
+    pub(crate) link: Arc<Link>,
+    _processes: JoinSet<()>,
+}
+
+impl Machine {
+    pub(crate) fn boot(world: &World, Options { period, has_scheduler }: Options, script: &Arc<Script>) -> Self {
+        let ((client, link), mut processes) = (world.machine(0), JoinSet::new());
+        let lock = client.lock("x").ttl(secs(period / 8)).local_queue(false).build().unwrap();
+        let line = Line { client, lock, period, env: world.env.clone(), script: script.clone() };
+        processes.spawn(async move { if has_scheduler { line.schedule().await } else { line.start_by_cron().await } });
+        Self { link, _processes: processes }
+    }
+}
+
+#[derive(Clone)]
+struct Line {
+    client: Client,
+    lock: Lock,
+    period: u64,
+    env: Env,
+    script: Arc<Script>,
+}
+
+impl Line {
+    fn plan(&self) -> Plan {
+        let schedule = Schedule::every(secs(self.period), Some("UTC")).unwrap();
+        Plan::new(&self.client, "x", schedule, 1, None).unwrap().with_hook(true)
+    }
+
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_micros(self.env.wall())
+    }
+
+    /// Cron starts the line one to three seconds after each slot.
+    async fn start_by_cron(self) {
+        let (mut processes, period) = (JoinSet::new(), self.period * 1_000_000);
+        loop {
+            let delay = period - (self.env.wall() - 1_000_000) % period + self.env.bits() as u64 % 2_000_000;
+            tokio::time::sleep(Duration::from_micros(delay)).await;
+            let line = self.clone();
+            processes.spawn(async move { line.run().await });
+        }
+    }
+
+    async fn run(&self) -> Result<()> {
+        let (plan, patience) = (self.plan(), secs(30));
+        let mut slot = Slot::of_caller(&plan, self.now(), self.now(), patience).await?;
+        let skipped = slot.check(patience, drop).await?;
+        self.report(&plan).await;
+        if skipped.is_none() {
+            let guard = tokio::select! {
+                biased;
+                guard = self.lock.lock().timeout(secs(self.period.min(400))) => guard?,
+                never = slot.wait_for_lock() => match never {},
+                () = self.keep_reporting(&plan) => unreachable!(),
+            };
+            slot.catch_up(self.now())?;
+            if self.attempt(&slot, guard).await? != Some(Work::Crashes) {
+                self.report(&plan).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn schedule(&self) {
+        let plan = self.plan();
+        let mut scheduler = Scheduler::new(&plan);
+        let notify = |notice| self.script.state().outages += usize::from(matches!(notice, Notice::Outage(_)));
+        let runs = async {
+            loop {
+                let slot = scheduler.due_and_free(notify).await.unwrap();
+                let attempt = async {
+                    let Some(guard) = self.lock.try_lock().await? else { return Ok(None) };
+                    self.attempt(&slot, guard).await
+                };
+                let ended = tokio::select! {
+                    biased;
+                    ended = attempt => ended,
+                    never = scheduler.watch(slot.until_next(), GapReason::Busy, notify) => match never {},
+                };
+                match ended {
+                    Ok(None) => scheduler.busy(&slot),
+                    Ok(Some(Work::Takes(_))) => scheduler.ended(&slot),
+                    Ok(Some(_)) => scheduler.failed(&slot),
+                    Err(error) => scheduler.not_started(&slot, GapReason::StoreFailed, &error.to_string(), notify),
+                }
+            }
+        };
+        tokio::join!(runs, self.keep_reporting(&plan));
+    }
+
+    /// Returns the work, if the attempt was ours.
+    async fn attempt(&self, slot: &Slot<'_>, guard: Guard) -> Result<Option<Work>> {
+        let Ok(attempt) = slot.begin(&guard).await? else { return Ok(None) };
+        let work = self.script.state().work.get(&second(attempt.slot())).copied().unwrap_or(Work::Takes(2));
+        sleep(if let Work::Takes(time) = work { time } else { 2 }).await;
+        if work != Work::Crashes {
+            attempt.end((work == Work::Fails).then_some("no luck"), None, None).await?;
+        }
+        Ok(Some(work))
+    }
+
+    async fn keep_reporting(&self, plan: &Plan) {
+        loop {
+            plan.alerts().until_due().await;
+            self.report(plan).await;
+        }
+    }
+
+    async fn report(&self, plan: &Plan) {
+        while let Ok(Some(alert)) = plan.alerts().next().await {
+            if let Some(has_succeeded) = self.script.call(&alert) {
+                plan.alerts().settle(&alert, has_succeeded).await;
+            }
+        }
+    }
+}
