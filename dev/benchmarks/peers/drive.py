@@ -37,8 +37,6 @@ SCENARIOS = {
     "G": {"peers": [*RUST, "redislock"], "tasks": 1, "seconds": 2, "awake": 1},
     "P": {"peers": ["tenure", "bare", "redislock"], "tasks": 1, "seconds": 2, "processors": 1},
     "B": {"peers": FREE, "tasks": 128, "seconds": 2},
-    # The two are close, so they get three times the rounds.
-    "H": {"peers": ["tenure", "rslock"], "tasks": 128, "seconds": 2, "times": 3},
     "C": {"peers": CROWDED, "tasks": 32, "seconds": 2, "shared": 1},
     "D": {"peers": CROWDED, "tasks": 1, "seconds": 3, "shared": 1, "hold": 1, "processes": 8},
     "F": {"peers": WAITING, "tasks": 1, "seconds": 3, "shared": 1, "hold": 10, "away": 10, "processes": 2},
@@ -214,7 +212,7 @@ def main():
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
     parser.add_argument("--peers", nargs="?", const="", default="", help="only these libraries, besides tenure and bare")
     parser.add_argument("--scenarios", default=letters, help="some of the letters in docs/benchmarks.md")
-    parser.add_argument("--rounds", type=int, default=5, help="0 writes the page again from results.json")
+    parser.add_argument("--rounds", type=int, default=9, help="0 writes the page again from results.json")
     parser.add_argument("--seconds", type=int, help="the duration of each run, instead of 2 or 3 seconds")
     options = parser.parse_args()
     if other := set(options.scenarios) - set(letters):
@@ -249,7 +247,7 @@ def save(results: dict) -> None:
 
 def measure(chosen, rounds):
     # Each round has an order of its own, so that no library is always measured after the same one.
-    turns = [name for _ in range(rounds) for name in chosen for _ in range(SCENARIOS[name].get("times", 1))]
+    turns = [name for _ in range(rounds) for name in chosen]
     plan = [(name, peer) for name in turns for peer in random.sample(chosen[name], len(chosen[name]))]
     runs = {name: {peer: [] for peer in peers} for name, peers in chosen.items()}
     redis = Redis()

@@ -13,13 +13,12 @@ from libraries import HERE, LIBRARIES
 PAGE = HERE / "../../../docs/benchmarks.md"
 
 # The number that each scenario is about.
-HEADLINES = {"A": "rate", "G": "rate", "P": "rate", "B": "rate", "H": "rate", "F": "hand_off_p50_us", "D": "rate", "C": "rate", "E": "late_p50_ms"}
+HEADLINES = {"A": "rate", "G": "rate", "P": "rate", "B": "rate", "F": "hand_off_p50_us", "D": "rate", "C": "rate", "E": "late_p50_ms"}
 # For all other numbers, less is better.
 MORE_IS_BETTER = {"rate", "least_to_most"}
 # The rows of the first table: a title, the scenario, its number, and the peers.
 RATIOS = [
-    ("uncontended locks, 128 tasks", "B", "rate", ["bare", "redislock", "redsync", "redisson"]),
-    ("", "H", "rate", ["rslock"]),
+    ("uncontended locks, 128 tasks", "B", "rate", ["bare", "rslock", "redislock", "redsync", "redisson"]),
     ("an uncontended lock, 1 task", "A", "rate", ["bare", "rslock", "redislock", "redsync", "redisson"]),
     ("the same, if the processors never sleep", "G", "rate", ["rslock", "redislock"]),
     ("the same, if client and server share one processor", "P", "rate", ["bare", "redislock"]),
@@ -93,6 +92,7 @@ def ratios(results: dict) -> Iterator[str]:
 
 
 def table(results: dict, columns: list[tuple[str, str, str]]) -> Iterator[str]:
+    columns = [column for column in columns if column[1] in results or column == columns[0]]
     numbers = {scenario: medians(results, scenario) for _, scenario, _ in columns}
     yield "| | " + " | ".join(title for title, _, _ in columns) + " |"
     yield "| --- |" + " ---: |" * len(columns)
