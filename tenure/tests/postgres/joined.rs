@@ -243,3 +243,28 @@ async fn no_statement_deadlocks_with_reindex() {
         assert!(join(store.apply_many(&ops), reindex).await.0.iter().all(Result::is_ok));
     }
 }
+
+#[tokio::test]
+async fn a_statement_that_may_open_no_further_connection_gets_the_next_idle_one() {
+    let server = server_without_lock_timeout();
+    let pooler = testkit::PgBouncer::start(&server);
+    let (store, admin) = (store(&format!("{}?pool_size=1", pooler.url())).await, database(&server).await);
+    on_all(&store, &names("held", 2), acquire(1)).await;
+    until_cleaned(&server).await;
+    admin.batch_execute("BEGIN; LOCK tenure_lock").await.unwrap();
+    let blocked = async |count: usize| {
+        let query = format!("SELECT count(*) >= {count} FROM pg_locks WHERE NOT granted");
+        until("the statements wait", async || server.psql(&query) == "t").await;
+    };
+    // Each silent renewal makes room for one more connection, up to twice the pool's size.
+    let behind = async |count, name, op| {
+        blocked(count).await;
+        assert!(is_held(done(&store, name, op).await), "{name}");
+    };
+    let commit = async {
+        blocked(2).await;
+        tokio::time::sleep(secs(2)).await;
+        admin.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(behind(0, "held 0", renew(1)), behind(1, "held 1", renew(1)), behind(2, "free", acquire(1)), commit);
+}

@@ -330,6 +330,7 @@ impl Pool {
         self.changed.notify_waiters();
     }
 
+    /// A new connection. If no further one may open, this takes the next idle one, which would not close to make room.
     async fn open(self: &Arc<Self>) -> Result<Pooled> {
         let (env, limit, location) = (Env::system(), self.connector.limit(), self.location());
         let silent = || {
@@ -338,8 +339,11 @@ impl Pool {
                 format!("{location} has not replied on its open connections for {limit:?}"),
             )
         };
-        let permit =
-            env.timeout(limit, self.open.clone().acquire_owned()).await.and_then(Result::ok).ok_or_else(silent)?;
+        let permit = tokio::select! {
+            biased;
+            Ok(permit) = self.open.clone().acquire_owned() => permit,
+            idle = env.timeout(limit, self.next_idle()) => return idle.ok_or_else(silent),
+        };
         let mut session = self.connector.connect().await?;
         // A pooler may pass on those of other programs.
         session.notifications.close();
