@@ -128,9 +128,12 @@ impl Inner {
                 None if round == 1 => Bid::First,
                 None => Bid::Later,
             };
-            let (decision, mut errors) = self.round(ballot, fence, bid).await;
+            let (sent, (decision, mut errors)) = (self.env.now(), self.round(ballot, fence, bid).await);
+            let has_hung_up = || ballot.nodes.iter().any(|node| self.node(*node).has_hung_up(sent));
             let refused = match decision {
                 Decision::Granted(reply) => return Ok(reply),
+                // Perhaps only a minority refuses, and the other nodes agree on new connections. A waiter asks again anyway.
+                Decision::Refused(_) if round == 1 && ballot.op.queue_ttl.is_zero() && has_hung_up() => continue,
                 Decision::Outbid(latest) if round < rounds => {
                     outbid += 1;
                     // A node tells the fence of this request, and may have granted later ones since.
