@@ -202,8 +202,9 @@ impl Postgres {
         if self.server.try_wait().ok().flatten().is_none() {
             self.signal(signal);
         }
-        let start = Instant::now();
-        while self.server.try_wait().ok().flatten().is_none() && start.elapsed() < TIMEOUT {
+        // A client that connects just then, and is silent, delays even an immediate shutdown for a minute.
+        let (start, limit) = (Instant::now(), if signal == Signal::QUIT { Duration::from_secs(6) } else { TIMEOUT });
+        while self.server.try_wait().ok().flatten().is_none() && start.elapsed() < limit {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.kill();
