@@ -294,10 +294,16 @@ pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
 
 fn blocking() -> &'static Runtime {
     let start = || {
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("tenure-block-on").enable_all().build();
+        let runtime = build(Builder::new_multi_thread().worker_threads(1), "tenure-block-on");
         runtime.expect("the operating system refused to start a thread")
     };
     BLOCKING.get().get_or_init(start)
+}
+
+/// Builds a runtime that keeps no idle thread. With tokio's feature `parking_lot`, such a thread waits in a global list. The child of
+/// a fork gives its memory to a new thread, which damages that list, and the child can hang.
+fn build(builder: &mut Builder, threads: &str) -> std::io::Result<Runtime> {
+    builder.thread_name(threads).thread_keep_alive(Duration::ZERO).enable_all().build()
 }
 
 /// Spawns a thread, for blocking work.

@@ -313,6 +313,7 @@ impl Guard {
 
     /// Fails with [`ErrorKind::Lost`] unless the lock is certainly still held.
     pub(crate) fn check(&self) -> Result<()> {
+        self.store().process.check()?;
         if self.is_held() { Ok(()) } else { Err(self.held.lost_error(self.held.hold.loss())) }
     }
 

@@ -25,7 +25,7 @@ use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
-/// How many host names and files may be read at once. Each blocks a thread, which ends when it has been idle for 10 s.
+/// How many host names and files may be read at once. Each blocks a thread.
 const LOOKUPS: usize = 32;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
 const LINES: usize = 4_096;
@@ -141,7 +141,7 @@ fn start() -> std::io::Result<Handle> {
     spawn_thread("tenure", move || {
         IS_OWN.set(true);
         let mut builder = Builder::new_current_thread();
-        match builder.enable_all().max_blocking_threads(LOOKUPS).thread_name("tenure-lookup").build() {
+        match super::build(builder.max_blocking_threads(LOOKUPS), "tenure-lookup") {
             Ok(runtime) => {
                 let _ = started.send(Ok(runtime.handle().clone()));
                 runtime.block_on(pending::<()>());
