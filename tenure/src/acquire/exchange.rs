@@ -39,7 +39,7 @@ pub(super) struct Replied {
 impl Exchange {
     pub(super) fn begin(holds: &Arc<Holds>, request: &Arc<Request>, lane: Lane, op: Op) -> Self {
         let sent = Arc::<OnceLock<_>>::default();
-        let progress = holds.store.start(run(holds.clone(), request.clone(), lane, op, sent.clone()).boxed());
+        let progress = holds.store.start(run(holds.clone(), request.clone(), lane, op, sent.clone()));
         Self { progress, sent, runtime: env::runtime_id() }
     }
 

@@ -73,7 +73,10 @@ impl ClientStore {
     }
 
     /// Begins an operation, which then runs on the [executor](Self::executor).
-    pub(crate) fn start<T: Send + 'static>(&self, work: BoxFuture<'static, Result<T>>) -> Started<T> {
+    pub(crate) fn start<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Started<T> {
         env::start_on((self.executor() == Executor::Thread).then(|| Executor::Thread.runtime()).flatten(), work)
     }
 
@@ -110,7 +113,7 @@ impl ClientStore {
             let result = operation(store.clone(), key).await;
             store.end(admitted, result)
         };
-        self.start(Box::pin(work)).await
+        self.start(work).await
     }
 
     /// Releases a lock, [patiently](Self::patiently).

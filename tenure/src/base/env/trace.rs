@@ -7,6 +7,7 @@
 //! A program that only has a global subscriber never sees a `set_default` of ours, which would slow down its log on all threads.
 
 use std::io::Write;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -58,7 +59,7 @@ impl Trace {
 
     /// Lets a task log to the subscriber of this thread, wherever it runs.
     pub(crate) fn carry<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::detached() }
+        Traced { future: Some(task), trace: Self::detached(), is_task: true }
     }
 
     /// Another span of the same subscriber.
@@ -100,7 +101,11 @@ impl Trace {
 
     /// Polls and drops `future` within the span. It keeps the subscriber that it has.
     pub fn around<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(future), trace: if self.span().is_some() { self } else { Self::default() } }
+        Traced {
+            future: Some(future),
+            trace: if self.span().is_some() { self } else { Self::default() },
+            is_task: false,
+        }
     }
 
     /// One step of a future of `around`, which has a span, or of `carry`, which has none.
@@ -142,12 +147,17 @@ pin_project_lite::pin_project! {
         #[pin]
         future: Option<F>,
         trace: Trace,
+        is_task: bool,
     }
 
     impl<F> PinnedDrop for Traced<F> {
         fn drop(this: Pin<&mut Self>) {
             let mut this = this.project();
-            this.trace.step(|| this.future.set(None));
+            // `async_task` would abort the process for a panic in the drop of a task.
+            let dropped = catch_unwind(AssertUnwindSafe(|| this.trace.step(|| this.future.set(None))));
+            if let (Err(panic), false) = (dropped, *this.is_task) {
+                resume_unwind(panic);
+            }
         }
     }
 }

@@ -8,10 +8,12 @@
 //! Each operation gets the replies that it would get alone. `locks/` makes the single commands, and `scripts/joined.lua` answers
 //! a joined call.
 
+use std::cell::RefCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 
 use redis::{Arg, Cmd, RedisWrite, Value};
+use smallvec::{SmallVec, smallvec};
 
 use crate::store::builtin::redis::errors;
 
@@ -21,6 +23,19 @@ pub(crate) const CALL: usize = 64;
 const TICK: usize = 16;
 /// How many operations are sorted into calls and ticks at a time.
 const BATCH: usize = 256;
+
+thread_local! {
+    /// The memory of commands that were written. The allocator itself keeps too few blocks at hand for a batch.
+    static UNUSED: RefCell<Vec<Cmd>> = const { RefCell::new(Vec::new()) };
+}
+
+/// An empty command.
+pub(crate) fn command() -> Cmd {
+    UNUSED.try_with(|unused| unused.borrow_mut().pop()).ok().flatten().unwrap_or_else(|| Cmd::with_capacity(10, 256))
+}
+
+/// The replies to the commands of one task.
+pub(crate) type Replies = SmallVec<[Value; 2]>;
 
 /// The commands of one operation.
 pub(crate) enum Part {
@@ -42,6 +57,20 @@ impl Part {
     fn lock(&self) -> u64 {
         let at = if matches!(self, Self::Take(_)) { 1 } else { 3 };
         BuildHasherDefault::<DefaultHasher>::new().hash_one(words(&self.commands()[0]).nth(at))
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        let commands = match self {
+            Self::Take(commands) => &mut commands[..],
+            Self::Call(commands) => commands,
+        };
+        commands.iter_mut().for_each(Cmd::clear);
+        let _ = UNUSED.try_with(|unused| {
+            let room = BATCH - unused.borrow().len();
+            unused.borrow_mut().extend(commands.iter_mut().take(room).map(Cmd::take));
+        });
     }
 }
 
@@ -115,16 +144,16 @@ impl<T> Batch<T> {
 
 impl<T> Tasks<T> {
     /// Gives each task its own replies.
-    pub(super) fn answer(self, mut replies: Vec<Value>, mut give: impl FnMut(T, Vec<Value>)) {
+    pub(super) fn answer(self, mut replies: Replies, mut give: impl FnMut(T, Replies)) {
         match self {
             Self::One(task) => give(task, replies),
             Self::Tick(tasks) => {
                 let time = replies.pop().unwrap_or_default();
-                tasks.into_iter().zip(replies).for_each(|(task, set)| give(task, vec![set, time.clone()]));
+                tasks.into_iter().zip(replies).for_each(|(task, set)| give(task, smallvec![set, time.clone()]));
             }
             Self::Call(tasks) => {
                 let answers = answers(replies.pop().unwrap_or_default(), tasks.len());
-                tasks.into_iter().zip(answers).for_each(|(task, answer)| give(task, vec![answer]));
+                tasks.into_iter().zip(answers).for_each(|(task, answer)| give(task, smallvec![answer]));
             }
         }
     }

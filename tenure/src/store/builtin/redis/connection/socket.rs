@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot, watch};
 use tracing::Level;
 
-use super::join::{Batch, Part, Tasks};
+use super::join::{Batch, Part, Replies, Tasks};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::lateness::{Lateness, is_patient};
@@ -50,7 +50,7 @@ struct Shared {
 struct State {
     unsent: Vec<u8>,
     /// Operations that come after `unsent`, and that are joined when they are written.
-    batch: Batch<Replies>,
+    batch: Batch<ReplyTo>,
     /// `None` while the socket's task writes.
     writer: Option<WriteHalf<Box<dyn Stream>>>,
     /// The socket's task has a timer for a silent server.
@@ -76,13 +76,13 @@ struct State {
 const FEW: usize = 2;
 
 /// Where a task gets its replies.
-type Replies = oneshot::Sender<Vec<Value>>;
+type ReplyTo = oneshot::Sender<Replies>;
 
 /// Tasks that wait for their replies.
 struct Waiting {
-    replies: Vec<Value>,
+    replies: Replies,
     until: Until,
-    tasks: Tasks<Replies>,
+    tasks: Tasks<ReplyTo>,
 }
 
 /// When the replies of a task are complete.
@@ -151,8 +151,8 @@ impl Socket {
     /// # Errors
     ///
     /// As [`send`](Self::send).
-    pub(crate) async fn join(&self, slot: u16, part: Part) -> io::Result<Vec<Value>> {
-        self.request(|state, task| {
+    pub(crate) fn join(&self, slot: u16, part: Part) -> impl Future<Output = io::Result<Replies>> {
+        self.request(move |state, task| {
             if state.may_write_now() {
                 return state.push(part.commands(), Until::Count(part.commands().len()), task);
             }
@@ -161,7 +161,6 @@ impl Socket {
             }
             state.batch.add(slot, part, task);
         })
-        .await
     }
 
     /// Whether so little is under way that a further operation would be written alone.
@@ -170,10 +169,10 @@ impl Socket {
     }
 
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
-        self.request(|state, task| state.push(commands, until, task)).await
+        self.request(|state, task| state.push(commands, until, task)).await.map(Replies::into_vec)
     }
 
-    async fn request(&self, add: impl FnOnce(&mut State, Replies)) -> io::Result<Vec<Value>> {
+    async fn request(&self, add: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
         let ((task, replies), mut silence) = (oneshot::channel(), self.silence());
         {
             let mut state = self.shared.state();
@@ -252,17 +251,21 @@ impl Drop for Task {
 
 impl State {
     /// Adds commands after all that came before.
-    fn push(&mut self, commands: &[Cmd], until: Until, task: Replies) {
+    fn push(&mut self, commands: &[Cmd], until: Until, task: ReplyTo) {
         self.close_batch();
         commands.iter().for_each(|command| command.write_packed_command(&mut self.unsent));
-        self.waiting.push_back(Waiting { replies: Vec::with_capacity(commands.len()), until, tasks: Tasks::One(task) });
+        self.waiting.push_back(Waiting {
+            replies: Replies::with_capacity(commands.len()),
+            until,
+            tasks: Tasks::One(task),
+        });
     }
 
     fn close_batch(&mut self) {
         if !self.batch.is_empty() {
             self.batch.write(&mut self.unsent, |count, tasks| {
                 self.waiting.push_back(Waiting {
-                    replies: Vec::with_capacity(count),
+                    replies: Replies::with_capacity(count),
                     until: Until::Count(count),
                     tasks,
                 });

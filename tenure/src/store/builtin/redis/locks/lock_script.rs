@@ -10,6 +10,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::{
     Entry, Inbox, Micros, Op, Outcome, Owner, Permits, Record, Refusal, Reply, RequestId, Role, Tombstone, micros,
 };
+use crate::store::builtin::redis::connection::join;
 pub use crate::store::builtin::redis::scripts::LOCK;
 use crate::store::shared::Snapshot;
 
@@ -24,7 +25,7 @@ pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
 pub(crate) fn command_with(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
     let mut cmd = match op {
         Op::Acquire(_) => Cmd::with_capacity(19, 512),
-        Op::Renew(_) | Op::Release(_) => Cmd::with_capacity(10, 160 + lock.len()),
+        Op::Renew(_) | Op::Release(_) => join::command(),
     };
     cmd.arg("EVALSHA").arg(&LOCK.sha).arg(1 + clocks.len()).arg(lock).arg(clocks);
     let mut request = |name: &str, id: RequestId, fence: u64, time: Duration| {

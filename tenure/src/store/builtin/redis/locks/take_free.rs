@@ -21,7 +21,7 @@ use super::lock_script::{fence_of, millis, request_text};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Op, Outcome, Permits, Reply, micros};
-use crate::store::builtin::redis::connection::join::Part;
+use crate::store::builtin::redis::connection::join::{self, Part};
 use crate::store::builtin::redis::topologies::server::Ready;
 
 /// How many of its latest ticks the clock remembers, with the ids of their requests.
@@ -116,7 +116,7 @@ impl Contended {
 /// The commands that take a free lock.
 pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd; 2] {
     let (id, ttl) = (request_text(acquire.id), millis(acquire.ttl));
-    let mut set = Cmd::with_capacity(6, 72 + lock.len() + inbox.len() + acquire.meta.len());
+    let (mut set, mut xadd) = (join::command(), join::command());
     let mut value = set.arg("SET").arg(lock).writer_for_next_arg();
     // Writing to memory cannot fail.
     _ = value.write_all(&id).and(write!(value, " {ttl} {inbox} ")).and(value.write_all(&acquire.meta));
@@ -126,7 +126,6 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     let prefix = clock.strip_suffix("clock").or_else(|| Some(clock.rsplit_once("clock")?.0));
     let name = prefix.and_then(|prefix| lock.strip_prefix(prefix));
     let names = if name.is_some_and(|name| name.starts_with('{')) { "prefixed" } else { "plain" };
-    let mut xadd = Cmd::with_capacity(8, 64 + clock.len());
     xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*").arg(names).write_arg(&id);
     [set, xadd]
 }

@@ -33,7 +33,7 @@ use crate::base::process::Process;
 use crate::record::{Inbox, Micros, Notification, NotificationKind, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
 use crate::store::builtin::redis::connection::delete::Delete;
-use crate::store::builtin::redis::connection::join::Part;
+use crate::store::builtin::redis::connection::join::{Part, Replies};
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::socket::{Push, Socket};
 use crate::store::builtin::redis::connection::transport::Transport;
@@ -209,9 +209,9 @@ impl ServerConnection {
         self.received(session, session.socket.send(commands).await)
     }
 
-    fn received(&self, session: &Session, replies: std::io::Result<Vec<Value>>) -> Result<Vec<Value>> {
+    fn received<R: AsMut<[Value]>>(&self, session: &Session, replies: std::io::Result<R>) -> Result<R> {
         let mut replies = replies.map_err(|error| errors::no_reply(self.server(), &error))?;
-        for reply in &mut replies {
+        for reply in replies.as_mut() {
             errors::reveal(reply);
             // The next attempt to connect finds the new master, or logs in with the new password.
             if matches!(reply, Value::ServerError(error) if matches!(error.code(), "READONLY" | "UNBLOCKED" | "NOAUTH"))
@@ -399,13 +399,13 @@ impl Ready<'_> {
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(crate) async fn write(&self, slot: Option<u16>, part: Part) -> Result<Vec<Value>> {
+    pub(crate) async fn write(&self, slot: Option<u16>, part: Part) -> Result<Replies> {
         let (connection, session) = (self.connection, &*self.session);
         let replies = match slot {
             Some(slot) if !connection.is_role_due(Some(session)) => {
                 connection.received(session, session.socket.join(slot, part).await)?
             }
-            _ => Box::pin(connection.write_on(Some(session), part.commands())).await?,
+            _ => Box::pin(connection.write_on(Some(session), part.commands())).await?.into(),
         };
         session.notice_refusal(&replies);
         Ok(replies)
