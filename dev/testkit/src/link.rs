@@ -50,6 +50,7 @@ struct State {
     ended: usize,
     /// So many of the first connections end at their next request.
     stale: usize,
+    used_at: Option<Instant>,
     delay: Duration,
     to_lose: u32,
     /// By how much the next request is late.
@@ -147,6 +148,11 @@ impl Link {
         self.shared.set(|state| state.stale = state.joined);
     }
 
+    /// For how long no connection has had a request or a reply.
+    pub fn idle_for(&self) -> Duration {
+        self.shared.state().used_at.map_or(Duration::MAX, |at| at.elapsed())
+    }
+
     /// How many connections are open.
     pub fn connections(&self) -> usize {
         let state = self.shared.state();
@@ -212,6 +218,7 @@ impl Shared {
             let mut chunk = vec![0; 64 * 1024];
             while let Ok(n @ 1..) = (&from).read(&mut chunk) {
                 let (mut state, mut piece, now) = (shared.state(), chunk[..n].to_vec(), Instant::now());
+                state.used_at = Some(now);
                 if way.0 == Way::Back {
                     state.addresses.iter().for_each(|(old, new)| replace(&mut piece, old, new));
                 } else if state.to_strand.is_some() || state.drops_requests() || way.1 <= state.stale {

@@ -67,12 +67,17 @@ pub(crate) async fn a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock(wor
 
 pub(crate) async fn a_request_is_sent_again_if_its_idle_connection_was_closed(world: &World) -> Result<()> {
     let (far, name) = (world.far_client().await, world.name());
-    let close = || far.links.iter().for_each(testkit::Link::close_at_next_use);
+    let close = async || {
+        // After a reply, a client may still connect, clean up, or ask the last node of a quorum.
+        let are_idle = async || Ok(far.links.iter().all(|link| link.idle_for() > ms(400)));
+        eventually("the connections are idle", are_idle).await.unwrap();
+        far.links.iter().for_each(testkit::Link::close_at_next_use);
+    };
     far.client.lock(&*name).await?.release().await?;
-    close();
+    close().await;
     let guard = far.client.lock(&*name).try_lock().await?.expect("it is free");
-    close();
+    close().await;
     assert_eq!(far.client.info(&name).await?.holders.len(), 1);
-    close();
+    close().await;
     guard.refresh().await
 }

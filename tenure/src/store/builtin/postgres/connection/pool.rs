@@ -442,9 +442,10 @@ impl InUse {
         };
         if !is_usable {
             self.is_broken.store(true, Relaxed);
-            self.stop_sharing();
-            // The others have probably met the same fate.
-            self.pool.state().idle.clear();
+            // The others have probably met the same fate, also those whose statements have not failed yet.
+            let mut state = self.pool.state();
+            state.idle.clear();
+            state.shared.clear();
         }
         // The warning does not say which statement it is about, so it counts for all that were under way.
         match session.cancelled_waits() == cancelled_waits {
