@@ -185,3 +185,12 @@ pub(crate) async fn until_logged() {
         let _ = written.await;
     }
 }
+
+#[cfg(test)]
+#[test]
+fn an_idle_thread_does_not_wait_for_more_work() {
+    let runtime = super::build(Builder::new_current_thread().max_blocking_threads(1), "test").unwrap();
+    let thread = || runtime.block_on(runtime.spawn_blocking(|| std::thread::current().id())).unwrap();
+    let first = thread();
+    testkit::eventually("another thread does the work", || thread() != first);
+}
