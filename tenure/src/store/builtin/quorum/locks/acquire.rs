@@ -129,11 +129,8 @@ impl Inner {
                 None => Bid::Later,
             };
             let (sent, (decision, mut errors)) = (self.env.now(), self.round(ballot, fence, bid).await);
-            let has_hung_up = || ballot.nodes.iter().any(|node| self.node(*node).has_hung_up(sent));
             let refused = match decision {
                 Decision::Granted(reply) => return Ok(reply),
-                // Perhaps only a minority refuses, and the other nodes agree on new connections. A waiter asks again anyway.
-                Decision::Refused(_) if round == 1 && ballot.op.queue_ttl.is_zero() && has_hung_up() => continue,
                 Decision::Outbid(latest) if round < rounds => {
                     outbid += 1;
                     // A node tells the fence of this request, and may have granted later ones since.
@@ -154,6 +151,13 @@ impl Inner {
             let reply =
                 refused.ok_or_else(|| unavailable(with_reasons("too few nodes of the quorum could vote", &errors)))?;
             let Outcome::Busy { ahead, .. } = reply.outcome else { return Ok(reply) };
+            // Perhaps only a minority is busy, and the other nodes agree on new connections. A waiter asks again anyway.
+            let hung_up = || ballot.nodes.iter().map(|node| self.node(*node)).filter(|node| node.has_hung_up(sent));
+            if !waits && round == 1 && ballot.nodes.len() > 1 && hung_up().next().is_some() {
+                hung_up().for_each(|node| node.end_rest());
+                fence = self.now().max(fence + 1);
+                continue;
+            }
             if !waits || at_home == Some(State::Waiter) {
                 return Ok(reply);
             }
