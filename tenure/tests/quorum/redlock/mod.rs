@@ -271,11 +271,13 @@ async fn a_user_who_may_only_read_lists_jobs_while_one_node_is_down_and_another_
 #[tokio::test]
 async fn a_closed_connection_does_not_let_a_minority_call_the_lock_busy() {
     let servers = durable(3);
-    let link = testkit::Link::to(servers[1].port());
-    let locks = client(&url(&servers).replace(&servers[1].port().to_string(), &link.port().to_string())).await;
+    let [closed, slow] = [1, 2].map(|n| testkit::Link::to(servers[n].port()));
+    let hosts = [servers[0].port(), closed.port(), slow.port()].map(|port| format!("127.0.0.1:{port}"));
+    let locks = client(&testkit::patient(&format!("redlock://{}?node_timeout=20s", hosts.join(",")))).await;
     let minority = within(tenure::store::Redis::connect(&testkit::patient(&servers[0].url()))).await.unwrap();
     within(locks.lock("first")).await.unwrap().release().await.unwrap();
     crate::requests::hold(&minority, "a", 1).await;
-    link.close_at_next_use();
+    closed.close_at_next_use();
+    slow.delay(ms(20));
     assert!(locks.lock("a").try_lock().await.unwrap().is_some());
 }

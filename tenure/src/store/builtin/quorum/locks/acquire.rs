@@ -128,7 +128,7 @@ impl Inner {
                 None if round == 1 => Bid::First,
                 None => Bid::Later,
             };
-            let (sent, (decision, mut errors)) = (self.env.now(), self.round(ballot, fence, bid).await);
+            let (decision, mut errors) = self.round(ballot, fence, bid).await;
             let refused = match decision {
                 Decision::Granted(reply) => return Ok(reply),
                 Decision::Outbid(latest) if round < rounds => {
@@ -151,13 +151,6 @@ impl Inner {
             let reply =
                 refused.ok_or_else(|| unavailable(with_reasons("too few nodes of the quorum could vote", &errors)))?;
             let Outcome::Busy { ahead, .. } = reply.outcome else { return Ok(reply) };
-            // Perhaps only a minority is busy, and the other nodes agree on new connections. A waiter asks again anyway.
-            let hung_up = || ballot.nodes.iter().map(|node| self.node(*node)).filter(|node| node.has_hung_up(sent));
-            if !waits && round == 1 && ballot.nodes.len() > 1 && hung_up().next().is_some() {
-                hung_up().for_each(|node| node.end_rest());
-                fence = self.now().max(fence + 1);
-                continue;
-            }
             if !waits || at_home == Some(State::Waiter) {
                 return Ok(reply);
             }
@@ -194,7 +187,7 @@ impl Inner {
         let is_new = self.requests().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
         let may_defer = is_new && bid == Bid::First && !ballot.op.queue_ttl.is_zero();
         let mut round = Round { ballot, fence, votes, is_slow: false, is_latest: false, may_defer };
-        let (mut errors, slow_at) = (Vec::new(), self.env.now() + SLOW);
+        let (mut errors, mut repeated, slow_at) = (Vec::new(), Vec::new(), self.env.now() + SLOW);
         let mut decision = loop {
             round.is_slow = self.env.now() >= slow_at;
             if let Some(decision) = round.decide() {
@@ -210,6 +203,18 @@ impl Inner {
                 answer = pending.next() => answer,
                 () = self.env.sleep_until(slow_at), if !round.is_slow => continue,
             };
+            // The node may agree on a new connection. Without its vote, a busy minority would refuse a request that does not wait.
+            if let Some((node, Err(error))) = &answer
+                && error.is_hang_up()
+                && ballot.op.queue_ttl.is_zero()
+                && !repeated.contains(node)
+            {
+                repeated.push(*node);
+                self.node(*node).end_rest();
+                let fence = round.owner_fence().unwrap_or(fence);
+                pending.add(self.send(ballot.key, self.proposals(ballot, &[*node], fence, renews)));
+                continue;
+            }
             if let Some(answer) = answer {
                 self.count(&mut round, &answer, &mut errors);
                 continue;
