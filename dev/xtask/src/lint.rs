@@ -51,7 +51,7 @@ pub(crate) fn advisories() -> Outcome {
     if run(cargo_deny("fetch db")?.env("GIT_TERMINAL_PROMPT", "0")).is_err() {
         return Ok(format!("{NOT_RUN}: their database cannot be fetched from here"));
     }
-    run(&mut cargo_deny("check --disable-fetch advisories")?).map(|()| String::new())
+    run(&mut cargo_deny("check advisories")?).map(|()| String::new())
 }
 
 fn cargo_deny(args: &str) -> Result<Command, String> {
@@ -79,7 +79,7 @@ pub(crate) fn docs() -> Outcome {
     Ok(String::new())
 }
 
-/// Checks the libraries with the oldest compiler that `Cargo.toml` promises, if it can be installed.
+/// Checks the libraries and the command with the oldest compiler that `Cargo.toml` promises, if it can be installed.
 pub(crate) fn msrv() -> Outcome {
     let manifest = read("Cargo.toml")?;
     let version = manifest.lines().find_map(|line| line.strip_prefix("rust-version = \"")?.strip_suffix('"'));
@@ -89,6 +89,6 @@ pub(crate) fn msrv() -> Outcome {
     };
     // sqlx 0.9 needs a newer compiler.
     let packages = without("sqlx-09", &LIBRARIES)?;
-    run(toolchain.cargo("check --lib").args(packages))?;
+    run(toolchain.cargo("check --lib --bins --package tenure-cli").args(packages))?;
     Ok(format!("with Rust {version}"))
 }

@@ -80,7 +80,8 @@ fn build(sources: &str, program: &str) -> Result<PathBuf, String> {
     if !built.exists() {
         let mirrors = output(command("apt-get").args(["indextargets", "--format", "$(REPO_URI)"])).unwrap_or_default();
         let mirror = mirrors.lines().find(|mirror| mirror.ends_with("/debian/"));
-        let mirror = mirror.ok_or("no Debian mirror is configured. Run `apt-get update`")?;
+        let mirror =
+            mirror.ok_or("this needs a mirror of Debian. Run `apt-get update` there, or skip the step `servers`")?;
         std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
         let packed = folder.join(&archive);
         run(command("/usr/lib/apt/apt-helper")
