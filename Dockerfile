@@ -8,6 +8,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends ca-certifica
 FROM scratch
 ARG TARGETARCH
 COPY --from=authorities /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
-COPY tenure-linux-$TARGETARCH /usr/local/bin/tenure
+COPY --chmod=755 tenure-linux-$TARGETARCH /usr/local/bin/tenure
+COPY tenure-licenses.txt /usr/local/share/doc/tenure/copyright
 USER 65534
 ENTRYPOINT ["/usr/local/bin/tenure"]

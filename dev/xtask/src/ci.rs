@@ -83,10 +83,15 @@ pub(crate) fn release(args: &[&str]) -> Outcome {
     if let [name, ..] = named[..] {
         return Err(format!("a release runs all steps. Use `cargo xtask ci {name}`, or `--skip {name}`"));
     }
+    publish::check_sources()?;
     servers::ensure_protoc()?;
     let _ = std::fs::remove_dir_all(package::dist()?);
     let mut table = Table { skipped, is_release: true, ..Table::default() };
     steps().for_each(|step| table.run(step));
+    if !table.errors.is_empty() {
+        // The files of a failed release must not look ready.
+        let _ = std::fs::remove_file(package::dist()?.join("SHA256SUMS"));
+    }
     table.outcome()
 }
 

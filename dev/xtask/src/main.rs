@@ -9,7 +9,7 @@
 //! | `bugs.rs` | `simulate --bugs`, `chaos --bugs` |
 //! | `peers.rs` | `bench --peers`, `interop` |
 //! | `versions.rs` | `servers` |
-//! | `package.rs`, `publish.rs` | `package`, `publish` |
+//! | `package.rs`, `publish.rs` | `package`, `publish`; `notices.rs` gathers the licenses |
 //!
 //! `run.rs` runs other programs, `workspace.rs` knows the crates, and `toolchain.rs` finds other compilers.
 
@@ -24,6 +24,7 @@ mod imports;
 mod kubernetes;
 mod layers;
 mod lint;
+mod notices;
 mod package;
 mod peers;
 mod publish;
@@ -77,8 +78,8 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask package
       Builds the command as a static binary, and a Debian package with it, its manual pages and its completions. Installs
       the package into a folder, and runs the command there. Both are then in target/dist.
-  cargo xtask publish
-      Uploads the four crates to crates.io. CONTRIBUTING.md has the steps before and after that.
+  cargo xtask publish [CRATE…]
+      Uploads the four crates to crates.io, or the named ones. CONTRIBUTING.md has the steps before and after that.
   cargo xtask servers
       Runs the conformance tests on the oldest and the newest Redis, Valkey and Postgres that conda-forge has.
   cargo xtask interop [NAME…]
@@ -121,11 +122,11 @@ fn main() -> ExitCode {
         ["tx-soak", rest @ ..] => tx_soak::main(rest),
         ["bench", args @ ..] if args.contains(&"--peers") => peers::main("drive.py", args),
         ["servers"] => versions::main(),
-        ["publish"] => publish::main(),
+        ["publish", crates @ ..] => publish::main(crates),
         ["package"] => package::main(),
         ["interop", names @ ..] => peers::main("interop.py", names),
         ["bench", names @ ..] => bench::main(names),
-        [name @ ("servers" | "package" | "publish"), ..] => Err(format!("`cargo xtask {name}` takes no arguments")),
+        [name @ ("servers" | "package"), ..] => Err(format!("`cargo xtask {name}` takes no arguments")),
         [] => Err(HELP.trim_end().to_owned()),
         [other, ..] => Err(format!(
             "there is no `cargo xtask {other}`; there are test, ci, release, compat, layers, simulate, chaos, tx-soak, package, publish, servers, interop and bench: see --help"

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 
 use crate::run::{cargo, command, output, read, run, target_folder};
 use crate::workspace::cargo_test;
-use crate::{NOT_RUN, Outcome, peers, servers, toolchain};
+use crate::{NOT_RUN, Outcome, notices, peers, servers, toolchain};
 
 const SUMMARY: &str = "runs a command under a distributed lock, and shows who holds which lock";
 /// The systemd units in [`FILES`]. The package enables none of them.
 const UNITS: [&str; 2] = ["tenure-cron.service", "tenure-ui.service"];
 const FILES: &str = "tenure-cli/debian";
+const LICENSES: &str = "tenure-licenses.txt";
+const SELECTION: &str = "--locked --package tenure-cli --features etcd,kubeconfig";
 
 /// The processors, by the names of Rust and of Debian.
 const PROCESSORS: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
@@ -43,7 +45,7 @@ pub(crate) fn release() -> Outcome {
 /// Packs and installs the binary that the tests have built: a static one takes minutes.
 pub(crate) fn check() -> Outcome {
     run(&mut cargo_test("--no-run --test cli"))?;
-    package(&target_folder().join("debug/tenure"), &target_folder().join("deb"))
+    package(&target_folder().join("debug/tenure"), &target_folder().join("debug"))
 }
 
 /// The folder with the files of a release.
@@ -79,10 +81,8 @@ fn build((processor, architecture): (&str, &str)) -> Result<PathBuf, String> {
         build.arg("zigbuild").env("CARGO_ZIGBUILD_PYTHON_PATH", python);
         build
     };
-    run(build
-        .args("--release --locked --package tenure-cli --features etcd,kubeconfig --target".split(' '))
-        .arg(&target))?;
-    run(command("cp").arg(target_folder().join(target).join("release/tenure")).arg(&binary))?;
+    run(build.args(SELECTION.split(' ')).args(["--release", "--target", &target]))?;
+    run(command("install").arg(target_folder().join(target).join("release/tenure")).arg(&binary))?;
     Ok(binary)
 }
 
@@ -93,6 +93,8 @@ fn try_in_empty_root(binary: &Path, emulator: &str) -> Result<(), String> {
 }
 
 fn package(binary: &Path, to: &Path) -> Outcome {
+    let licenses = notices::text(SELECTION, &format!("{ARCH}-unknown-linux-musl"))?;
+    fs::write(to.join(LICENSES), licenses).map_err(|error| format!("cannot write {LICENSES}: {error}"))?;
     let Some(architecture) = output(command("dpkg").arg("--print-architecture")) else {
         return Ok(format!("{NOT_RUN}: dpkg is missing, so there is only {}", binary.display()));
     };
@@ -133,7 +135,7 @@ fn pack(binary: &Path, native: &Path, to: &Path, architecture: &str) -> Result<P
     run(command("install").args(["-m", "755", &format!("{FILES}/prerm")]).arg(place("DEBIAN/prerm")?))?;
     // The package has only the folder for the configuration and the crontab. `place` writes no file.
     place("etc/tenure/config.toml")?;
-    write("usr/share/doc/tenure/copyright", &read("LICENSE-MIT")?)?;
+    write("usr/share/doc/tenure/copyright", &read(&to.join(LICENSES).to_string_lossy())?)?;
     write("usr/share/doc/tenure/NEWS", &read("CHANGELOG.md")?)?;
     write(
         "DEBIAN/control",
@@ -142,6 +144,8 @@ fn pack(binary: &Path, native: &Path, to: &Path, architecture: &str) -> Result<P
              Priority: optional\nDescription: {SUMMARY}\n"
         ),
     )?;
+    // The modes must not depend on the umask.
+    run(command("chmod").args(["-R", "u=rwX,go=rX"]).arg(&root))?;
     let package = to.join(format!("tenure_{version}_{architecture}.deb"));
     run(command("dpkg-deb").args(["--root-owner-group", "--build"]).args([&root, &package]))?;
     Ok(package)
@@ -155,7 +159,7 @@ fn install(package: &Path, root: &Path) -> Result<String, String> {
     }
     fs::write(state.join("status"), "").map_err(|error| format!("{}: {error}", state.display()))?;
     let root = root.canonicalize().map_err(|error| format!("{}: {error}", root.display()))?;
-    let options = ["--force-not-root", "--force-script-chrootless", "--install"];
+    let options = ["--force-not-root", "--force-bad-path", "--force-script-chrootless", "--install"];
     // With --root alone, dpkg still records the installation in this machine's own log.
     let places = [format!("--root={}", root.display()), format!("--log={}", state.join("log").display())];
     run(command("dpkg").args(places).args(options).arg(package))?;

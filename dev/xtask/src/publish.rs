@@ -2,12 +2,12 @@
 //! the licenses, and a README whose links work on crates.io.
 
 use std::fs;
-use std::path::{Path, PathBuf, absolute};
+use std::path::Path;
 use std::process::Command;
 
 use crate::Outcome;
 use crate::package::{dist, setting};
-use crate::run::{cargo, command, output, read, run, target_folder};
+use crate::run::{cargo, command, output, read, run};
 use crate::workspace::LIBRARIES;
 
 fn names() -> impl Iterator<Item = &'static str> {
@@ -17,32 +17,54 @@ fn names() -> impl Iterator<Item = &'static str> {
 /// Packs the crates into [`dist`]. cargo builds each from its package alone.
 pub(crate) fn crates() -> Outcome {
     let (version, copy) = (setting("version")?, copy_for_publishing()?);
-    run(&mut cargo_in(copy.path(), "package")?)?;
-    let packages = names().map(|name| target_folder().join(format!("crates/package/{name}-{version}.crate")));
+    run(&mut cargo_in(copy.path(), "package", &[]))?;
+    let packages = names().map(|name| copy.path().join(format!("target/package/{name}-{version}.crate")));
     run(command("cp").args(packages).arg(dist()?))?;
     Ok(if setting("repository")?.is_empty() { "without the repository's address" } else { "" }.to_owned())
 }
 
-pub(crate) fn main() -> Outcome {
+pub(crate) fn main(named: &[&str]) -> Outcome {
+    if let Some(other) = named.iter().find(|other| names().all(|name| name != **other)) {
+        return Err(format!("there is no crate {other}; there are {}", names().collect::<Vec<_>>().join(", ")));
+    }
     if !setting("repository")?.starts_with("https://") {
         return Err("crates.io needs the address of this repository. Set `repository` in Cargo.toml, and commit that"
             .to_owned());
     }
-    run(&mut cargo_in(copy_for_publishing()?.path(), "publish")?)?;
+    run(&mut cargo_in(copy_for_publishing()?.path(), "publish", named)).map_err(|error| {
+        format!("{error}. If some crates are uploaded already, name the others: `cargo xtask publish CRATE…`")
+    })?;
     Ok("the crates are published".to_owned())
 }
 
-fn cargo_in(copy: &Path, action: &str) -> Result<Command, String> {
-    let target: PathBuf = absolute(target_folder().join("crates")).map_err(|error| error.to_string())?;
-    let mut cargo = cargo(&format!("{action} --locked --all-features"));
-    cargo.args(names().flat_map(|name| ["--package", name])).arg("--target-dir").arg(target).current_dir(copy);
-    Ok(cargo)
-}
-
-fn copy_for_publishing() -> Result<tempfile::TempDir, String> {
+/// Refuses uncommitted changes. Once the repository has an address, it also refuses pages that call the crates unpublished, because
+/// nobody can correct a version on crates.io.
+pub(crate) fn check_sources() -> Result<(), String> {
     if output(command("git").args(["status", "--porcelain"])).is_none_or(|changes| !changes.is_empty()) {
         return Err("the crates are made from the last commit. Commit your changes first".to_owned());
     }
+    let search = ["grep", "-n", "-e", "--git URL", "-e", "not on crates.io", "--", "*README.md", "docs"];
+    match output(command("git").args(search)) {
+        Some(lines) if !setting("repository")?.is_empty() => {
+            Err(format!("{lines}These lines say that the crates are unpublished. Rewrite them, and commit that"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Calls cargo for the `named` crates, or else for all.
+fn cargo_in(copy: &Path, action: &str, named: &[&str]) -> Command {
+    // With the target folder of an earlier run, cargo would verify against that run's libraries, which have the same version.
+    let mut cargo = cargo(&format!("{action} --locked --all-features --target-dir target"));
+    let selected = names().filter(|name| named.is_empty() || named.contains(name));
+    cargo.args(selected.flat_map(|name| ["--package", name])).current_dir(copy);
+    // A package lacks the workspace's profile.
+    cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+    cargo
+}
+
+fn copy_for_publishing() -> Result<tempfile::TempDir, String> {
+    check_sources()?;
     let copy = tempfile::tempdir().map_err(|error| format!("cannot make a folder: {error}"))?;
     run(command("git").args(["checkout-index", "--all", &format!("--prefix={}/", copy.path().display())]))?;
     let (repository, version) = (setting("repository")?, setting("version")?);

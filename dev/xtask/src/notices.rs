@@ -1,0 +1,46 @@
+//! Gathers the licenses of the code in the static binary. Most of them demand that their text comes with it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::run::{cargo, output, read};
+
+/// Where Debian has the license of musl.
+const MUSL: &str = "/usr/share/doc/musl/copyright";
+
+/// Names each crate that cargo builds with `selection`, and has each text once.
+pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
+    let ask = |args: String| output(cargo(&args).arg("--quiet")).ok_or(format!("`cargo {args}` failed"));
+    let linked = ask(format!("tree {selection} --target {target} --edges normal,no-proc-macro --prefix none"))?;
+    let all = ask(format!("metadata --locked --all-features --format-version 1 --filter-platform {target}"))?;
+    let all: Value = serde_json::from_str(&all).map_err(|error| format!("cannot read cargo's metadata: {error}"))?;
+    let mut list = "The command tenure contains this code.\n\n".to_owned();
+    list += "the standard library of Rust: MIT OR Apache-2.0\nmusl: MIT\n";
+    let mut texts = BTreeMap::<String, Vec<String>>::new();
+    let musl = read(MUSL).unwrap_or_else(|_| "See the file COPYRIGHT in the sources of musl.".to_owned());
+    for (name, text) in [("tenure", read("LICENSE-MIT")?), ("tenure", read("LICENSE-APACHE")?), ("musl", musl)] {
+        texts.entry(text).or_default().push(name.to_owned());
+    }
+    for package in all["packages"].as_array().into_iter().flatten() {
+        let field = |name: &str| package[name].as_str().unwrap_or_default();
+        let name = format!("{} v{}", field("name"), field("version"));
+        if linked.lines().any(|line| line.split(" (").next() == Some(&name)) {
+            list += &format!("{name}: {} {}\n", field("license"), field("repository"));
+            for text in texts_in(&Path::new(field("manifest_path")).with_file_name("")) {
+                texts.entry(text).or_default().push(name.clone());
+            }
+        }
+    }
+    Ok(texts.iter().fold(list, |all, (text, names)| format!("{all}\n==== {}\n\n{text}\n", names.join(", "))))
+}
+
+fn texts_in(folder: &Path) -> impl Iterator<Item = String> {
+    let files = fs::read_dir(folder).into_iter().flatten().flatten().filter(|file| {
+        let name = file.file_name().to_string_lossy().to_uppercase();
+        ["LICEN", "COPYING", "COPYRIGHT", "NOTICE"].iter().any(|start| name.starts_with(start))
+    });
+    files.filter_map(|file| Some(String::from_utf8_lossy(&fs::read(file.path()).ok()?).into_owned()))
+}
