@@ -157,8 +157,8 @@ pub(crate) fn copy_tree(folder: &Path, copy: &Path) -> std::io::Result<()> {
         let entry = entry?;
         let (from, to): (PathBuf, _) = (entry.path(), copy.join(entry.file_name()));
         let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
-        let is_made = entry.file_name() == "node_modules" || entry.file_name() == "target";
-        if is_hidden || is_made || from.join("CACHEDIR.TAG").exists() {
+        let is_generated = entry.file_name() == "node_modules" || entry.file_name() == "target";
+        if is_hidden || is_generated || from.join("CACHEDIR.TAG").exists() {
             continue;
         } else if entry.file_type()?.is_dir() {
             copy_tree(&from, &to)?;

@@ -11,7 +11,7 @@ use crate::run::{cargo, output, read};
 /// Where Debian has the license of musl.
 const MUSL: &str = "/usr/share/doc/musl/copyright";
 
-/// Names each crate that cargo builds with `selection`, and has each text once.
+/// Lists the crates that cargo links with the arguments `selection`, and then the texts of their licenses, each once.
 pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
     let ask = |args: String| output(cargo(&args).arg("--quiet")).ok_or(format!("`cargo {args}` failed"));
     let linked = ask(format!("tree {selection} --target {target} --edges normal,no-proc-macro --prefix none"))?;

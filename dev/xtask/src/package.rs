@@ -14,6 +14,7 @@ const SUMMARY: &str = "runs a command under a distributed lock, and shows who ho
 const UNITS: [&str; 2] = ["tenure-cron.service", "tenure-ui.service"];
 const FILES: &str = "tenure-cli/debian";
 const LICENSES: &str = "tenure-licenses.txt";
+/// The arguments with which cargo builds the static binary.
 const SELECTION: &str = "--locked --package tenure-cli --features etcd,kubeconfig";
 
 /// The processors, by the names of Rust and of Debian.

@@ -58,7 +58,7 @@ fn cargo_in(copy: &Path, action: &str, named: &[&str]) -> Command {
     let mut cargo = cargo(&format!("{action} --locked --all-features --target-dir target"));
     let selected = names().filter(|name| named.is_empty() || named.contains(name));
     cargo.args(selected.flat_map(|name| ["--package", name])).current_dir(copy);
-    // A package lacks the workspace's profile.
+    // This build is thrown away, so it needs neither debug information nor an incremental cache.
     cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
     cargo
 }

@@ -81,7 +81,7 @@ fn build(sources: &str, program: &str) -> Result<PathBuf, String> {
         let mirrors = output(command("apt-get").args(["indextargets", "--format", "$(REPO_URI)"])).unwrap_or_default();
         let mirror = mirrors.lines().find(|mirror| mirror.ends_with("/debian/"));
         let mirror =
-            mirror.ok_or("this needs a mirror of Debian. Run `apt-get update` there, or skip the step `servers`")?;
+            mirror.ok_or("apt knows no Debian mirror. On Debian, run `apt-get update`. Elsewhere, skip this step")?;
         std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
         let packed = folder.join(&archive);
         run(command("/usr/lib/apt/apt-helper")
