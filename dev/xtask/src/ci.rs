@@ -88,9 +88,9 @@ pub(crate) fn release(args: &[&str]) -> Outcome {
     let _ = std::fs::remove_dir_all(package::dist()?);
     let mut table = Table { skipped, is_release: true, ..Table::default() };
     steps().for_each(|step| table.run(step));
-    if !table.errors.is_empty() {
-        // The files of a failed release must not look ready.
-        let _ = std::fs::remove_file(package::dist()?.join("SHA256SUMS"));
+    // The files of a failed or incomplete release must not look ready.
+    if table.errors.is_empty() && !table.skipped.iter().any(|name| ["crates", "package"].contains(name)) {
+        table.run(&("checksums", package::checksums));
     }
     table.outcome()
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf, absolute};
 use crate::bugs::copy_tree;
 use crate::run::{cargo, command, output, read, run, run_some_tests};
 use crate::workspace::{LIBRARIES, cargo_test, features_in};
-use crate::{NOT_RUN, Outcome, kubernetes, servers};
+use crate::{Outcome, kubernetes, servers};
 
 const THIRD: &str = "5b34e3f";
 const FOURTH: &str = "982d7cc";
@@ -101,7 +101,8 @@ fn api() -> Outcome {
 /// Lets cargo-semver-checks compare the public API with that of the last two releases.
 pub(crate) fn semver() -> Outcome {
     if output(&mut cargo("semver-checks --version")).is_none() {
-        return Ok(format!("{NOT_RUN}: it needs `cargo install cargo-semver-checks`"));
+        println!("cargo-semver-checks is missing: installing it with cargo");
+        run(&mut cargo("install --quiet --locked --debug cargo-semver-checks"))?;
     }
     for (release, library) in
         [FOURTH, LATEST].into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library)))

@@ -1,6 +1,6 @@
 //! Gathers the licenses of the code in the static binary. Most of them demand that their text comes with it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
     let all = ask(format!("metadata --locked --all-features --format-version 1 --filter-platform {target}"))?;
     let all: Value = serde_json::from_str(&all).map_err(|error| format!("cannot read cargo's metadata: {error}"))?;
     let mut list = "The command tenure contains this code.\n\n".to_owned();
-    list += "the standard library of Rust: MIT OR Apache-2.0\nmusl: MIT\n";
+    list += "tenure: MIT OR Apache-2.0\nthe standard library of Rust: MIT OR Apache-2.0\nmusl: MIT\n";
     let mut texts = BTreeMap::<String, Vec<String>>::new();
     let musl = read(MUSL).unwrap_or_else(|_| "See the file COPYRIGHT in the sources of musl.".to_owned());
     for (name, text) in [("tenure", read("LICENSE-MIT")?), ("tenure", read("LICENSE-APACHE")?), ("musl", musl)] {
@@ -27,7 +27,8 @@ pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
     for package in all["packages"].as_array().into_iter().flatten() {
         let field = |name: &str| package[name].as_str().unwrap_or_default();
         let name = format!("{} v{}", field("name"), field("version"));
-        if linked.lines().any(|line| line.split(" (").next() == Some(&name)) {
+        // Our own crates have no source.
+        if !field("source").is_empty() && linked.lines().any(|line| line.split(" (").next() == Some(&name)) {
             list += &format!("{name}: {} {}\n", field("license"), field("repository"));
             for text in texts_in(&Path::new(field("manifest_path")).with_file_name("")) {
                 texts.entry(text).or_default().push(name.clone());
@@ -37,10 +38,31 @@ pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
     Ok(texts.iter().fold(list, |all, (text, names)| format!("{all}\n==== {}\n\n{text}\n", names.join(", "))))
 }
 
-fn texts_in(folder: &Path) -> impl Iterator<Item = String> {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten().filter(|file| {
+/// Also searches the subfolders, where crates keep the licenses of code that they have taken from others.
+fn texts_in(folder: &Path) -> BTreeSet<String> {
+    let mut texts = BTreeSet::new();
+    for file in fs::read_dir(folder).into_iter().flatten().flatten() {
         let name = file.file_name().to_string_lossy().to_uppercase();
-        ["LICEN", "COPYING", "COPYRIGHT", "NOTICE"].iter().any(|start| name.starts_with(start))
-    });
-    files.filter_map(|file| Some(String::from_utf8_lossy(&fs::read(file.path()).ok()?).into_owned()))
+        if file.path().is_dir() {
+            texts.extend(texts_in(&file.path()));
+        } else if ["LICEN", "COPYING", "COPYRIGHT", "NOTICE"].iter().any(|start| name.starts_with(start)) {
+            texts.extend(fs::read(file.path()).map(|text| String::from_utf8_lossy(&text).into_owned()));
+        }
+    }
+    texts
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    #[test]
+    fn the_licenses_of_subfolders_are_found_once_each() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("src")).unwrap();
+        for (file, text) in [("LICENSE", "a"), ("src/COPYING", "a"), ("src/License.txt", "b"), ("src/lib.rs", "c")] {
+            fs::write(folder.path().join(file), text).unwrap();
+        }
+        assert_eq!(Vec::from_iter(super::texts_in(folder.path())), ["a", "b"]);
+    }
 }

@@ -26,7 +26,7 @@ pub(crate) fn main() -> Outcome {
     package(&binary, &dist()?)
 }
 
-/// Builds for all processors, tries each binary, and writes the checksums of [`dist`].
+/// Builds for all processors, and tries each binary.
 pub(crate) fn release() -> Outcome {
     let (own, dist) = (own_processor()?, dist()?);
     servers::ensure(true)?;
@@ -39,8 +39,11 @@ pub(crate) fn release() -> Outcome {
         try_in_empty_root(&binary, &format!("qemu-{}-static", other.0))?;
         pack(&binary, &native, &dist, other.1)?;
     }
-    run(command("sh").args(["-c", "sha256sum tenure* > SHA256SUMS"]).current_dir(&dist))?;
     Ok(format!("in {}", dist.display()))
+}
+
+pub(crate) fn checksums() -> Outcome {
+    run(command("sh").args(["-c", "sha256sum tenure* > SHA256SUMS"]).current_dir(dist()?)).map(|()| String::new())
 }
 
 /// Packs and installs the binary that the tests have built: a static one takes minutes.
@@ -96,6 +99,8 @@ fn try_in_empty_root(binary: &Path, emulator: &str) -> Result<(), String> {
 fn package(binary: &Path, to: &Path) -> Outcome {
     let licenses = notices::text(SELECTION, &format!("{ARCH}-unknown-linux-musl"))?;
     fs::write(to.join(LICENSES), licenses).map_err(|error| format!("cannot write {LICENSES}: {error}"))?;
+    // The image copies the file with its mode.
+    run(command("chmod").arg("644").arg(to.join(LICENSES)))?;
     let Some(architecture) = output(command("dpkg").arg("--print-architecture")) else {
         return Ok(format!("{NOT_RUN}: dpkg is missing, so there is only {}", binary.display()));
     };
@@ -145,8 +150,8 @@ fn pack(binary: &Path, native: &Path, to: &Path, architecture: &str) -> Result<P
              Priority: optional\nDescription: {SUMMARY}\n"
         ),
     )?;
-    // The modes must not depend on the umask.
-    run(command("chmod").args(["-R", "u=rwX,go=rX"]).arg(&root))?;
+    // The modes must not depend on the umask, or on the setgid bit of the checkout.
+    run(command("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(&root))?;
     let package = to.join(format!("tenure_{version}_{architecture}.deb"));
     run(command("dpkg-deb").args(["--root-owner-group", "--build"]).args([&root, &package]))?;
     Ok(package)
