@@ -74,4 +74,5 @@ fn start(
         .env("TENURE_CAUSE", failed.cause.replace('\0', " "))
         .stdin(Stdio::null())
         .spawn()
+        .map_err(exec::explain_own_start)
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests run in real time")]
 
+mod bare_system;
 mod compat;
 mod cron;
 mod doctor;

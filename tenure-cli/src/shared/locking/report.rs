@@ -88,6 +88,8 @@ pub(crate) enum Event {
     Released { held_ms: u64, was_held: bool, was_ours: bool },
     /// The lock could not be released, so it may be held until it expires.
     ReleaseFailed { error: String },
+    /// The watchdog's process did not start, so only this process can stop the command.
+    NoWatchdog { error: String },
 }
 
 /// Who wants to know.
@@ -174,6 +176,7 @@ impl Event {
         match self {
             Event::Nested { .. } | Event::RenewalFailing { .. } | Event::ReleaseFailed { .. } => Level::Error,
             Event::Lost { .. } | Event::Stopped { .. } | Event::Released { was_held: false, .. } => Level::Error,
+            Event::NoWatchdog { .. } => Level::Error,
             Event::Store(_) | Event::Free | Event::Waiting { .. } | Event::Acquired { .. } => Level::Info,
             Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
             Event::Skipped { .. } | Event::Began { .. } => Level::Info,
@@ -279,6 +282,9 @@ impl Event {
             Event::Released { held_ms, was_held: false, .. } => {
                 format!("lost the lock \"{name}\" before it was released after {}", time(held_ms))
             }
+            Event::NoWatchdog { error } => format!(
+                "cannot start the watchdog, so the command may outlast the lock if tenure is killed or suspended: {error}"
+            ),
             Event::ReleaseFailed { error } => {
                 format!("cannot release {name}, so it may be held until it expires: {error}")
             }

@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
+use nix::errno::Errno;
 use nix::unistd::{getppid, setsid};
 
 use super::limit_mark;
@@ -50,7 +51,13 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     #[cfg(target_os = "linux")]
     limit_mark::apply();
 
-    let error = Command::new(&program).args(arguments).env_remove(limit_mark::VARIABLE).exec();
+    let arguments: Vec<OsString> = arguments.collect();
+    let exec = |command: &mut Command| command.args(&arguments).env_remove(limit_mark::VARIABLE).exec();
+    let error = exec(&mut Command::new(&program));
+    // glibc gives a script without `#!` to the shell, but musl does not.
+    if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {
+        exec(Command::new("/bin/sh").args(["-c", r#"exec "$0" "$@""#]).arg(&program));
+    }
     let reason = error.to_string();
     let reason = reason.split(" (os error").next().unwrap_or_default();
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
@@ -67,4 +74,10 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// This program, even if its file has been replaced since.
 pub(crate) fn this_program() -> io::Result<std::path::PathBuf> {
     if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
+}
+
+/// Names the files that may be missing if [`this_program`] did not start.
+pub(crate) fn explain_own_start(error: io::Error) -> io::Error {
+    let is_missing = cfg!(target_os = "linux") && error.kind() == ErrorKind::NotFound;
+    if is_missing { io::Error::other("tenure needs /proc and /dev/null. Mount /proc and /dev") } else { error }
 }

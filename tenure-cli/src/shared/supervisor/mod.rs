@@ -30,6 +30,7 @@ use crate::shared::locking::acquire::RELEASE;
 use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::locking::waiting;
 use crate::shared::process::child::{Child, cannot_start};
+use crate::shared::process::exec::explain_own_start;
 use crate::shared::process::signals::{OnLost, Signals};
 use crate::shared::store::Choice;
 
@@ -58,8 +59,11 @@ pub(crate) async fn run_command(
     ]);
     environment.extend(store.variables());
     // Before the command, which could start other processes and be killed at once.
-    let watchdog =
-        if options.on_lost == OnLost::Kill { Watchdog::start(store, guard, options.is_daemon).ok() } else { None };
+    let watchdog = (options.on_lost == OnLost::Kill).then(|| Watchdog::start(store, guard, options.is_daemon));
+    let watchdog = watchdog.transpose().unwrap_or_else(|error| {
+        reporter.say(&Event::NoWatchdog { error: explain_own_start(error).to_string() });
+        None
+    });
     // A Ctrl-C from before the command starts does not reach it.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true });

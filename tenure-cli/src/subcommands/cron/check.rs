@@ -1,7 +1,7 @@
 //! `tenure cron --check`: the name, the next times and the command of each job.
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde_json::json;
 
 use super::crontab::Job;
@@ -15,7 +15,8 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
     let (mut rows, mut values) = (Vec::new(), Vec::new());
     for job in jobs {
         let (schedule, times) = (job.schedule.to_string(), next_times(job)?);
-        let zone = TimeZone::get(&job.zone).unwrap_or(TimeZone::UTC);
+        let zone = TimeZone::get(&job.zone).or_else(|_| TimeZoneDatabase::bundled().get(&job.zone));
+        let zone = zone.unwrap_or(TimeZone::UTC);
         let format = if times.iter().all(|time| time.as_second() % 60 == 0) { "%a %F %R" } else { "%a %F %T" };
         let local = times.iter().map(|time| zone.to_datetime(*time).strftime(format).to_string());
         let next = local.collect::<Vec<_>>().join(", ");

@@ -21,7 +21,7 @@ use super::log::{Log, Stream};
 use crate::shared::attempt::Began;
 use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
-use crate::shared::process::exec::this_program;
+use crate::shared::process::exec::{explain_own_start, this_program};
 use crate::shared::process::signals::KILL_COMMAND;
 use crate::shared::store::{Choice, kubernetes, op_timeout};
 
@@ -57,7 +57,8 @@ pub(super) async fn run(
 ) -> io::Result<Ended> {
     let ends = signal(SignalKind::child())?;
     let ((stdout, began), stderr) = (log.stdout_of_run(&job.name)?, log.pipe(&job.name, Stream::Stderr)?);
-    let child = command(order, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn()?;
+    let child = command(order, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn();
+    let child = child.map_err(explain_own_start)?;
     let status = wait(child, ends, signals).await?;
     let announced = began.await.ok().transpose();
     let (began, start) = announced.clone().unwrap_or_default().unzip();

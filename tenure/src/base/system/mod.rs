@@ -24,10 +24,10 @@ compile_error!(
     "tenure's SQLite store does not work on Windows: turn off the feature `sqlite`, and use Redis, Postgres or etcd"
 );
 
-/// The name of this process's user. tokio-postgres logs in under this name if the URL has none.
+/// The name of this process's user. In a container, it may have none.
 #[cfg(feature = "postgres")]
-pub(crate) fn user_name() -> String {
-    whoami::username().unwrap_or_default()
+pub(crate) fn user_name() -> Option<String> {
+    whoami::username().ok()
 }
 
 /// Lets the system find out that the other end of a connection is gone. On Linux, it also ends a connection whose data is not

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use crate::base::error::{Result, invalid};
 use crate::base::system::LOCALTIME;
@@ -12,8 +12,10 @@ use crate::base::system::LOCALTIME;
 /// A day in January and one in July of 2030, in seconds since 1970.
 const SEASONS: [i64; 2] = [1_894_665_600, 1_910_304_000];
 
+/// The system may have only some zones. Debian 13 lacks old names such as US/Eastern, which other machines may have stored.
 pub(in crate::job) fn find(name: &str) -> Result<TimeZone> {
-    TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
+    let zone = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name));
+    zone.ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         invalid(format!("there is no time zone {:?}: give a name such as Europe/Berlin or UTC", format!("{name:.64}")))
     })
 }

@@ -238,6 +238,12 @@ impl Connector {
         if let Some(address) = address {
             config.hostaddr(address);
         }
+        if config.get_user().is_none() {
+            // The error is transient, because the lookup also fails while a directory service is down.
+            let why = "has no user, and this process's user name cannot be found. Give one in the URL, or by PGUSER";
+            let nameless = || Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
+            config.user(env::unblock(system::user_name).await.ok_or_else(nameless)?);
+        }
         let advice = self.add_password(&mut config, host).await?;
         let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
         let mut errors = Vec::new();
@@ -275,12 +281,9 @@ impl Connector {
             return Ok(format!("Correct the user, or the password in {}", self.options.password_source));
         }
         let Some(path) = &self.options.passfile else { return Ok(give()) };
-        let user = match config.get_user() {
-            Some(user) => user.to_owned(),
-            None => env::unblock(system::user_name).await,
-        };
+        let user = config.get_user().unwrap_or_default();
         let name = if host.name == libpq::default_host() { "localhost" } else { &host.name };
-        let wanted = [name, &host.port.to_string(), config.get_dbname().unwrap_or(&user), &user].map(str::to_owned);
+        let wanted = [name, &host.port.to_string(), config.get_dbname().unwrap_or(user), user].map(str::to_owned);
         let file = path.clone();
         match env::unblock(move || parameters::saved_password(&file, wanted.each_ref().map(String::as_str))).await {
             Ok(password) => {
