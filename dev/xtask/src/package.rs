@@ -10,6 +10,8 @@ use crate::workspace::cargo_test;
 use crate::{NOT_RUN, Outcome, notices, peers, servers, toolchain};
 
 const SUMMARY: &str = "runs a command under a distributed lock, and shows who holds which lock";
+const DETAILS: &str =
+    "It is flock and cron across machines. It keeps the locks in Redis, Postgres,\n etcd, Kubernetes or SQLite.";
 /// The systemd units in [`FILES`]. The package enables none of them.
 const UNITS: [&str; 2] = ["tenure-cron.service", "tenure-ui.service"];
 const FILES: &str = "tenure-cli/debian";
@@ -138,16 +140,22 @@ fn pack(binary: &Path, native: &Path, to: &Path, architecture: &str) -> Result<P
     for unit in UNITS {
         write(&format!("usr/lib/systemd/system/{unit}"), &read(&format!("{FILES}/{unit}"))?)?;
     }
-    run(command("install").args(["-m", "755", &format!("{FILES}/prerm")]).arg(place("DEBIAN/prerm")?))?;
+    for script in ["postinst", "prerm", "postrm"] {
+        run(command("install")
+            .args(["-m", "755", &format!("{FILES}/{script}")])
+            .arg(place(&format!("DEBIAN/{script}"))?))?;
+    }
     // The package has only the folder for the configuration and the crontab. `place` writes no file.
     place("etc/tenure/config.toml")?;
     write("usr/share/doc/tenure/copyright", &read(&to.join(LICENSES).to_string_lossy())?)?;
     write("usr/share/doc/tenure/NEWS", &read("CHANGELOG.md")?)?;
+    let size = output(command("du").args(["-sk", "--apparent-size"]).arg(&root)).ok_or("du has failed")?;
+    let size = size.split_whitespace().next().unwrap_or_default();
     write(
         "DEBIAN/control",
         &format!(
             "Package: tenure\nVersion: {version}\nArchitecture: {architecture}\nMaintainer: the tenure project\nSection: admin\n\
-             Priority: optional\nDescription: {SUMMARY}\n"
+             Priority: optional\nInstalled-Size: {size}\nRecommends: ca-certificates\nDescription: {SUMMARY}\n {DETAILS}\n"
         ),
     )?;
     // The modes must not depend on the umask, or on the setgid bit of the checkout.
@@ -157,7 +165,7 @@ fn pack(binary: &Path, native: &Path, to: &Path, architecture: &str) -> Result<P
     Ok(package)
 }
 
-/// Installs the package below a folder, and returns what the command there says of itself.
+/// Installs the package below a folder, tries it, and purges it. Returns what the command says of itself.
 fn install(package: &Path, root: &Path) -> Result<String, String> {
     let state = root.join("var/lib/dpkg");
     for folder in ["info", "updates", "triggers"] {
@@ -165,14 +173,21 @@ fn install(package: &Path, root: &Path) -> Result<String, String> {
     }
     fs::write(state.join("status"), "").map_err(|error| format!("{}: {error}", state.display()))?;
     let root = root.canonicalize().map_err(|error| format!("{}: {error}", root.display()))?;
-    let options = ["--force-not-root", "--force-bad-path", "--force-script-chrootless", "--install"];
+    let options = ["--force-not-root", "--force-bad-path", "--force-script-chrootless"];
     // With --root alone, dpkg still records the installation in this machine's own log.
     let places = [format!("--root={}", root.display()), format!("--log={}", state.join("log").display())];
-    run(command("dpkg").args(places).args(options).arg(package))?;
+    run(command("dpkg").args(&places).args(options).arg("--install").arg(package))?;
     let store = format!("sqlite:{}", root.join("locks.db").display());
-    run(command(root.join("usr/bin/tenure")).args(["--store", &store, "run", "package", "--", "true"]))?;
+    let shell = |line: &str| run(command("sh").args(["-ec", line]).current_dir(&root).env("TENURE_STORE", &store));
+    // Only the static binary has to start a script without `#!` by itself, so no other test covers that.
+    shell(r#"echo '[ "$1" = "a b" ]' > script; chmod +x script; usr/bin/tenure run package -- ./script 'a b'"#)?;
     verify_units(&root)?;
     let version = output(command(root.join("usr/bin/tenure")).arg("--version"));
+    let wanted = "etc/systemd/system/multi-user.target.wants";
+    shell(&format!("mkdir -p {wanted}; touch etc/tenure/crontab; ln -sr usr/lib/systemd/system/* {wanted}"))?;
+    run(command("dpkg").args(&places).args(options).args(["--purge", "tenure"]))?;
+    // The services must be disabled, and the user's files must stay.
+    shell(&format!("rmdir {wanted}; rm etc/tenure/crontab"))?;
     version.map(|version| version.trim().to_owned()).ok_or_else(|| "the installed command does not run".to_owned())
 }
 
