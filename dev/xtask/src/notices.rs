@@ -27,7 +27,7 @@ pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
     for package in all["packages"].as_array().into_iter().flatten() {
         let field = |name: &str| package[name].as_str().unwrap_or_default();
         let name = format!("{} v{}", field("name"), field("version"));
-        // Our own crates have no source.
+        // cargo names no `source` for this workspace's crates, whose licenses were added above.
         if !field("source").is_empty() && linked.lines().any(|line| line.split(" (").next() == Some(&name)) {
             list += &format!("{name}: {} {}\n", field("license"), field("repository"));
             for text in texts_in(&Path::new(field("manifest_path")).with_file_name("")) {

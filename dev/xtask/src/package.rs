@@ -179,7 +179,7 @@ fn install(package: &Path, root: &Path) -> Result<String, String> {
     run(command("dpkg").args(&places).args(options).arg("--install").arg(package))?;
     let store = format!("sqlite:{}", root.join("locks.db").display());
     let shell = |line: &str| run(command("sh").args(["-ec", line]).current_dir(&root).env("TENURE_STORE", &store));
-    // Only the static binary has to start a script without `#!` by itself, so no other test covers that.
+    // A script without `#!` needs our own fallback only with musl, and the tests are built with glibc.
     shell(r#"echo '[ "$1" = "a b" ]' > script; chmod +x script; usr/bin/tenure run package -- ./script 'a b'"#)?;
     verify_units(&root)?;
     let version = output(command(root.join("usr/bin/tenure")).arg("--version"));
