@@ -10,8 +10,8 @@ use crate::{Outcome, kubernetes, servers};
 
 const THIRD: &str = "5b34e3f";
 const FOURTH: &str = "982d7cc";
-const LATEST: &str = "a8ea089";
-const RELEASES: [&str; 5] = ["2261b23", "b513435", THIRD, FOURTH, LATEST];
+const LATEST: &str = "42902af";
+const RELEASES: [&str; 6] = ["2261b23", "b513435", THIRD, FOURTH, "a8ea089", LATEST];
 const FOLDER: &str = "target/compat";
 
 pub(crate) fn main(args: &[&str]) -> Outcome {

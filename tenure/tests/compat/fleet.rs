@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
+use crate::version::{FIFTH, FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -57,6 +57,9 @@ macro_rules! tests {
 tests!(LATEST, shares_with_the_latest_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
     api_server KUBERNETES);
+tests!(FIFTH, shares_with_the_fifth_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
+    api_server KUBERNETES);
 tests!(FOURTH, shares_with_the_fourth_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
 tests!(THIRD, shares_with_the_third_release:
@@ -74,6 +77,10 @@ fn shares_with_the_latest_release(url: &str) {
     share(&mut fleet(LATEST, url));
 }
 
+fn shares_with_the_fifth_release(url: &str) {
+    share(&mut fleet(FIFTH, url));
+}
+
 fn shares_with_the_fourth_release(url: &str) {
     share(&mut fleet(FOURTH, url));
 }
@@ -89,7 +96,7 @@ fn shares_with_the_second_release(url: &str) {
 #[test]
 #[ignore = "compat: it needs the built releases"]
 fn postgres_is_shared_before_and_after_a_migration() {
-    [THIRD, FOURTH, LATEST].into_iter().for_each(share_through_migrations);
+    [THIRD, FOURTH, FIFTH, LATEST].into_iter().for_each(share_through_migrations);
 }
 
 fn share_through_migrations(release: &'static str) {

@@ -11,7 +11,7 @@ use tenure::job::internals::{Plan, Schedule};
 use tenure::job::{Outcome, Skip};
 use testkit::eventually;
 
-use crate::version::{Daemon, FOURTH, LATEST, THIRD, program, tenure};
+use crate::version::{Daemon, FIFTH, FOURTH, LATEST, THIRD, program, tenure};
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
@@ -49,6 +49,12 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
 #[ignore = "compat: it needs the built releases"]
 fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
     runs_beside_ours(LATEST);
+}
+
+#[test]
+#[ignore = "compat: it needs the built releases"]
+fn a_scheduler_of_the_fifth_release_runs_beside_ours_and_no_slot_starts_twice() {
+    runs_beside_ours(FIFTH);
 }
 
 #[test]
@@ -93,9 +99,14 @@ fn runs_beside_ours(release: &str) {
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
-fn a_missed_slot_that_the_latest_release_has_recorded_raises_our_alert() {
+fn a_missed_slot_that_one_of_the_last_two_releases_has_recorded_raises_our_alert() {
+    missed_slot_raises_our_alert(FIFTH);
+    missed_slot_raises_our_alert(LATEST);
+}
+
+fn missed_slot_raises_our_alert(release: &str) {
     let server = testkit::Redis::start();
-    let old_run = || tenure(LATEST, &server.url(), &["run", "--every=1s", "--wait=1m", "x", "--", "true"]);
+    let old_run = || tenure(release, &server.url(), &["run", "--every=1s", "--wait=1m", "x", "--", "true"]);
     let (client, second) = (block_on(tenure::open(&server.url())).unwrap(), Duration::from_secs(1));
     let plan = Plan::new(&client, "x", Schedule::every(second, None).unwrap(), 1, None).unwrap().with_hook(true);
     old_run();

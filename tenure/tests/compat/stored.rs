@@ -1,6 +1,7 @@
 //! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From the third
 //! release on, the fixtures also have a crowd of readers and a job. From the fourth on, that job has a history and is paused.
-//! From the fifth on, they have the jobs of `stored_jobs.rs`, and there is one for Kubernetes.
+//! From the fifth on, they have the jobs of `stored_jobs.rs`, and there is one for Kubernetes. From the sixth on, a mark says
+//! which alerts were reported.
 //!
 //! `cargo xtask compat --record` writes the fixtures of the latest release. The store's clock is a century ahead then, so that the
 //! locks do not expire.
@@ -16,7 +17,7 @@ use testkit::{Clock, Etcd, Gateway, Kubernetes, Postgres, Redis};
 
 use crate::fleet::resume;
 use crate::stored_jobs;
-use crate::version::{FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
+use crate::version::{FIFTH, FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
 
 /// In microseconds.
 const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
@@ -34,6 +35,8 @@ struct Fixture {
     has_history_and_pause: bool,
     #[serde(default)]
     has_gap_alert_and_trigger: bool,
+    #[serde(default)]
+    has_marks: bool,
     ticket: String,
     fence: u64,
     /// Each store has a form of its own.
@@ -63,6 +66,7 @@ impl Fixture {
             has_crowd_and_job: true,
             has_history_and_pause: true,
             has_gap_alert_and_trigger: true,
+            has_marks: true,
             ticket,
             fence,
             rows: rows(),
@@ -94,6 +98,7 @@ impl Fixture {
         }
         if self.has_gap_alert_and_trigger {
             stored_jobs::check(&client);
+            if self.has_marks { stored_jobs::check_marks(&client) } else { stored_jobs::check_claim(&client) }
         }
         assert_eq!(listed, stored);
         for holder in locks.iter().flat_map(|lock| &lock.holders) {
@@ -126,7 +131,7 @@ fn the_redis_keys_of_each_release_open() {
     let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
                    (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
     let mut clock = Clock::new();
-    for release in [FIRST, SECOND, THIRD, FOURTH, LATEST] {
+    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, LATEST] {
         let fixture = Fixture::read(release, "redis");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
         // A fence is the time of its grant.
@@ -155,7 +160,7 @@ fn record_redis(release: &'static str) {
 
 #[test]
 fn the_sqlite_file_of_each_release_opens() {
-    for release in [FIRST, SECOND, THIRD, FOURTH, LATEST] {
+    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, LATEST] {
         let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
         for (offset, row) in fixture.pairs() {
             bytes.resize(offset.parse().unwrap(), 0);
@@ -189,7 +194,9 @@ fn sqlite(folder: &Path) -> (PathBuf, String) {
 #[test]
 fn the_postgres_tables_of_each_release_open_with_and_without_a_migration() {
     let server = Postgres::start_fast();
-    for (release, migrates) in [SECOND, THIRD, FOURTH, LATEST].into_iter().flat_map(|one| [(one, false), (one, true)]) {
+    for (release, migrates) in
+        [SECOND, THIRD, FOURTH, FIFTH, LATEST].into_iter().flat_map(|one| [(one, false), (one, true)])
+    {
         let fixture = Fixture::read(release, "postgres");
         server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
         server.psql(&fixture.rows.join("\n"));
@@ -219,7 +226,7 @@ fn record_postgres(release: &'static str) {
 
 #[test]
 fn the_etcd_keys_of_each_release_open() {
-    for release in [SECOND, THIRD, FOURTH, LATEST] {
+    for release in [SECOND, THIRD, FOURTH, FIFTH, LATEST] {
         let (fixture, server) = (Fixture::read(release, "etcd"), Etcd::start());
         let mut client = etcd(&server);
         for (key, value) in fixture.pairs() {
@@ -249,10 +256,13 @@ fn etcd(server: &Etcd) -> etcd_client::Client {
 #[cfg(feature = "kubernetes")]
 #[ignore = "kubernetes"]
 fn the_kubernetes_leases_of_each_release_open() {
-    let (fixture, server) = (Fixture::read(LATEST, "kubernetes"), Kubernetes::shared());
-    let account = server.account("restored");
-    server.apply(&account.namespace, &fixture.rows.join("\n"));
-    fixture.check(&account.url());
+    let server = Kubernetes::shared();
+    for release in [FIFTH, LATEST] {
+        let fixture = Fixture::read(release, "kubernetes");
+        let account = server.account(&format!("restored-{release}"));
+        server.apply(&account.namespace, &fixture.rows.join("\n"));
+        fixture.check(&account.url());
+    }
 }
 
 fn record_kubernetes(release: &'static str) {

@@ -1,6 +1,6 @@
 //! The jobs that the fixtures have from the fifth release on.
 //!
-//! * `missed` has a gap between two runs. It is overdue again, and a machine has claimed that alert.
+//! * `missed` has a gap between two runs. It is overdue again, and a machine has reported that alert.
 //! * `triggered` is a line of a crontab. It has one triggered run, and the mark of a trigger that no machine has taken.
 
 use std::fs;
@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::Value;
-use tenure::job::internals::{Plan, Schedule};
+use tenure::job::internals::{Alert, Plan, Schedule};
 use tenure::job::{GapReason, RunResult};
 use tenure::{Client, Key, block_on};
 use testkit::eventually;
@@ -53,7 +53,6 @@ pub(crate) fn check(client: &Client) {
     let listed: Vec<_> = jobs.iter().map(|job| (&*job.name, job.unreadable.as_deref())).collect();
     assert_eq!(listed, [("missed", None), ("triggered", None), ("yearly", None)]);
     check_gap(client);
-    check_alert(client);
     check_triggers(client);
 }
 
@@ -65,19 +64,42 @@ fn check_gap(client: &Client) {
     assert_eq!((gap.slots, gap.reason), (Some(slots), GapReason::NotStarted));
 }
 
-fn check_alert(client: &Client) {
-    let alert = |has_hook| {
-        let plan =
-            Plan::new(client, "missed", Schedule::every(PERIOD, None).unwrap(), 1, None).unwrap().with_hook(has_hook);
-        block_on(plan.alerts().next()).unwrap()
-    };
-    assert!(alert(true).is_none(), "the release has reported this alert already");
-
+/// The fifth release claims an alert before it reports it.
+pub(crate) fn check_claim(client: &Client) {
+    assert!(next_alert(client, Reporter::Hook).is_none(), "the release has reported this alert already");
     let notes = client.store().note_store().unwrap();
-    let is_claim = |key: &Key| key.as_str().starts_with("tenure-job:missed:") && key.as_str().ends_with(":alerts");
-    let claim = block_on(notes.list()).unwrap().into_iter().find(is_claim).expect("the claim is stored");
-    block_on(notes.remove(&claim)).unwrap();
-    assert!(alert(false).is_some(), "only the claim has kept the alert back");
+    block_on(notes.remove(&note_of_missed(client, "alerts"))).unwrap();
+    assert!(next_alert(client, Reporter::Log).is_some(), "only the claim has kept the alert back");
+}
+
+/// Later releases mark the alerts that they have reported.
+pub(crate) fn check_marks(client: &Client) {
+    let notes = client.store().note_store().unwrap();
+    let key = note_of_missed(client, "reported");
+    let marks = || block_on(notes.get(&key)).unwrap().unwrap();
+    let stored = marks();
+    assert!(next_alert(client, Reporter::Hook).is_none(), "the release has reported this alert already");
+    assert_eq!(marks(), stored, "this version has not understood the marks");
+    block_on(notes.remove(&key)).unwrap();
+    assert!(next_alert(client, Reporter::Hook).is_some(), "only the marks have kept the alert back");
+}
+
+#[derive(PartialEq)]
+enum Reporter {
+    Hook,
+    Log,
+}
+
+fn next_alert(client: &Client, reporter: Reporter) -> Option<Alert> {
+    let plan = Plan::new(client, "missed", Schedule::every(PERIOD, None).unwrap(), 1, None).unwrap();
+    block_on(plan.with_hook(reporter == Reporter::Hook).alerts().next()).unwrap()
+}
+
+/// The key of the note that has this part of the job `missed`.
+fn note_of_missed(client: &Client, part: &str) -> Key {
+    let keys = block_on(client.store().note_store().unwrap().list()).unwrap();
+    let is_wanted = |key: &Key| key.as_str().starts_with("tenure-job:missed:") && key.as_str().ends_with(part);
+    keys.into_iter().find(is_wanted).expect("the note is stored")
 }
 
 fn check_triggers(client: &Client) {

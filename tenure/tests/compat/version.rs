@@ -15,7 +15,8 @@ pub(crate) const FIRST: &str = "2261b23";
 pub(crate) const SECOND: &str = "b513435";
 pub(crate) const THIRD: &str = "5b34e3f";
 pub(crate) const FOURTH: &str = "982d7cc";
-pub(crate) const LATEST: &str = "a8ea089";
+pub(crate) const FIFTH: &str = "a8ea089";
+pub(crate) const LATEST: &str = "42902af";
 pub(crate) const TODAY: &str = "today";
 
 pub(crate) fn program(release: &str, name: &str) -> Command {
