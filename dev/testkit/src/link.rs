@@ -9,6 +9,7 @@
 //! meanwhile: so a server carries out requests that nobody waits for any more. Unlike a [`Proxy`](crate::Proxy) it knows
 //! nothing of what it carries.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{Receiver, channel};
@@ -50,6 +51,9 @@ struct State {
     ended: usize,
     /// So many of the first connections end at their next request.
     stale: usize,
+    /// The connections that carry nothing, for good.
+    silent: BTreeSet<usize>,
+    hangs_new: bool,
     used_at: Option<Instant>,
     delay: Duration,
     to_lose: u32,
@@ -67,6 +71,12 @@ struct State {
 impl State {
     fn drops_requests(&self) -> bool {
         self.drops_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn close_all(&mut self) {
+        for end in self.ends.drain(..) {
+            let _ = end.shutdown(Shutdown::Both);
+        }
     }
 }
 
@@ -148,6 +158,21 @@ impl Link {
         self.shared.set(|state| state.stale = state.joined);
     }
 
+    /// Closes each present connection now. New connections work.
+    pub fn close_present(&self) {
+        self.shared.set(State::close_all);
+    }
+
+    /// Lets each present connection carry nothing from now on, and leaves it open. New connections work.
+    pub fn silence_present(&self) {
+        self.shared.set(|state| state.silent.extend(1..=state.joined));
+    }
+
+    /// Whether a new connection is accepted, and then never carries anything. The present ones work.
+    pub fn hang_new(&self, hangs: bool) {
+        self.shared.set(|state| state.hangs_new = hangs);
+    }
+
     /// For how long no connection has had a request or a reply.
     pub fn idle_for(&self) -> Duration {
         self.shared.state().used_at.map_or(Duration::MAX, |at| at.elapsed())
@@ -164,11 +189,12 @@ impl Link {
         self.shared.state().carried
     }
 
-    /// Nothing is held, late or lost from now on.
+    /// Nothing is held, late or lost from now on, except on connections that are silent for good.
     pub fn heal(&self) {
         self.shared.set(|state| {
             (state.cut, state.split, state.delay, state.to_lose) = ([false; 2], None, Duration::ZERO, 0);
             (state.to_strand, state.drops_until) = (None, None);
+            state.hangs_new = false;
         });
     }
 }
@@ -177,7 +203,7 @@ impl Drop for Link {
     fn drop(&mut self) {
         self.shared.set(|state| {
             state.over = true;
-            state.ends.drain(..).for_each(|end| _ = end.shutdown(Shutdown::Both));
+            state.close_all();
         });
         // A last connection wakes the listener, which then ends.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
@@ -205,6 +231,9 @@ impl Shared {
         state.ends.extend([clone(client), clone(&server)]);
         state.joined += 1;
         let number = state.joined;
+        if state.hangs_new {
+            state.silent.insert(number);
+        }
         drop(state);
         self.carry((Way::There, number), clone(client), clone(&server));
         self.carry((Way::Back, number), server, clone(client));
@@ -258,7 +287,9 @@ impl Shared {
         }
         let mut state = self.state();
         state.carried.late += u64::from(!early.is_zero());
-        let is_cut = |state: &State| state.cut[way as usize] || state.split == Some(number % 2);
+        let is_cut = |state: &State| {
+            state.cut[way as usize] || state.split == Some(number % 2) || state.silent.contains(&number)
+        };
         state.carried.held += u64::from(is_cut(&state));
         let cut = |state: &mut State| is_cut(state) && !state.over;
         state = self.changed.wait_while(state, cut).unwrap_or_else(PoisonError::into_inner);

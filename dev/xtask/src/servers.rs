@@ -78,6 +78,14 @@ const SERVERS: &[Server] = &[
         service: "nutcracker",
     },
     Server {
+        program: "/usr/sbin/haproxy",
+        version: &["-v"],
+        variable: "",
+        oldest: (2, 2),
+        package: "haproxy",
+        service: "haproxy",
+    },
+    Server {
         program: "promtool",
         version: &["--version"],
         variable: "",
