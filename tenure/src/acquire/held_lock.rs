@@ -57,7 +57,8 @@ impl HeldLock {
         let (id, now, fence) = (RequestId::new(env.bits()), env.now(), Fence::NONE);
         let granted =
             Granted { id, fence, now, deadline: NEVER, ambiguous: false, store_clock: None, is_wanted: false };
-        Self::new(client, None, Hold::new(terms, granted, Estimate::default(), 0, Duration::ZERO), None)
+        let hold = Hold::new(env, terms, granted, Estimate::default(), 0, Duration::ZERO);
+        Self::new(client, None, hold, None)
     }
 
     /// The same hold, for a guard that never releases it. That guard sees the end of the hold when this one is released.
@@ -126,7 +127,10 @@ impl HeldLock {
         let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder };
         self.stage = Stage::Released;
         self.report(was_ours);
-        self.lost = self.lost.or((!was_ours).then_some(Loss::Gone));
+        if !was_ours {
+            self.lost.get_or_insert(Loss::Gone);
+            self.hold.shared.note_loss_for_exit();
+        }
         self.result()
     }
 

@@ -19,7 +19,7 @@ use crate::acquire::patience::{Patience, gave_up};
 use crate::acquire::report::Report;
 use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
-use crate::base::env::{Moment, NEVER};
+use crate::base::env::{Moment, NEVER, check_not_exiting};
 use crate::base::error::{Error, Result};
 use crate::hold::hold::Hold;
 use crate::hold::state::Granted;
@@ -37,7 +37,10 @@ pub(crate) async fn wait(
     client.check_open()?;
     let mut acquisition = Acquisition::new(client, request);
     let held = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
-    held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))
+    let held = held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))?;
+    // The process may have begun to exit while the grant was on its way. Dropping `held` releases the lock.
+    check_not_exiting()?;
+    Ok(held)
 }
 
 /// Takes the lock if it is free now.
@@ -47,7 +50,10 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
     let held = acquisition.report.span().around(acquisition.try_lock()).await;
     if !matches!(held, Ok(Some(_))) {
         acquisition.report.not_acquired(held.as_ref().err().map(Error::kind));
+        return held;
     }
+    // The process may have begun to exit while the grant was on its way. Dropping `held` releases the lock.
+    check_not_exiting()?;
     held
 }
 

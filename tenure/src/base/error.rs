@@ -35,7 +35,7 @@ pub enum ErrorKind {
     Unsupported,
     /// The store's data is damaged, or its reply makes no sense.
     Corrupt,
-    /// The client was closed.
+    /// The client was closed, or the process is exiting.
     Closed,
     /// A transaction was rolled back: it has written nothing.
     RolledBack,

@@ -332,8 +332,8 @@ impl Client {
 
     /// Closes this client and its clones, and waits until the locks of all dropped guards are released or have expired.
     ///
-    /// Call it at the end of `main`: otherwise the process waits a second at most, and over your own connection not at
-    /// all. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
+    /// Call it at the end of `main`: otherwise the process waits a second at most, and not at all over your own connection or after
+    /// it has lost a lock. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
     /// locks, and release them when they are dropped. Without them and other clients, the store closes its connections.
     ///
     /// Leaders end their term and jobs their schedule, also in other tasks. This waits for a leader's work during its grace, and for

@@ -264,7 +264,11 @@ impl Guard {
         if !self.held.client.holds.begin_commit(&self.held.hold) {
             return Err(self.held.lost_error(self.held.hold.loss()));
         }
-        crate::store::verify_transaction(transaction, self.key(), self.id()).await
+        let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
+        if verified.as_ref().is_err_and(Error::is_lost) {
+            self.held.hold.shared.note_loss_for_exit();
+        }
+        verified
     }
 
     /// Releases the lock.

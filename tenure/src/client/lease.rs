@@ -18,7 +18,7 @@ use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
 use crate::base::duration::within;
-use crate::base::env::{Moment, Trace};
+use crate::base::env::{ExitLimit, Moment, NEVER, Trace, check_not_exiting};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
@@ -58,6 +58,7 @@ pub struct Lease {
     deadline: Moment,
     /// The store's clock at its last reply, for a guard that is made of the lease.
     store_clock: Option<ClockReading>,
+    exit_limit: ExitLimit,
 }
 
 impl Lease {
@@ -71,9 +72,13 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let now = client.store.env.now();
-        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None };
+        // This process has not worked under the lease yet, so a ticket that is too old is no loss.
+        let exit_limit = ExitLimit::default();
+        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None, exit_limit };
         // A renewal never shortens a hold, so the shortest one only reads its state.
         lease.renew(Duration::from_micros(1)).await?;
+        lease.exit_limit = ExitLimit::new(&lease.client.store.env, lease.deadline);
+        check_not_exiting()?;
         Ok(lease)
     }
 
@@ -93,6 +98,8 @@ impl Lease {
             let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
             return Err(Error::new(ErrorKind::NoReply, message));
         }
+        let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
+        check_not_exiting()?;
         let hold = held.into_hold();
         let (deadline, store_clock) = (hold.shared.deadline(), hold.shared.store_clock());
         let ticket = Ticket {
@@ -107,7 +114,7 @@ impl Lease {
             tombstone: hold.shared.ambiguous,
         };
         let (since, op_timeout) = (hold.since, *op_timeout);
-        Ok(Self { client, op_timeout, ticket, since, deadline, store_clock })
+        Ok(Self { client, op_timeout, ticket, since, deadline, store_clock, exit_limit })
     }
 
     /// The lock's name.
@@ -190,10 +197,11 @@ impl Lease {
             }
         }
         let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder } || was_sent;
+        self.exit_limit.move_to(NEVER);
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
         store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
-        if was_ours { Ok(()) } else { Err(self.lost()) }
+        if was_ours { Ok(()) } else { Err(self.lose()) }
     }
 
     /// Turns the lease into a guard, which renews the lock in the background and releases it on drop.
@@ -222,7 +230,7 @@ impl Lease {
             .await?;
         let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
             self.deadline = sent;
-            return Err(self.lost());
+            return Err(self.lose());
         };
         if at_store != fence.get() {
             let message =
@@ -232,12 +240,15 @@ impl Lease {
         let env = &self.client.store.env;
         let left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, left);
+        self.exit_limit.move_to(self.deadline);
         self.store_clock = ClockReading::of(&reply, env.now());
         self.ticket.expires = env.wall() + left.as_micros() as Micros;
         Ok(())
     }
 
-    fn lost(&self) -> Error {
+    /// Notes that the store no longer has the lease, and returns the error.
+    fn lose(&self) -> Error {
+        self.exit_limit.note_loss();
         let message = format!(
             "the store has no such lease on the lock {:?}: it has expired, was released, or is in another store",
             self.ticket.key

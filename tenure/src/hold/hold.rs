@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_fence::Fence;
 
-use crate::base::env::{Moment, Trace};
+use crate::base::env::{Env, ExitLimit, Moment, NEVER, Trace};
 use crate::base::health::Estimate;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
@@ -52,10 +52,12 @@ pub(crate) struct SharedHold {
     pub(super) pass_until: Moment,
     /// How many of its renewals are overdue, and still awaited.
     pub(super) late_attempts: AtomicU8,
-    /// No other mutex is locked while this one is.
+    /// Only the mutex of `exit_limit` is locked while this one is.
     locked: Mutex<Locked>,
     /// Notifies the tasks that wait for its loss when it ends or is passed on.
     pub(super) changed: Notify,
+    /// It follows the state.
+    exit_limit: ExitLimit,
 }
 
 #[derive(Debug)]
@@ -66,8 +68,17 @@ struct Locked {
 
 impl Hold {
     /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `passing`.
-    pub(crate) fn new(terms: Arc<Terms>, granted: Granted, estimate: Estimate, serial: u64, passing: Duration) -> Self {
-        let locked = Mutex::new(Locked { state: State::new(&granted, &terms, estimate), span: HoldSpan::default() });
+    pub(crate) fn new(
+        env: &Env,
+        terms: Arc<Terms>,
+        granted: Granted,
+        estimate: Estimate,
+        serial: u64,
+        passing: Duration,
+    ) -> Self {
+        let state = State::new(&granted, &terms, estimate);
+        let exit_limit = ExitLimit::new(env, state.deadline());
+        let locked = Mutex::new(Locked { state, span: HoldSpan::default() });
         let (Granted { id, fence, now, ambiguous, .. }, changed) = (granted, Notify::new());
         let shared = SharedHold {
             terms,
@@ -79,6 +90,7 @@ impl Hold {
             late_attempts: 0.into(),
             locked,
             changed,
+            exit_limit,
         };
         Self { shared: shared.into(), fence, since: now }
     }
@@ -166,7 +178,20 @@ impl SharedHold {
 
     /// Only the schedule may call this, because it sorts the holds by their state.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        change(&mut self.lock().state)
+        let state = &mut self.lock().state;
+        let result = change(state);
+        match state.end() {
+            None => self.exit_limit.move_to(state.deadline()),
+            // A release in the background has a limit of its own.
+            Some(End::Released) => self.exit_limit.move_to(NEVER),
+            Some(End::Lost(_)) => self.exit_limit.note_loss(),
+        }
+        result
+    }
+
+    /// Notes a loss that the state does not have, because the hold has ended already or may go on.
+    pub(crate) fn note_loss_for_exit(&self) {
+        self.exit_limit.note_loss();
     }
 
     /// Begins its span, unless it has one: several guards of one owner share it.

@@ -92,7 +92,8 @@ impl Holds {
         let passing = if is_notified { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
         let mut schedule = self.schedule();
         let is_wanted = schedule.wanted_early.take_if(|id| *id == granted.id).is_some() || granted.is_wanted;
-        let hold = Hold::new(terms, Granted { is_wanted, ..granted }, estimate, schedule.next_serial(), passing);
+        let granted = Granted { is_wanted, ..granted };
+        let hold = Hold::new(&self.store.env, terms, granted, estimate, schedule.next_serial(), passing);
         let due = schedule.add(&hold.shared);
         self.wake_at(schedule, due);
         self.count(&hold.shared, 1);

@@ -389,6 +389,10 @@ impl State {
         (self.fence, self.since)
     }
 
+    pub(super) fn end(&self) -> Option<End> {
+        self.end
+    }
+
     /// How the hold has ended for the task with this fence. To a task that has passed it on, it is released.
     pub(super) fn end_for(&self, fence: Fence) -> Option<End> {
         if self.fence == fence { self.end } else { Some(End::Released) }

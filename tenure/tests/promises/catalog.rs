@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::checks::{closing, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
+use crate::checks::{closing, exit, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
 use crate::checks::{program, rights, routines, running, servers, sharing, slowness, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Kubernetes, Redis, Sentinel};
@@ -399,7 +399,11 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
                 "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_NOTIFICATIONS, except NO_THREAD;
             [Once] program::a_guard_that_is_dropped_as_main_returns_is_released:
-                "A guard that is dropped as `main` returns is released, if the store answers within a second.", except NO_THREAD;
+                "A guard that is dropped as `main` returns is released, if the store answers within a second and the next promise allows the wait.", except NO_THREAD;
+            [Once] exit::exit_waits_neither_after_a_loss_nor_beyond_a_deadline:
+                "A process that exits does not wait beyond the deadline of one of its holds, and not at all once it has lost one.", except NO_THREAD;
+            [Once] exit::nothing_is_granted_once_the_process_exits:
+                "While the end of a process waits for a release, its other threads get no further lock.", except NO_THREAD;
             [Once] load::futures_that_nobody_polls_hold_up_no_other_task (weight 8):
                 "A task that polls its lock futures late holds up no other task.";
             [Once] program::a_log_that_nobody_reads_costs_no_hold:

@@ -11,6 +11,7 @@ use tenure::{Client, ErrorKind, Guard, Result, block_on};
 use testkit::child::{self, Role};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
+use crate::checks::exit;
 use crate::deployment::LONGEST_TTL;
 use crate::world::{PATIENCE, World, ms};
 
@@ -29,6 +30,10 @@ pub(crate) async fn run(program: &str, world: &World) -> Result<()> {
 /// Runs the program for which this process was started, if there is one.
 pub(crate) fn main() -> Option<ExitCode> {
     let (role, args) = child::role()?;
+    if let Some(result) = exit::child(&role, &args) {
+        result.unwrap();
+        return Some(ExitCode::SUCCESS);
+    }
     let program = match &*role {
         "stuck_log" => stuck_log,
         "fork" => forking,

@@ -32,6 +32,7 @@ mod table;
 mod users;
 mod workload;
 mod world;
+mod wrapper;
 
 use std::process::ExitCode;
 use std::sync::{Arc, LazyLock};

@@ -1,6 +1,7 @@
 //! One function for each promise of the catalog. It panics, or returns the store's error, if the promise is broken.
 
 pub(crate) mod closing;
+pub(crate) mod exit;
 pub(crate) mod holds;
 pub(crate) mod jobs;
 pub(crate) mod leaders;
