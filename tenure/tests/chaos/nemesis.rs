@@ -144,6 +144,7 @@ impl Nemesis {
             has_network: !topology.is_group() || matches!(self, Slow | Full),
             longest_ttl: 2 * self.ttl(topology),
             members_ttl: self.ttl(topology),
+            retention: self.ttl(topology),
             // Only the operator has this limit.
             node_timeout: Duration::from_secs(60),
         };

@@ -24,7 +24,7 @@ pub(crate) use self::servers::{Disk, Kind, Servers, Setup};
 
 /// The `longest_ttl` of a quorum or a ring, unless a check waits for a change of members to end.
 pub(crate) const LONGEST_TTL: Duration = Duration::from_secs(60);
-/// Their `members_ttl` and their `retention`.
+/// Their `members_ttl`, and usually their `retention`.
 pub(crate) const MEMBERS_TTL: Duration = Duration::from_secs(3);
 /// The lock whose time is ahead after [`Deployment::start_ahead`]. On etcd, that does not hold for all locks.
 pub(crate) const LOCK_AHEAD: &str = "ahead";
@@ -75,6 +75,11 @@ impl Deployment {
     pub(crate) fn start(kind: Kind, incident: Option<Incident>, longest_ttl: Duration) -> Self {
         let wrong_clock = (incident == Some(Incident::WrongClock)).then(a_day_ahead);
         Self { incident, ..Self::start_with(setup(kind, incident, longest_ttl), wrong_clock.into_iter().collect()) }
+    }
+
+    /// The `retention` of a quorum or a ring is far longer than its `node_timeout`, as it is by default.
+    pub(crate) fn start_with_long_retention(kind: Kind) -> Self {
+        Self::start_with(Setup { retention: LONGEST_TTL, ..setup(kind, None, LONGEST_TTL) }, Vec::new())
     }
 
     /// The last servers go by these clocks.
@@ -189,7 +194,7 @@ impl Deployment {
         if let Limits::Long = limits {
             builder = builder.node_timeout(self.setup.node_timeout);
         }
-        builder = builder.longest_ttl(self.setup.longest_ttl).members_ttl(MEMBERS_TTL).retention(MEMBERS_TTL);
+        builder = builder.longest_ttl(self.setup.longest_ttl).members_ttl(MEMBERS_TTL).retention(self.setup.retention);
         let named = self.named.lock().unwrap().clone();
         for (name, url) in named.into_iter().map(|n| &nodes[n]) {
             let node = match store::open(url).await {
@@ -237,9 +242,9 @@ impl Deployment {
     fn url_of(&self, ports: Vec<u16>) -> String {
         let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
         let redis = format!("response_timeout={REPLY_TIMEOUT:?}");
-        let Setup { node_timeout, longest_ttl, members_ttl, .. } = self.setup;
+        let Setup { node_timeout, longest_ttl, members_ttl, retention, .. } = self.setup;
         let members = format!(
-            "node_timeout={node_timeout:?}&longest_ttl={longest_ttl:?}&members_ttl={members_ttl:?}&retention={members_ttl:?}"
+            "node_timeout={node_timeout:?}&longest_ttl={longest_ttl:?}&members_ttl={members_ttl:?}&retention={retention:?}"
         );
         match self.kind {
             Kind::Memory => "memory:".to_owned(),
@@ -282,6 +287,7 @@ fn setup(kind: Kind, incident: Option<Incident>, longest_ttl: Duration) -> Setup
         has_network: false,
         longest_ttl,
         members_ttl: MEMBERS_TTL,
+        retention: MEMBERS_TTL,
         // A quorum waits this long for a slow node, and renews nothing meanwhile if its members are due to be read. So it has to be a
         // small part of the ttl, as it is by default.
         node_timeout: longest_ttl / 12,

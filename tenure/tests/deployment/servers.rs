@@ -81,8 +81,8 @@ pub(crate) struct Setup {
     /// All clients reach each server through the same link.
     pub(crate) has_network: bool,
     pub(crate) longest_ttl: Duration,
-    /// The `members_ttl` and the `retention` of a quorum or a ring.
     pub(crate) members_ttl: Duration,
+    pub(crate) retention: Duration,
     pub(crate) node_timeout: Duration,
 }
 

@@ -21,8 +21,10 @@ use tokio::time::{sleep, sleep_until, timeout};
 use self::Action::{Abandon, Downgrade, HandOver, Hold, Lease, Outstay, Relock, Try, Verify};
 use self::Fault::{LateRequest, LostReply, Outage};
 use super::judge::{Holder, Judge};
+use super::repeats::Repeats;
 use crate::deployment::{Kind, Limits};
 use crate::world::{World, is_free, patiently};
+use crate::wrapper::Wrapper;
 
 /// Far longer than any fault, so all holds with this ttl are healthy.
 const TTL: Duration = Duration::from_secs(60);
@@ -107,6 +109,18 @@ pub(super) const MIXES: [Mix; 7] = [
     },
 ];
 
+/// How a client reaches the store.
+#[derive(Clone, Copy, PartialEq)]
+enum Way {
+    Plain,
+    /// On Postgres, it uses a pool without notifications.
+    Polling,
+    /// It sends half of its operations twice.
+    Repeating {
+        seed: u64,
+    },
+}
+
 /// A client, and its link to each server.
 struct Machine {
     client: Client,
@@ -137,7 +151,9 @@ struct Task<'a> {
 /// Returns the broken promises.
 pub(super) async fn play(world: &World, seed: u64) -> Vec<String> {
     let mut random = StdRng::seed_from_u64(seed);
-    let machines = join_all([seed.is_multiple_of(4), false, false].map(|polls| connect(world, polls))).await;
+    let first = if seed.is_multiple_of(4) { Way::Polling } else { Way::Plain };
+    let ways = [first, Way::Plain, Way::Repeating { seed }];
+    let machines = join_all(ways.map(|way| connect(world, way))).await;
     let mix = &MIXES[seed as usize % MIXES.len()];
     let limit = mix.permits[mix.permits.len() - 1];
     let (observer, judge) = (world.client().await, Judge::new(seed, limit));
@@ -160,17 +176,20 @@ pub(super) async fn play(world: &World, seed: u64) -> Vec<String> {
     round.judge.verdict()
 }
 
-/// With `polls`, a client of Postgres uses a pool without notifications.
-async fn connect(world: &World, polls: bool) -> Machine {
+async fn connect(world: &World, way: Way) -> Machine {
     let (deployment, links) = (&world.deployment, world.deployment.links());
     let open = async || match deployment.kind {
-        Kind::Postgres if polls => {
+        Kind::Postgres if way == Way::Polling => {
             let pool = sqlx_postgres::PgPool::connect_lazy(&deployment.server_url(links[0].port())).unwrap();
             Ok(Arc::new(Postgres::over(pool).open().await?) as _)
         }
         _ => deployment.open_through(&links, Limits::Long).await,
     };
-    let client = Client::builder(patiently(open).await.unwrap()).build().unwrap();
+    let mut store = patiently(open).await.unwrap();
+    if let Way::Repeating { seed } = way {
+        store = Arc::new(Wrapper { store, intercept: Repeats::new(seed) });
+    }
+    let client = Client::builder(store).build().unwrap();
     Machine { client, links, calm_until: Cell::new(Instant::now()) }
 }
 
