@@ -59,7 +59,8 @@ impl Drop for Haproxy {
     }
 }
 
-/// With only one server, haproxy would wait for a second before it repeats a request. So the link is named twice.
+/// Before haproxy repeats a request at the same server, it waits for as long as its `timeout connect`. So that time is short, and
+/// the link is named twice.
 fn settings(port: u16, link: u16, etcd: u16) -> String {
     format!(
         "global
@@ -75,6 +76,7 @@ fn settings(port: u16, link: u16, etcd: u16) -> String {
            use_backend repeating if {{ path_end /Txn }}
            default_backend direct
          backend repeating
+           timeout connect 100ms
            option http-buffer-request
            option redispatch 1
            retry-on all-retryable-errors

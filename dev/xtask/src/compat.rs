@@ -10,13 +10,20 @@ use crate::{Outcome, kubernetes, servers};
 
 const THIRD: &str = "5b34e3f";
 const FOURTH: &str = "982d7cc";
+const FIFTH: &str = "a8ea089";
 const LATEST: &str = "42902af";
-const RELEASES: [&str; 6] = ["2261b23", "b513435", THIRD, FOURTH, "a8ea089", LATEST];
+const RELEASES: [&str; 6] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, LATEST];
+/// The releases that the part `network` compares this tree with.
+const COMPARED: [&str; 2] = [FIFTH, LATEST];
+const PARTS: [&str; 4] = ["api", "fixtures", "fleet", "network"];
 const FOLDER: &str = "target/compat";
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
-    let parts = if args.is_empty() { &["api", "fixtures", "fleet"] } else { args };
-    if let Some(other) = parts.iter().find(|part| !["api", "fixtures", "fleet", "--record"].contains(part)) {
+    // The part `network` reads the options that follow it.
+    let last_part = args.iter().position(|arg| *arg == "network").map_or(args.len(), |at| at + 1);
+    let (named, network_options) = args.split_at(last_part);
+    let parts = if named.is_empty() { &PARTS } else { named };
+    if let Some(other) = parts.iter().find(|part| !PARTS.contains(part) && **part != "--record") {
         return Err(format!("`cargo xtask compat` does not know {other}: see --help"));
     }
     servers::ensure(true)?;
@@ -30,6 +37,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
             RELEASES.into_iter().try_for_each(build)?;
             test("--test compat -- --ignored fleet::").map(|()| "old and new clients share their locks".to_owned())
         }
+        "network" => network(network_options),
         _ => {
             build(LATEST)?;
             test("--test compat --test cli -- --ignored record_fixtures")
@@ -45,6 +53,13 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
 fn test(args: &str) -> Result<(), String> {
     let folder = absolute(FOLDER).map_err(failed)?;
     run_some_tests(cargo_test(args).env("TENURE_RELEASES", folder).env("KUBERNETES_BIN", kubernetes::programs()?))
+}
+
+fn network(options: &[&str]) -> Outcome {
+    COMPARED.into_iter().try_for_each(build)?;
+    let folder = absolute(FOLDER).map_err(failed)?;
+    run(cargo_test("--quiet --bench comparison --").args(options).env("TENURE_RELEASES", folder))?;
+    Ok("the comparison with the releases has found nothing that is not listed".to_owned())
 }
 
 /// The folder with the sources of a release.
@@ -71,16 +86,22 @@ fn mark_version(workspace: &Path, mark: &str) -> Result<(), String> {
     fs::write(path, manifest.replacen(version, &marked, 1)).map_err(failed)
 }
 
-/// Builds the command of a release and `dev/compat/worker.rs` with it, into its folder `bin`.
+/// Builds the command of a release and the programs of `dev/compat` with it, into its folder `bin`.
 fn build(release: &str) -> Result<(), String> {
     let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
     copy_tree(Path::new("dev/compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
-    let mut build = cargo("build --quiet --package tenure-cli --all-features --bins --config profile.dev.debug=false");
+    let programs: &[&str] =
+        if COMPARED.contains(&release) { &["tenure", "worker", "service"] } else { &["tenure", "worker"] };
+    let mut build = cargo("build --quiet --package tenure-cli --all-features --config profile.dev.debug=false");
+    build.args(programs.iter().map(|program| format!("--bin={program}")));
     build.args(["--config", "profile.dev.package.\"*\".opt-level=0"]).env("CARGO_INCREMENTAL", "0");
     run(build.arg("--manifest-path").arg(folder.join("Cargo.toml")).arg("--target-dir").arg(&target))?;
     fs::create_dir_all(folder.join("bin")).map_err(failed)?;
-    for program in ["tenure", "worker"] {
-        fs::copy(target.join("debug").join(program), folder.join("bin").join(program)).map_err(failed)?;
+    for program in programs {
+        let copy = folder.join("bin").join(program);
+        // A program that is running cannot be overwritten.
+        let _ = fs::remove_file(&copy);
+        fs::copy(target.join("debug").join(program), copy).map_err(failed)?;
     }
     Ok(())
 }
@@ -94,8 +115,8 @@ fn api() -> Outcome {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
     }
-    let count = old_programs(THIRD)? + old_programs(FOURTH)? + old_programs(LATEST)?;
-    Ok(format!("{count} examples and test programs of {THIRD}, {FOURTH} and {LATEST} compile"))
+    let count = old_programs(THIRD)? + old_programs(FOURTH)? + old_programs(FIFTH)? + old_programs(LATEST)?;
+    Ok(format!("{count} examples and test programs of {THIRD}, {FOURTH}, {FIFTH} and {LATEST} compile"))
 }
 
 /// Lets cargo-semver-checks compare the public API with that of the last two releases.
@@ -105,7 +126,7 @@ pub(crate) fn semver() -> Outcome {
         run(&mut cargo("install --quiet --locked --debug cargo-semver-checks"))?;
     }
     for (release, library) in
-        [FOURTH, LATEST].into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library)))
+        [FIFTH, LATEST].into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library)))
     {
         let old = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")).map_err(failed)?;
         let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);

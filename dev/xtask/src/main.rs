@@ -56,10 +56,14 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask release [--skip STEP…]
       Also runs long features systems msrv cfg crates servers compat semver wine simulate bugs deb package, and ends with one
       table. A step that cannot run on this machine fails, unless it is skipped.
-  cargo xtask compat [api] [fixtures] [fleet] [--record]
+  cargo xtask compat [api] [fixtures] [fleet] [--record] [network [OPTION…]]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
       from the git history. With --record the latest release writes its folder in dev/compat/fixtures.
+  cargo xtask compat network [--store S,S…] [--faults F[,F]] [--seed N] [--judge 42902af]
+      Puts this tree and the last two releases through the same bad network, and fails if this tree is clearly worse. Run
+      nothing else meanwhile. --judge judges the latest release instead. The stores are redis, quorum, postgres, pgbouncer
+      and etcd. The faults are slow, stall, silent, cut, hang, pause, freeze and repeat.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
   cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]

@@ -1,0 +1,81 @@
+//! What one run measures, and when a figure is clearly worse than another.
+
+use std::time::Duration;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Figures {
+    pub(crate) overlap: Duration,
+    /// Only the kept locks count, because the others are held too briefly to meet a fault in every run.
+    pub(crate) lost_holds: usize,
+    pub(crate) has_lost_any: bool,
+    pub(crate) failed_tries: usize,
+    /// From the end of the faults to the end of the last try that failed or took longer than the `op_timeout`. It is all the time
+    /// that was watched if a try never ended, or if the service never got the contended lock again.
+    pub(crate) recovery: Duration,
+    pub(crate) peak_connections: usize,
+    /// The connections that are still open after `close`.
+    pub(crate) closed_connections: Option<usize>,
+    /// The kept locks that are not free after `close`, or after `main` has returned.
+    pub(crate) locks_left: Option<usize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Figure {
+    Overlap,
+    LostHolds,
+    FailedTries,
+    Recovery,
+    PeakConnections,
+    ClosedConnections,
+    LocksLeft,
+}
+
+impl Figure {
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Overlap,
+        Self::LostHolds,
+        Self::FailedTries,
+        Self::Recovery,
+        Self::PeakConnections,
+        Self::ClosedConnections,
+        Self::LocksLeft,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Overlap => "ms of overlap",
+            Self::LostHolds => "holds lost",
+            Self::FailedTries => "tries failed",
+            Self::Recovery => "s until it works",
+            Self::PeakConnections => "connections at the peak",
+            Self::ClosedConnections => "connections after close",
+            Self::LocksLeft => "locks left",
+        }
+    }
+
+    /// Its value in the unit of its name. `None` if the case's ending does not have it.
+    pub(crate) fn of(self, figures: &Figures) -> Option<usize> {
+        match self {
+            Self::Overlap => Some(figures.overlap.as_micros().div_ceil(1_000) as usize),
+            Self::LostHolds => Some(figures.lost_holds),
+            Self::FailedTries => Some(figures.failed_tries),
+            Self::Recovery => Some(figures.recovery.as_secs_f64().round() as usize),
+            Self::PeakConnections => Some(figures.peak_connections),
+            Self::ClosedConnections => figures.closed_connections,
+            Self::LocksLeft => figures.locks_left,
+        }
+    }
+
+    /// The highest value that is not clearly worse than `best`. The margins cover the differences between two runs of one version.
+    pub(crate) fn limit(self, best: usize) -> usize {
+        match self {
+            Self::Overlap => 0,
+            Self::LostHolds | Self::ClosedConnections | Self::LocksLeft => best,
+            // A burst has eight tries, and may fall on either side of a time limit.
+            Self::FailedTries => best + best / 4 + 16,
+            // An attempt to connect may have begun just before the fault ended.
+            Self::Recovery => best + best / 4 + 3,
+            Self::PeakConnections => best + best / 2 + 2,
+        }
+    }
+}

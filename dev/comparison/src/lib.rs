@@ -1,0 +1,106 @@
+//! `cargo xtask compat network`: puts this tree and the last two releases through the same bad network, side by side.
+//!
+//! ```text
+//!   service ── a link with faults ──▶ store ◀── rival      Both are `dev/compat/service.rs`, of one version.
+//!      └────────── their work ──▶ witness ◀───────┘
+//! ```
+//!
+//! | file | |
+//! | --- | --- |
+//! | `case.rs` | the stores, faults and endings, and the cases that a seed draws |
+//! | `run.rs` | one version in one case; begin here |
+//! | `servers.rs`, `version.rs` | the store with its links; the processes of a version |
+//! | `load.rs`, `witness.rs` | the tries that the service gets; what the processes have reported |
+//! | `figures.rs`, `listed.rs`, `verdict.rs` | when a figure is clearly worse; where we know that; the result |
+
+#![allow(clippy::disallowed_methods, reason = "it lives in real time")]
+
+mod case;
+mod figures;
+mod listed;
+mod load;
+mod options;
+mod run;
+mod servers;
+mod verdict;
+mod version;
+mod witness;
+
+use std::process::ExitCode;
+use std::sync::Mutex;
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use crate::case::Case;
+use crate::options::Options;
+use crate::verdict::Comparison;
+pub use crate::version::SERVICE;
+use crate::version::Version;
+
+/// How many cases run at the same time on each processor. Their processes mostly wait.
+const CASES_FOR_EACH_PROCESSOR: usize = 3;
+/// The pause between the starts of the first cases, because a server needs a processor while it starts.
+const BETWEEN_STARTS: Duration = Duration::from_secs(4);
+
+/// Compares the versions, and prints a table. It fails for each finding that is not listed, and that repeats.
+pub fn main(args: &[String]) -> ExitCode {
+    let options = match Options::parse(args) {
+        Ok(options) => options,
+        Err(error) => {
+            eprintln!("{error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let cases = options.cases();
+    let versions = options.versions();
+    println!("{} cases with the seed {}\n\n{}", cases.len(), options.seed, verdict::heading(&versions));
+    let comparisons = compare_side_by_side(&cases, &versions);
+
+    let mut failures = Vec::new();
+    for first in comparisons.iter().filter(|comparison| !comparison.findings().is_empty()) {
+        println!("\nOnce more, alone:");
+        let second = compare(&first.case, &versions);
+        failures.extend(second.repeats_of(first));
+    }
+    println!("\n{}", verdict::listed_findings(&comparisons));
+    if failures.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    println!("These findings have repeated:\n{}", failures.join("\n"));
+    println!("The errors of the processes are in {}", version::logs().display());
+    ExitCode::FAILURE
+}
+
+fn compare_side_by_side(cases: &[Case], versions: &[Version]) -> Vec<Comparison> {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let threads = cases.len().min(CASES_FOR_EACH_PROCESSOR * processors);
+    let waiting = Mutex::new(cases.iter());
+    let next_case = || waiting.lock().expect("no poison").next();
+    let compare_the_rest = || {
+        let mut comparisons = Vec::new();
+        while let Some(case) = next_case() {
+            comparisons.push(compare(case, versions));
+        }
+        comparisons
+    };
+    scope(|scope| {
+        let mut running = Vec::new();
+        for _ in 0..threads {
+            running.push(scope.spawn(compare_the_rest));
+            sleep(BETWEEN_STARTS);
+        }
+        running.into_iter().flat_map(|thread| thread.join().expect("`compare` catches a run's panic")).collect()
+    })
+}
+
+/// Runs all versions at the same time, and prints their row of the table.
+fn compare(case: &Case, versions: &[Version]) -> Comparison {
+    let figures = scope(|scope| {
+        let runs: Vec<_> = versions.iter().map(|version| scope.spawn(|| run::measure(case, *version))).collect();
+        // A run that has panicked has printed why, and has no figures.
+        runs.into_iter().map(|run| run.join().ok()).collect()
+    });
+    let comparison = Comparison { case: case.clone(), versions: versions.to_vec(), figures };
+    println!("{}", comparison.row());
+    comparison
+}

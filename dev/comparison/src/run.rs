@@ -1,0 +1,287 @@
+//! One version in one case.
+//!
+//! ```text
+//!   ├─ taking locks ─┼─ first fault ─┼─ second fault ─┼─ more than a ttl ─┼─ ending ─┤
+//!                    └────── the service is busy ────────┘
+//! ```
+//!
+//! The service keeps three locks for which the rival waits, and tries free locks. From the first fault on, both contend for one more.
+
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use testkit::Link;
+
+use crate::case::{Case, Ending, Fault};
+use crate::figures::Figures;
+use crate::load::{Load, Pace};
+use crate::servers::Servers;
+use crate::version::{Process, Version};
+use crate::witness::{Role, Time, Try, Witness, now};
+
+const KEPT: [&str; 3] = ["kept-1", "kept-2", "kept-3"];
+const CONTENDED: &str = "contended";
+const LAST: &str = "last";
+
+/// The default ttl, and the default `op_timeout`.
+const TTL: Duration = Duration::from_secs(30);
+const OP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time in each direction on a healthy network, and on a slow one.
+const USUAL_DELAY: Duration = Duration::from_millis(10);
+const SLOW_DELAY: Duration = Duration::from_millis(1_200);
+/// The kept locks begin so far apart, so that a fault meets each at another age.
+const BETWEEN_KEPT: Duration = Duration::from_secs(3);
+/// How long a fault lasts. A lock is renewed after a third of its ttl, so one fault alone need not cost it.
+const FAULT: Duration = Duration::from_secs(14);
+/// This is long enough for the late answers of the first fault to arrive.
+const BETWEEN_FAULTS: Duration = Duration::from_millis(300);
+/// So long after the faults, the service becomes calm again. That saves processor time for other cases.
+const BUSY_AFTERWARDS: Duration = Duration::from_secs(3);
+/// How long the service gets to release its locks and to close its connections.
+const AFTER_END: Duration = Duration::from_secs(3);
+/// So long after the service has got a free lock, the rival tries the same one.
+const PROBE_AFTER: Duration = Duration::from_millis(120);
+const TICK: Duration = Duration::from_millis(20);
+
+struct Run<'a> {
+    servers: &'a Servers,
+    service: Process,
+    rival: Process,
+    witness: Arc<Witness>,
+    load: Load,
+    /// The rival has dealt with so many of the service's tries.
+    probed: usize,
+    /// The rival tries one of so many of the service's free locks.
+    probes_every: usize,
+    peak_connections: usize,
+}
+
+pub(crate) fn measure(case: &Case, version: Version) -> Figures {
+    let servers = Servers::start(case, version);
+    let mut run = Run::start(case, version, &servers);
+    run.take_locks();
+    run.become_busy();
+    for (number, fault) in case.faults.iter().enumerate() {
+        if number > 0 {
+            run.pass(BETWEEN_FAULTS);
+        }
+        run.inflict(*fault);
+    }
+    let healed_at = now();
+    run.pass(BUSY_AFTERWARDS);
+    run.load.begin(Pace::CALM);
+    run.pass(TTL);
+    let mut figures = run.figures(healed_at);
+    match case.ending {
+        Ending::Close => run.end_by_close(&mut figures),
+        Ending::Return => run.end_by_return(&mut figures),
+        Ending::Exit => run.end_by_exit(),
+    }
+    figures.overlap = run.witness.seen().overlap();
+    figures
+}
+
+impl<'a> Run<'a> {
+    fn start(case: &Case, version: Version, servers: &'a Servers) -> Self {
+        for link in &servers.links {
+            link.delay(USUAL_DELAY);
+        }
+        let witness = Arc::new(Witness::default());
+        let start = |role, store| Process::start(version, store, role, witness.clone(), version.log(case, role));
+        Self {
+            servers,
+            service: start(Role::Service, std::slice::from_ref(&servers.far_url)),
+            rival: start(Role::Rival, &servers.near),
+            witness,
+            load: Load::new(case.random()),
+            probed: 0,
+            // Each try costs processor time. Only repeated requests have been seen to take a short hold away.
+            probes_every: if case.faults.contains(&Fault::Repeat) { 1 } else { 8 },
+            peak_connections: 0,
+        }
+    }
+
+    fn take_locks(&mut self) {
+        for name in KEPT {
+            self.take("keep", name);
+            self.pass(BETWEEN_KEPT);
+        }
+    }
+
+    /// The load rises just as the first fault strikes, so the service has opened no connection for it yet.
+    fn become_busy(&mut self) {
+        self.service.order(&format!("contend {CONTENDED}"));
+        self.rival.order(&format!("contend {CONTENDED}"));
+        self.load.begin(Pace::BURSTS);
+    }
+
+    /// Lets the service take a lock by that order, and then lets the rival wait for it.
+    fn take(&mut self, order: &str, name: &str) {
+        self.service.order(&format!("{order} {name}"));
+        let is_working = |run: &Self| run.witness.seen().latest_start(Role::Service, name).is_some();
+        self.pass_until(TTL, is_working);
+        assert!(is_working(self), "the service has not got the free lock {name} on a healthy network");
+        self.rival.order(&format!("keep {name}"));
+    }
+
+    /// Returns when the fault is over. Silent connections stay silent.
+    fn inflict(&mut self, fault: Fault) {
+        match fault {
+            Fault::Slow => {
+                self.on_links(|link| link.delay(SLOW_DELAY));
+                self.pass(FAULT);
+                self.on_links(|link| link.delay(USUAL_DELAY));
+            }
+            Fault::Stall => {
+                self.on_links(hold_replies);
+                self.pass(FAULT);
+                self.on_links(deliver);
+            }
+            Fault::Silent => self.on_links(Link::silence_present),
+            Fault::Cut => self.on_links(Link::close_present),
+            Fault::Hang => {
+                self.on_links(|link| link.hang_new(true));
+                self.pass(FAULT);
+                self.on_links(|link| link.hang_new(false));
+            }
+            Fault::Pause => {
+                let _paused = self.servers.pause_writes();
+                self.pass(FAULT);
+            }
+            Fault::Freeze => self.freeze(),
+            Fault::Repeat => self.repeat_transactions(),
+        }
+    }
+
+    fn freeze(&mut self) {
+        self.on_links(hold_replies);
+        let before = self.load.sent;
+        self.pass_until(OP_TIMEOUT, |run| run.load.sent > before);
+        self.pass(5 * TICK);
+        self.service.freeze();
+        self.on_links(deliver);
+        sleep(FAULT);
+        self.service.thaw();
+        // The tries of that time are left out, and do not all come at once.
+        self.load.begin(Pace::BURSTS);
+    }
+
+    fn repeat_transactions(&mut self) {
+        let link = self.servers.haproxy.as_ref().expect("this case has a haproxy").transactions();
+        // etcd has to carry out the first request before its connection ends.
+        link.delay(USUAL_DELAY);
+        self.load.begin(Pace::STEADY);
+        let end = now() + FAULT;
+        while now() < end {
+            link.lose(1);
+            self.pass(10 * TICK);
+        }
+        link.heal();
+        self.load.begin(Pace::BURSTS);
+    }
+
+    fn on_links(&self, change: impl Fn(&Link)) {
+        for link in &self.servers.links {
+            change(link);
+        }
+    }
+
+    /// The figures of all but the ending.
+    fn figures(&mut self, healed_at: Time) -> Figures {
+        let sent = self.load.sent;
+        self.load.begin(Pace::STOPPED);
+        self.pass_until(2 * OP_TIMEOUT, |run| run.witness.seen().tries.len() == sent);
+
+        let seen = self.witness.seen();
+        let has_contended = seen.latest_start(Role::Service, CONTENDED).is_some_and(|start| start > healed_at);
+        let is_troubled = |one: &&Try| !one.is_taken || one.ended - one.begun > OP_TIMEOUT;
+        let troubled_until = if seen.tries.len() == sent && has_contended {
+            seen.tries.iter().filter(is_troubled).map(|one| one.ended).max().unwrap_or_default()
+        } else {
+            now()
+        };
+        Figures {
+            lost_holds: KEPT.iter().filter(|kept| seen.lost.iter().any(|lost| lost == *kept)).count(),
+            has_lost_any: !seen.lost.is_empty(),
+            failed_tries: sent - seen.tries.iter().filter(|one| one.is_taken).count(),
+            recovery: troubled_until.saturating_sub(healed_at),
+            peak_connections: self.peak_connections,
+            ..Figures::default()
+        }
+    }
+
+    fn end_by_close(&mut self, figures: &mut Figures) {
+        self.service.order("close");
+        self.pass_until(2 * TTL, |run| run.witness.seen().is_closed);
+        self.pass(AFTER_END);
+        figures.closed_connections = Some(self.servers.connections());
+        figures.locks_left = Some(self.locks_left());
+    }
+
+    fn end_by_return(&mut self, figures: &mut Figures) {
+        self.service.order("return");
+        self.wait_for_the_end();
+        self.pass(AFTER_END);
+        figures.locks_left = Some(self.locks_left());
+    }
+
+    fn end_by_exit(&mut self) {
+        self.take("exit-on-loss", LAST);
+        self.on_links(|link| link.cut(true, true));
+        self.wait_for_the_end();
+        // Without a next holder, the witness could not see an overlap.
+        let has_rival = |run: &Self| run.witness.seen().latest_start(Role::Rival, LAST).is_some();
+        self.pass_until(TTL, has_rival);
+        assert!(has_rival(self), "the rival has not got the lock of a service that has ended");
+    }
+
+    fn wait_for_the_end(&mut self) {
+        self.pass_until(2 * TTL, |run| run.service.has_ended());
+        assert!(self.service.has_ended(), "the service does not end");
+    }
+
+    /// How many of the kept locks the rival still waits for.
+    fn locks_left(&self) -> usize {
+        let seen = self.witness.seen();
+        KEPT.iter().filter(|name| seen.latest_start(Role::Rival, name).is_none()).count()
+    }
+
+    fn pass(&mut self, time: Duration) {
+        self.pass_until(time, |_| false);
+    }
+
+    /// Keeps the load going until the condition is true, but for no longer than `longest`.
+    fn pass_until(&mut self, longest: Duration, is_done: impl Fn(&Self) -> bool) {
+        let end = now() + longest;
+        while now() < end && !is_done(self) {
+            while let Some(order) = self.load.next_due() {
+                self.service.order(&order);
+            }
+            self.probe();
+            self.peak_connections = self.peak_connections.max(self.servers.connections());
+            sleep(TICK);
+        }
+    }
+
+    /// Lets the rival try free locks under which the service works now.
+    fn probe(&mut self) {
+        let seen = self.witness.seen();
+        while let Some(one) = seen.tries.get(self.probed)
+            && one.ended + PROBE_AFTER <= now()
+        {
+            if one.is_taken && self.probed.is_multiple_of(self.probes_every) {
+                self.rival.order(&format!("try {}", one.name));
+            }
+            self.probed += 1;
+        }
+    }
+}
+
+fn hold_replies(link: &Link) {
+    link.cut(false, true);
+}
+
+fn deliver(link: &Link) {
+    link.cut(false, false);
+}
