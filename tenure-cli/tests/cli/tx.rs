@@ -303,3 +303,17 @@ fn no_password_of_a_journal_or_a_participant_is_shown() {
         assert!(!output.stderr.is_empty() && !format!("{output:?}").contains("s3cret"), "{output:?}");
     }
 }
+
+#[test]
+#[ignore = "ci"]
+fn the_migration_locks_no_table_that_is_up_to_date() {
+    let server = testkit::Postgres::start_fast();
+    let migration = text(&Store::sqlite().output(&["tx", "migration", "--dialect", "postgres"]).stdout);
+    server.psql(&migration);
+    let locked = "SELECT relname FROM pg_locks JOIN pg_class ON oid = relation WHERE starts_with(relname, 'tenure_')";
+    assert_eq!(server.psql(&format!("{migration} {locked}")), "");
+    // A second set of tables gets indexes of its own, although the search path also leads to the first set.
+    server.psql(&format!("CREATE SCHEMA second; SET search_path = second, public; {migration}"));
+    let indexes = "SELECT count(*) FROM pg_indexes WHERE schemaname IN ('public', 'second') GROUP BY schemaname";
+    assert_eq!(server.psql(indexes), "9\n9");
+}
