@@ -3,27 +3,31 @@
 use tenure::store::Postgres;
 use tenure::{Client, ErrorKind, Result};
 
-use crate::{LATEST, client, server, server_with, until};
+use crate::{EARLIER, LATEST, add_user, client, database, hold, holders, server, server_with, store, until};
 
-async fn assert_grants_nothing(client: &Client, names: &[&str]) {
+async fn assert_grants_nothing(client: &Client, names: &[&str], advice: &str) {
     for lock in names.iter().flat_map(|name| [client.lock(*name), client.read(*name)]) {
         let error = lock.try_lock().await.unwrap_err();
-        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("`tenure migrate`"), "{error}");
+        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains(advice), "{error}");
     }
+}
+
+async fn repair(server: &testkit::Postgres) {
+    Postgres::repair(&testkit::patient(&server.url())).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_table_without_its_key_or_its_functions_is_an_outage_until_the_migration() -> Result<()> {
     let server = server();
     let client = client(&server).await;
-    for damage in [
-        "ALTER TABLE tenure_lock DROP CONSTRAINT tenure_lock_pkey",
-        "DROP TABLE tenure_lock CASCADE",
-        "DROP FUNCTION tenure_apply",
-    ] {
+    client.lock("used").await?.release().await?;
+    server.psql("ALTER TABLE tenure_lock DROP CONSTRAINT tenure_lock_pkey");
+    assert_grants_nothing(&client, &["used", "new"], "`tenure migrate --repair`").await;
+    repair(&server).await;
+    for damage in ["DROP TABLE tenure_lock CASCADE", "DROP FUNCTION tenure_apply"] {
         client.lock("used").await?.release().await?;
         server.psql(damage);
-        assert_grants_nothing(&client, &["used", "new"]).await;
+        assert_grants_nothing(&client, &["used", "new"], "`tenure migrate`").await;
         server.psql(Postgres::MIGRATION);
     }
     server.psql("ALTER TABLE tenure_request DROP CONSTRAINT tenure_request_pkey");
@@ -36,8 +40,8 @@ async fn a_client_refuses_a_table_without_its_key_also_with_older_functions() {
     let server = server_with(&LATEST);
     server.psql("ALTER TABLE tenure_lock DROP CONSTRAINT tenure_lock_pkey");
     let client = client(&server).await;
-    assert_grants_nothing(&client, &["a"]).await;
-    server.psql(Postgres::MIGRATION);
+    assert_grants_nothing(&client, &["a"], "`tenure migrate --repair`").await;
+    repair(&server).await;
     until("it notices the repair", async || client.lock("a").try_lock().await.is_ok()).await;
 }
 
@@ -54,7 +58,7 @@ async fn the_repair_keeps_sound_holds_and_gives_a_doubtful_lock_to_nobody() -> R
          INSERT INTO tenure_lock SELECT name, version, fence + 7, until, repeat('1', 32), data FROM tenure_lock WHERE name = 'twice';
          INSERT INTO tenure_lock VALUES ('alone', 1, 1, 0); CREATE PUBLICATION everything FOR ALL TABLES",
     );
-    server.psql(Postgres::MIGRATION);
+    repair(&server).await;
     assert_eq!(server.psql("SELECT version FROM tenure_note"), "2");
     for guard in sound {
         guard.refresh().await?;
@@ -90,6 +94,55 @@ async fn the_migration_repairs_nothing_in_the_middle_of_a_restore() {
         (server(), "SET application_name = pg_restore; ALTER TABLE tenure_lock DROP CONSTRAINT tenure_lock_pkey");
     let restore = crate::database(&server).await;
     restore.batch_execute(sql).await.unwrap();
-    let error = Postgres::migrate(&testkit::patient(&server.url())).await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("pg_restore is still running"), "{error}");
+    let url = testkit::patient(&server.url());
+    for error in [Postgres::migrate(&url).await.unwrap_err(), Postgres::repair(&url).await.unwrap_err()] {
+        assert!(error.is_transient() && error.to_string().contains("pg_restore is still running"), "{error}");
+    }
+}
+
+/// psql has created the tables, and has yet to load their rows and to add their keys.
+#[tokio::test]
+async fn the_migration_leaves_the_tables_of_a_plain_restore_alone() {
+    for migration in [Postgres::MIGRATION, &LATEST, EARLIER] {
+        let server = server_with(migration);
+        let url = testkit::patient(&server.url());
+        hold(&store(&server.url()).await, "a", 1).await;
+        let [tables, rows, keys] = ["pre-data", "data", "post-data"].map(|section| {
+            let file = server.dir().join(format!("{section}.sql"));
+            let mut dump = server.client("pg_dump");
+            assert!(dump.args(["--section", section, "--file"]).arg(&file).status().unwrap().success());
+            file
+        });
+        let restore = |file| {
+            let output = server.client("psql").args(["-Xq", "-v", "ON_ERROR_STOP=1", "-f"]).arg(file).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        };
+        server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
+        for section in [tables, rows] {
+            restore(section);
+            let error = Postgres::migrate(&url).await.unwrap_err();
+            assert!(error.is_transient() && error.to_string().contains("`tenure migrate --repair`"), "{error}");
+            assert!(database(&server).await.batch_execute(Postgres::MIGRATION).await.is_err());
+        }
+        restore(keys);
+        Postgres::migrate(&url).await.unwrap();
+        assert_eq!(holders(&store(&server.url()).await, "a").await.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn only_a_repair_by_the_owner_adds_a_key() {
+    let server = server();
+    let owner = server.url();
+    let other = add_user(&server, "app", "ALL");
+    for table in ["tenure_lock", "tenure_request", "tenure_note"] {
+        server.psql(&format!("ALTER TABLE {table} DROP CONSTRAINT {table}_pkey"));
+        for url in [&owner, &other] {
+            let error = Postgres::migrate(&testkit::patient(url)).await.unwrap_err();
+            assert!(error.is_transient() && error.to_string().contains(table), "{error}");
+        }
+        assert_eq!(Postgres::repair(&testkit::patient(&other)).await.unwrap_err().kind(), ErrorKind::Denied);
+        repair(&server).await;
+        assert_eq!(server.psql(&format!("SELECT to_regclass('{table}_pkey')")), format!("{table}_pkey"));
+    }
 }

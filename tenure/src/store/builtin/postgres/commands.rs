@@ -75,9 +75,14 @@ impl PostgresServer {
 
     /// Creates the tables for locks, and makes sure that clients of this URL find them.
     pub(super) async fn migrate_locks(&self) -> Result<()> {
-        let statements = set_search_path("LOCAL", &self.0.connector.options.schemas) + super::Postgres::MIGRATION;
-        self.write(async |client| client.batch_execute(&statements).await).await?;
+        self.run_in_schema(super::Postgres::MIGRATION).await?;
         self.lock_tables().await?.0.has_rule(self.location()).map(drop)
+    }
+
+    /// Runs SQL in one transaction, with the search path that the URL names.
+    pub(super) async fn run_in_schema(&self, sql: &str) -> Result<()> {
+        let statements = set_search_path("LOCAL", &self.0.connector.options.schemas) + sql;
+        self.write(async |client| client.batch_execute(&statements).await).await
     }
 
     /// Its URL without a password: `postgres://host:port/database`.

@@ -48,7 +48,7 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         ),
         "42P10" => (
             ErrorKind::Unavailable,
-            "has a table of tenure without its primary key. If a restore is running, wait for its end. Otherwise run `tenure migrate` as the owner of the tables",
+            "has a table of tenure without its primary key. If a restore is running, wait for its end. Otherwise run `tenure migrate --repair` as the owner of the tables",
         ),
         "42P01" | "42883" | "42704" => (
             ErrorKind::Missing,
@@ -56,7 +56,10 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
              prints the SQL for transactions",
         ),
         "53300" => (ErrorKind::Unavailable, "accepts no further connection: lower pool_size, or raise its limit"),
-        "42703" => (ErrorKind::Unsupported, "lacks a column. If the table is one of tenure, drop it and migrate again"),
+        "42703" => (
+            ErrorKind::Unsupported,
+            "lacks a column. If the table is one for locks, run `tenure doctor`. Otherwise compare it with the SQL of `tenure tx migration`",
+        ),
         // The first three come while tables and functions are being replaced.
         "XX000" | "42804" | "55000" | "40001" | "40P01" | "55P03" | "57014" => {
             (ErrorKind::Unavailable, "could not do it now: try again")

@@ -115,14 +115,22 @@ struct Inner {
 
 impl Postgres {
     /// The SQL that creates the tables and their functions, in one statement. It can be run again, also by a later version.
+    ///
+    /// It waits and fails as [`migrate`](Self::migrate) does. If it has to lock a table, clients wait until the transaction ends,
+    /// so give it a transaction of its own.
     pub const MIGRATION: &str = concat!(
+        include_str!("sql/begin.sql"),
         include_str!("sql/tables.sql"),
         include_str!("sql/row.sql"),
         include_str!("sql/record.sql"),
         include_str!("sql/rule.sql"),
-        include_str!("sql/repair.sql"),
-        include_str!("sql/rights.sql")
+        include_str!("sql/rights.sql"),
+        include_str!("sql/end.sql")
     );
+
+    /// The SQL that adds missing primary keys, in one statement.
+    const REPAIR: &str =
+        concat!(include_str!("sql/begin.sql"), include_str!("sql/repair.sql"), include_str!("sql/end.sql"));
 
     /// Connects to the database at a URL: `postgres://user:password@host:port/database`, with the options of `psql`. Like
     /// `psql`, it takes what the URL leaves out from the `PG*` variables and `~/.pgpass`.
@@ -152,15 +160,38 @@ impl Postgres {
 
     /// Creates the tables and their functions at a URL, or brings them up to date.
     ///
+    /// It keeps no lock on a table that is up to date. If it has to change a table that is in use, it waits for half a second at a time, so that
+    /// renewals get through, and gives up after about 10 s.
+    ///
     /// # Errors
     ///
-    /// As [`connect`](Self::connect).
+    /// As [`connect`](Self::connect). It is also [`ErrorKind::Unavailable`] if it has given up, if `pg_restore` has yet to complete the
+    /// tables, or if a table lacks its primary key. A restore may be about to add that key, so only [`repair`](Self::repair) adds it.
     ///
     /// # Cancel safety
     ///
     /// All of it is created, or nothing.
     pub async fn migrate(url: &str) -> Result<()> {
         PostgresServer::new(url)?.migrate_locks().await
+    }
+
+    /// Adds the primary keys that a failed restore has left out, and then [migrates](Self::migrate). Of several rows with one key,
+    /// it keeps the latest. `tenure migrate --repair` does the same.
+    ///
+    /// **Call it only if no restore is running**, and never at each start. A restore could then fail to load the holds, and the
+    /// histories and pauses of jobs.
+    ///
+    /// # Errors
+    ///
+    /// As [`migrate`](Self::migrate), and [`ErrorKind::Denied`] if the user does not own a table that lacks its key.
+    ///
+    /// # Cancel safety
+    ///
+    /// All keys are added, or none. The migration may remain to be done.
+    pub async fn repair(url: &str) -> Result<()> {
+        let server = PostgresServer::new(url)?;
+        server.run_in_schema(Self::REPAIR).await?;
+        server.migrate_locks().await
     }
 
     /// A store on connections that the program has, such as a pool. A statement uses a connection only while it runs.

@@ -29,9 +29,9 @@ FOR command IN
     SELECT format('GRANT %s ON %s TO %s', privilege_type, object, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
     FROM objects, aclexplode(acl) WHERE privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'EXECUTE')
 LOOP
-    EXECUTE command;
+    IF starts_with(command, 'ALTER TABLE') THEN
+        blocking := blocking || command;
+    ELSE
+        EXECUTE command;
+    END IF;
 END LOOP;
-
--- A migration tool goes on in the same transaction.
-PERFORM set_config('search_path', callers_path, true);
-END $tenure$;

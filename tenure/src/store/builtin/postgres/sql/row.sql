@@ -148,7 +148,9 @@ BEGIN
 END $$;
 
 -- Deletes locks that have not been used for a minute, among the first 1,000 after that name. Returns the last of these names.
-CREATE OR REPLACE FUNCTION tenure_clean(after text) RETURNS text LANGUAGE sql VOLATILE SET lock_timeout = '3s' AS $$
+-- To check this body, each migration would lock the table as a writer.
+CREATE OR REPLACE FUNCTION tenure_clean(after text) RETURNS text
+LANGUAGE sql VOLATILE SET lock_timeout = '3s' SET check_function_bodies = off AS $$
     WITH names AS MATERIALIZED (
         SELECT name FROM tenure_lock WHERE name > after ORDER BY name LIMIT 1000
     ), unused AS MATERIALIZED (

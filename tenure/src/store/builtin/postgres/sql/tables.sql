@@ -1,42 +1,8 @@
--- The tables and functions of tenure. All times are in microseconds since 1970.
-DO $tenure$
-DECLARE
-    callers_path text := current_setting('search_path');
-    -- The default of a role or a database is nobody's choice of a place for locks.
-    is_named boolean := callers_path NOT LIKE '%$user%'
-        AND (SELECT source IN ('session', 'client') FROM pg_settings WHERE name = 'search_path');
-    home text;
-    command text;
-BEGIN
--- The number keeps two processes from creating the same table at once.
-PERFORM pg_advisory_xact_lock(1952804469);
 
--- Clients of two tables would not exclude each other. So a table that is visible stays the only one, and a further one needs a
--- search path that names its schema.
-SELECT quote_ident(nspname) INTO home FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-WHERE relname = 'tenure_lock' AND (nspname = ANY (current_schemas(false)) OR NOT is_named)
-ORDER BY array_position(current_schemas(false), nspname) LIMIT 1;
-IF FOUND THEN
-    IF (parse_ident(home))[1] <> ALL (current_schemas(false)) THEN
-        RAISE 'the table tenure_lock is in the schema %, which this user does not see', home USING ERRCODE = 'TN001';
-    END IF;
-    -- Only the owner can replace the functions. Others may still make sure that the server has the rule.
-    PERFORM FROM pg_proc WHERE proname = 'tenure_verify' AND pronamespace = home::regnamespace
-        AND prosrc LIKE '%tenure_request%' AND NOT pg_has_role(proowner, 'USAGE');
-    IF FOUND THEN
-        RETURN;
-    END IF;
-END IF;
-PERFORM set_config('search_path', coalesce(home, quote_ident(current_schema()), ''), true);
-
-IF (SELECT count(*) < 8 FROM pg_index WHERE indrelid IN (to_regclass('tenure_lock'), to_regclass('tenure_request'), to_regclass('tenure_note'))) THEN
-    -- With the keys, clients would add rows before those of the dump, which would then be refused.
-    IF EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'pg_restore' AND datname = current_database()) THEN
-        RAISE 'pg_restore is still running in this database' USING ERRCODE = '55P03';
-    ELSIF to_regproc('tenure_refuse') IS NOT NULL AND to_regclass('tenure_lock') IS NOT NULL THEN
-        -- Clients lock this table first. In another order, a repair would deadlock with them.
-        LOCK TABLE tenure_lock;
-    END IF;
+-- A restore adds the keys last. With a key, clients would add rows before those of the dump, and the restore would then load none.
+IF cardinality(keyless) > 0 THEN
+    RAISE 'the primary key is missing in %. If a restore is running, wait for its end. Otherwise run `tenure migrate --repair`',
+        array_to_string(keyless, ', ') USING ERRCODE = '55000';
 END IF;
 
 -- One row for each lock. Only the name is indexed, so that Postgres can update a row in place.
@@ -73,19 +39,21 @@ CREATE TABLE IF NOT EXISTS tenure_request (
     meta      bytea
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
 
+-- Clients lock tenure_lock first. In another order, the migration would deadlock with them.
+blocking := blocking || ARRAY(
+    SELECT format('ALTER TABLE %s SET LOGGED', relname) FROM pg_class
+    WHERE oid = ANY ('{tenure_lock,tenure_request,tenure_note}'::regclass[]) AND relpersistence = 'u' ORDER BY relname);
+
 -- Each statement repeats the condition of one index. So a plan that was made for an empty table also suits a full one.
 -- `CREATE INDEX IF NOT EXISTS` would lock a table that is in use.
-FOR command IN
+blocking := blocking || ARRAY(
     SELECT format('CREATE INDEX %s ON tenure_request %s', name, definition) FROM (VALUES
         ('tenure_request_holders', '(name) WHERE role = ''holder'''),
         ('tenure_request_queue', '(name, place) WHERE role = ''waiter'''),
         ('tenure_request_expiry', '(name, until) WHERE until > 0'),
         ('tenure_request_owners', '(name, owner) WHERE owner IS NOT NULL'),
         ('tenure_request_kept', '(name) WHERE until = 0')
-    ) indexes (name, definition) WHERE to_regclass(name) IS NULL
-LOOP
-    EXECUTE command;
-END LOOP;
+    ) indexes (name, definition) WHERE to_regclass(name) IS NULL);
 
 -- An earlier version has the types tenure_op and tenure_state, and functions on them. They stay, because a call of them may be
 -- under way, and because its migration may run again.
