@@ -1,12 +1,39 @@
-//! Compares the tables of a store with those that it should have, for `doctor` and `migrate`. Each difference is a phrase such as
-//! "the table clock is missing".
+//! Compares the tables of a store with those that it should have, for `doctor` and `migrate`.
 
 pub(crate) mod postgres;
 pub(crate) mod sqlite;
 
+/// One way in which the tables differ from the expected ones.
+pub(crate) struct Difference {
+    /// A phrase such as "the table clock is missing".
+    found: String,
+    /// What to do about it.
+    fix: String,
+    /// Locks and jobs work with it, but they may be slow.
+    pub(crate) is_only_slow: bool,
+}
+
+impl Difference {
+    fn new(found: String, fix: impl Into<String>) -> Self {
+        Self { found, fix: fix.into(), is_only_slow: false }
+    }
+}
+
 /// The first differences in one line.
-pub(crate) fn text(differences: &[String]) -> String {
+pub(crate) fn text(differences: &[Difference]) -> String {
     let (first, more) = differences.split_at(differences.len().min(4));
+    let first: Vec<&str> = first.iter().map(|difference| difference.found.as_str()).collect();
     first.join(", ")
         + &if more.is_empty() { String::new() } else { format!(", and there are {} more differences", more.len()) }
+}
+
+/// What to do about the differences. Each fix comes once.
+pub(crate) fn fixes(differences: &[Difference]) -> Vec<&str> {
+    let mut fixes = Vec::new();
+    for difference in differences {
+        if !fixes.contains(&difference.fix.as_str()) {
+            fixes.push(&difference.fix);
+        }
+    }
+    fixes
 }

@@ -7,6 +7,8 @@ use rusqlite::{Connection, OpenFlags, Result, TransactionBehavior};
 use tenure::ErrorKind;
 use tenure::internals::{SQLITE_SCHEMA, sqlite_explain};
 
+use super::Difference;
+
 /// Each table, and the column by which the latest of several rows with one name is known.
 const TABLES: [(&str, &str); 3] = [("record", "expires"), ("clock", "seen"), ("note", "version")];
 
@@ -15,9 +17,17 @@ pub(crate) fn may_explain(error: &tenure::Error) -> bool {
     matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt)
 }
 
-pub(crate) fn differences(path: &Path) -> tenure::Result<Vec<String>> {
+pub(crate) fn differences(path: &Path) -> tenure::Result<Vec<Difference>> {
     let faults = open(path).and_then(|file| faults(&file)).map_err(|error| sqlite_explain(path, error))?;
-    Ok(faults.into_iter().map(|(difference, _)| difference).collect())
+    let difference = |(found, repair): (String, String)| {
+        let fix = if repair.is_empty() {
+            "stop all clients, drop the table with other columns, and run `tenure migrate`"
+        } else {
+            "run `tenure migrate`, unless a restore is still running"
+        };
+        Difference::new(found, fix)
+    };
+    Ok(faults.into_iter().map(difference).collect())
 }
 
 /// Repairs all differences but those of columns.

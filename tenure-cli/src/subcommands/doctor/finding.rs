@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use crate::shared::exit::Result;
 use crate::shared::output::{BOLD, DIM, GREEN, Output, RED, YELLOW, count, json, paint, print, printable};
+use crate::shared::schema::{self, Difference};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -47,17 +48,12 @@ impl Findings {
     }
 
     /// Reports how the tables differ from the expected ones.
-    pub(super) fn tables(&mut self, differences: tenure::Result<Vec<String>>) {
+    pub(super) fn tables(&mut self, differences: tenure::Result<Vec<Difference>>) {
         match differences {
             Ok(differences) if differences.is_empty() => {}
             Ok(differences) => {
                 let why = "With such tables, locks and jobs can fail, be lost in a crash, or be granted twice by earlier versions.";
-                self.error(
-                    "tables",
-                    crate::shared::schema::text(&differences),
-                    why,
-                    &["tenure migrate    unless a restore is still running; drop a table with other columns first"],
-                );
+                self.error("tables", schema::text(&differences), why, &schema::fixes(&differences));
             }
             Err(error) => self.warning("skipped", error.to_string(), "So the tables were not checked.", &[]),
         }

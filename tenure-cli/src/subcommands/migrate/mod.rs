@@ -10,7 +10,7 @@ use tenure::{Error, ErrorKind};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::{Output, print};
-use crate::shared::schema;
+use crate::shared::schema::{self, Difference};
 use crate::shared::store::Choice;
 
 const NO_TABLES: &str = "only a Postgres store has a table to create: give its URL with --store postgres://HOST/DB";
@@ -22,6 +22,9 @@ pub(crate) struct Migrate {
     /// Print the SQL instead
     #[arg(long)]
     print: bool,
+    /// Also add the primary keys that a failed restore of Postgres has left out; never while a restore is running
+    #[arg(long, conflicts_with = "print")]
+    repair: bool,
 }
 
 /// `--print` needs no store, so `store` is only called without it.
@@ -32,11 +35,16 @@ pub(crate) async fn migrate(store: impl FnOnce() -> Result<Choice>, options: &Mi
     let store = store()?;
     let (table, [before, differences]) = match sqlite_options(store.url()) {
         Ok((path, ..)) if path.exists() => ("record", repair_file(&store, &path).await?),
-        _ => ("tenure_lock", create_tables(&store).await?),
+        _ => ("tenure_lock", create_tables(&store, options).await?),
     };
     if !differences.is_empty() {
-        let fix = "Migrate as the owner of the tables. If that does not help, stop all clients, drop that table, and migrate again";
-        let message = format!("{} was not repaired: {}. {fix}", store.name(), schema::text(&differences));
+        let fixes = schema::fixes(&differences).join("; and ");
+        let message =
+            format!("{} was not repaired: {}. To repair it, {fixes}", store.name(), schema::text(&differences));
+        if differences.iter().all(|difference| difference.is_only_slow) {
+            out.say(&format!("{message}. Until then, locks work, but may be slow"));
+            return Ok(0);
+        }
         return Err(Error::new(ErrorKind::Corrupt, message).into());
     }
     if !before.is_empty() {
@@ -50,7 +58,7 @@ pub(crate) async fn migrate(store: impl FnOnce() -> Result<Choice>, options: &Mi
 }
 
 /// Returns the differences before and after.
-async fn repair_file(store: &Choice, path: &Path) -> Result<[Vec<String>; 2]> {
+async fn repair_file(store: &Choice, path: &Path) -> Result<[Vec<Difference>; 2]> {
     // The store's own checks come first, because merely reading the file would do harm if its log is gone.
     if let Err(error) = store.open_existing().await
         && !schema::sqlite::may_explain(&error)
@@ -67,7 +75,7 @@ async fn repair_file(store: &Choice, path: &Path) -> Result<[Vec<String>; 2]> {
 }
 
 /// Creates the tables for locks in a Postgres database. Returns the differences before and after.
-async fn create_tables(store: &Choice) -> Result<[Vec<String>; 2]> {
+async fn create_tables(store: &Choice, options: &Migrate) -> Result<[Vec<Difference>; 2]> {
     if !store.url().to_ascii_lowercase().starts_with("postgres") {
         return Err(Failure::usage(NO_TABLES));
     }
@@ -76,7 +84,11 @@ async fn create_tables(store: &Choice) -> Result<[Vec<String>; 2]> {
         Err(error) if error.is_transient() => return Err(error.into()),
         before => before.unwrap_or_default(),
     };
-    Postgres::migrate(store.url()).await?;
+    if options.repair {
+        Postgres::repair(store.url()).await?;
+    } else {
+        Postgres::migrate(store.url()).await?;
+    }
     // For a user who does not own the tables, the migration only makes sure that locks work.
     if !server.lock_tables().await?.0.is_current {
         let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";
