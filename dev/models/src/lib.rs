@@ -1,4 +1,4 @@
-//! The protocols of the quorum and of transactions as models, checked in every order of events up to a bound.
+//! The protocols of the quorum, of etcd and of transactions as models, checked in every order of events up to a bound.
 //!
 //! | file | what it is about |
 //! | --- | --- |
@@ -10,6 +10,7 @@
 //! | `change.rs` | what the last two have in common |
 //! | `semaphore.rs` | how many votes a permit takes |
 //! | `home.rs` | waiting in the queue of one node |
+//! | `etcd.rs` | the leases of etcd, when a transaction arrives twice or late |
 //! | `two_phase.rs` | a transaction over several participants, whoever crashes |
 //! | `saga.rs` | steps that are undone where they cannot be finished |
 //!
@@ -33,6 +34,7 @@
 mod ballot;
 mod change;
 mod crowd;
+mod etcd;
 mod home;
 mod lease;
 mod members;
