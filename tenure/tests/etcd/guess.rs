@@ -1,18 +1,19 @@
-//! A client that has just used a free lock writes without reading first, and uses a lease for one hold after another.
+//! A client that has just used a free lock writes without reading first.
 
 use tenure::record::{Acquire, Op, Outcome, Refusal, Release, Role};
 use tenure::store::{Etcd, Store};
 
 use crate::common::requests::*;
-use crate::keys;
+use crate::proxy::Proxy;
 use crate::terms::seconds_left;
+use crate::{keys, leases};
 
-async fn connect(port: u16) -> Etcd {
+pub(crate) async fn connect(port: u16) -> Etcd {
     within(Etcd::connect(&patient(&format!("etcd://127.0.0.1:{port}")))).await.unwrap()
 }
 
 /// Afterwards the store expects the next lock to be free.
-async fn take_and_release(store: &Etcd, name: &str) {
+pub(crate) async fn take_and_release(store: &Etcd, name: &str) {
     hold(store, name, 100).await;
     assert_eq!(done(store, name, release(100)).await, Outcome::NotHeld { was: Role::Holder });
     // The lock's clock may be ahead by a step for each change.
@@ -26,9 +27,9 @@ async fn free_locks_in_a_row_need_no_reads_and_leave_no_leases() {
     for _ in 0..100 {
         take_and_release(&store, "a").await;
     }
-    let calls = ["Txn", "LeaseGrant"].map(|method| server.calls(method));
-    assert!(calls[0] < 300 && calls[1] < 100, "{calls:?}");
-    until("no lease is left", async || server.etcdctl(&["lease", "list"]).lines().count() == 1).await;
+    let transactions = server.calls("Txn");
+    assert!(transactions < 300, "{transactions}");
+    until("no lease is left", async || leases(&server) == 0).await;
 }
 
 #[tokio::test]
@@ -57,7 +58,7 @@ async fn a_guess_overlooks_no_holder_waiter_tombstone_or_later_fence() {
 }
 
 #[tokio::test]
-async fn a_hold_on_a_used_lease_has_its_whole_ttl_and_outlives_the_end_of_another() {
+async fn a_guessed_hold_has_its_whole_ttl_and_outlives_the_end_of_another() {
     let server = testkit::Etcd::start();
     let (ours, theirs) = (connect(server.port()).await, connect(server.port()).await);
     for name in ["a", "b", "c"] {
@@ -71,8 +72,7 @@ async fn a_hold_on_a_used_lease_has_its_whole_ttl_and_outlives_the_end_of_anothe
         take_and_release(&ours, "a").await;
     }
     hold(&ours, "b", 1).await;
-    // Unused leases are revoked after a second.
-    tokio::time::sleep(secs(2)).await;
+    until("only the leases of the two holds are left", async || leases(&server) == 2).await;
     assert_eq!(holders(&ours, "b").await, [request(1).id]);
     assert!(seconds_left(&server, "c") > 500);
 }
@@ -103,11 +103,18 @@ async fn a_store_that_turns_slow_during_a_guess_gives_the_true_answer() {
 async fn a_guess_that_a_full_etcd_has_refused_leaves_no_doubt() {
     use etcd_client::{AlarmAction, AlarmType};
     let server = testkit::Etcd::start();
-    let store = connect(server.port()).await;
+    let proxy = Proxy::to(&server).await;
     let mut admin = etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], None).await.unwrap();
     for _ in 0..2 {
-        take_and_release(&store, "a").await;
+        take_and_release(&proxy.store, "a").await;
     }
-    admin.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
-    assert!(!store.apply(&key("a"), &acquire(1)).await.unwrap_err().is_ambiguous());
+    // The guess has its lease by then.
+    let write = proxy.catch_write();
+    let fill = async {
+        let write = write.await;
+        admin.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
+        write.pass();
+    };
+    let (reply, ()) = tokio::join!(async { proxy.store.apply(&key("a"), &acquire(1)).await }, fill);
+    assert!(!reply.unwrap_err().is_ambiguous());
 }

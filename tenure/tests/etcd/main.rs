@@ -10,6 +10,8 @@ mod common;
 mod connecting;
 mod crowd;
 mod guess;
+mod proxy;
+mod repeats;
 mod terms;
 
 use std::sync::Arc;
@@ -27,6 +29,11 @@ async fn client(url: &str) -> Client {
 fn keys(server: &testkit::Etcd) -> Vec<String> {
     let keys = server.etcdctl(&["get", "", "--prefix", "--keys-only"]);
     keys.lines().filter(|key| !key.is_empty()).map(str::to_owned).collect()
+}
+
+/// How many leases etcd has.
+fn leases(server: &testkit::Etcd) -> usize {
+    server.etcdctl(&["lease", "list"]).lines().count() - 1
 }
 
 /// Two clients of a cluster.
@@ -168,10 +175,9 @@ async fn no_leases_of_etcd_pile_up() {
     for _ in 0..20 {
         guard.refresh().await.unwrap();
     }
-    let count = || server.etcdctl(&["lease", "list"]).lines().count() - 1;
-    until("only the lease of the lock is left", async || count() == 1).await;
+    until("only the lease of the lock is left", async || leases(&server) == 1).await;
     guard.release().await.unwrap();
-    until("none is left", async || count() == 0).await;
+    until("none is left", async || leases(&server) == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,9 @@
 //! never reads more than a sample.
 //!
 //! A client that has just used a free lock guesses what it would read. The conditions of its write check that guess.
+//!
+//! A proxy may send a transaction twice. So after a refusal, another copy may have been written, or may still be. For that reason
+//! each lease goes into one transaction only, and a refusal reads the request's key: see [`Operation::settle`].
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,15 +21,13 @@ use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use super::crowd::Crowd;
 use super::plan::{Basis, MAX_GRANTS, NOBODY, Plan, only_reads};
-use super::recent::{Lease, Recent};
-use super::stored::{Keys, Lock, found, seconds};
+use super::recent::Recent;
+use super::stored::{Keys, Lock, found, own_key, seconds};
 use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{
-    Acquire, Inbox, Micros, Op, Outcome, Permits, Record, Refusal, Release, Reply, RequestId, Role, micros,
-};
+use crate::record::{Acquire, Inbox, Op, Outcome, Permits, Record, Refusal, Release, Reply, RequestId, Role, micros};
 use crate::store::builtin::etcd::connection::Connection;
 use crate::store::builtin::etcd::errors::is_full;
 
@@ -49,49 +50,25 @@ pub(crate) struct Operation<'a> {
     keys: Keys,
     crowd: Arc<Crowd>,
     recent: Arc<Recent>,
-    spare: Option<Spare>,
     /// It has joined the queue after a conflict.
     has_joined: bool,
     begun: Moment,
 }
 
-/// The new lease of a write that had a conflict. The next attempt uses it.
-struct Spare {
-    lease: i64,
-    /// Its ttl, and the lease that it was to replace. If another client has renewed the hold since, it would shorten the hold.
-    purpose: (Micros, Option<i64>),
-}
-
 enum Guess {
     Right(Reply),
-    /// Nothing was written. The reply may have had a sample of the lock.
+    /// The reply may have had a sample of the lock.
     Wrong(Option<Lock>),
 }
 
 impl<'a> Operation<'a> {
     pub(crate) async fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Result<Self> {
         let (keys, (crowd, recent)) = (Keys::new(&connection.prefix, key), connection.shared(key).await?);
-        Ok(Self {
-            connection,
-            inbox,
-            key,
-            keys,
-            crowd,
-            recent,
-            spare: None,
-            has_joined: false,
-            begun: Env::system().now(),
-        })
+        Ok(Self { connection, inbox, key, keys, crowd, recent, has_joined: false, begun: Env::system().now() })
     }
 
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
-        let guesser = Self {
-            keys: self.keys.clone(),
-            crowd: self.crowd.clone(),
-            recent: self.recent.clone(),
-            spare: None,
-            ..self
-        };
+        let guesser = Self { keys: self.keys.clone(), crowd: self.crowd.clone(), recent: self.recent.clone(), ..self };
         let expects_free =
             matches!(op, Op::Acquire(op) if op.permits == Permits::EXCLUSIVE) && self.recent.expects_free();
         let granting = expects_free.then(|| guesser.crowd.begin_granting()).flatten();
@@ -127,46 +104,27 @@ impl<'a> Operation<'a> {
 
     /// Takes a lock that is probably free, or releases one that probably nobody else wants, without reading it first.
     async fn guess(&self, op: &Op, expects_free: bool) -> Result<Guess> {
-        let (Self { connection, recent, keys, .. }, env) = (self, Env::system());
-        let (lock, lease, basis) = match (op, recent.take(&(op.id(), self.key.clone()))) {
-            (Op::Release(op), Some((lock, lease))) if op.tombstone.is_zero() => {
-                (lock.later(env.wall()), lease, Basis::Folder)
-            }
+        let env = Env::system();
+        let mut lease = None;
+        let (lock, basis) = match (op, self.recent.take(&(op.id(), self.key.clone()))) {
+            (Op::Release(op), Some(lock)) if op.tombstone.is_zero() => (lock.later(env.wall()), Basis::Folder),
             (Op::Acquire(op), None) if expects_free => {
-                let lease = self.reusable_lease(micros(op.ttl)).await?;
-                (Lock::new(std::iter::empty(), env.wall())?, Some(lease), Basis::Free)
+                lease = Some(self.connection.lease(micros(op.ttl)).await?);
+                (Lock::new(std::iter::empty(), env.wall())?, Basis::Free)
             }
             _ => return Ok(Guess::Wrong(None)),
         };
-        let (plan, new_lease) =
-            (self.plan(&lock, op, basis), lease.filter(|_| basis == Basis::Free).map(|lease| lease.id));
-        let Some(transaction) = plan.transaction(&connection.prefix, keys, new_lease) else {
+        let plan = self.plan(&lock, op, basis);
+        let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, lease) else {
             return Ok(Guess::Wrong(None));
         };
-        let reply = connection.write(transaction.or_else(keys.sample(op))).await;
-        recent.guessed(reply.as_ref().is_ok_and(TxnResponse::succeeded), self.begun);
+        let reply = self.connection.write(transaction.or_else(self.keys.sample(op))).await;
+        self.recent.guessed(reply.as_ref().is_ok_and(TxnResponse::succeeded), self.begun);
         let reply = reply?;
-        new_lease.inspect(|id| self.remember(&plan, &reply, *id, lease));
-        let unused = if reply.succeeded() { plan.old_lease() } else { new_lease };
-        unused.filter(|_| !lease.is_some_and(|lease| recent.keep(lease))).inspect(|id| connection.revoke(*id));
-        Ok(match reply.succeeded() {
-            true => Guess::Right(plan.reply),
-            false => Guess::Wrong(Some(Lock::new(found(&reply), env.wall())?)),
-        })
-    }
-
-    async fn reusable_lease(&self, ttl: Micros) -> Result<Lease> {
-        if let Some(unused) = self.recent.lease(ttl) {
-            return Ok(unused);
+        if self.settle(&plan, lease, &reply) {
+            return Ok(Guess::Right(plan.reply));
         }
-        let lease = Lease::new(ttl, |term| self.connection.lease(term)).await?;
-        let (recent, connection) = (Arc::downgrade(&self.recent), Arc::downgrade(self.connection));
-        self.connection.executor.spawn(async move {
-            if Recent::retire(recent, lease).await {
-                connection.upgrade().inspect(|connection| connection.revoke(lease.id));
-            }
-        });
-        Ok(lease)
+        Ok(Guess::Wrong(Some(Lock::new(found(&reply), env.wall())?)))
     }
 
     async fn attempts(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
@@ -188,7 +146,7 @@ impl<'a> Operation<'a> {
     }
 
     /// `None` after a conflict.
-    async fn first_attempt(&mut self, op: &Op, sample: Option<Lock>) -> Result<Option<Reply>> {
+    async fn first_attempt(&self, op: &Op, sample: Option<Lock>) -> Result<Option<Reply>> {
         let mut lock = if let Some(sample) = sample { sample.into() } else { self.sample(op).await? };
         let mut basis = Basis::Clock;
         if only_reads(op) || (!lock.is_whole && matches!(op, Op::Renew(_))) {
@@ -263,7 +221,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Writes the operation, and then the grants that it may have left out.
-    async fn finish(&mut self, lock: &Lock, op: &Op, basis: Basis) -> Result<Option<Reply>> {
+    async fn finish(&self, lock: &Lock, op: &Op, basis: Basis) -> Result<Option<Reply>> {
         let mut plan = self.plan(lock, op, basis);
         if !self.write(&mut plan).await? {
             return Ok(None);
@@ -313,7 +271,7 @@ impl<'a> Operation<'a> {
     async fn grant_waiters(&self) {
         let (connection, inbox, key) = (self.connection.clone(), self.inbox.clone(), self.key.clone());
         let grants = async move {
-            if let Ok(mut operation) = Operation::new(&connection, &inbox, &key).await {
+            if let Ok(operation) = Operation::new(&connection, &inbox, &key).await {
                 operation.write_grants().await;
             }
         };
@@ -322,7 +280,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    async fn write_grants(&mut self) {
+    async fn write_grants(&self) {
         let mut conflicts = 0;
         while conflicts < 2
             && let Some(Ok(lock)) = Env::system().timeout(GRANTS_READ, self.whole()).await
@@ -359,41 +317,52 @@ impl<'a> Operation<'a> {
     }
 
     /// Returns whether there was no conflict.
-    async fn write(&mut self, plan: &mut Plan<'_>) -> Result<bool> {
+    async fn write(&self, plan: &mut Plan<'_>) -> Result<bool> {
         if let Some(lease) = plan.doubtful_lease() {
             let Some(time) = self.connection.lease_time(lease).await? else { return Ok(false) };
             plan.compare(time);
         }
-        let purpose = (plan.ttl, plan.lease_before());
-        let lease = match self.spare.take_if(|spare| plan.needs_lease() && spare.purpose == purpose) {
-            Some(spare) => Some(spare.lease),
-            None if plan.needs_lease() => Some(self.connection.lease(plan.ttl).await?),
-            None => None,
-        };
+        let lease = if plan.needs_lease() { Some(self.connection.lease(plan.ttl).await?) } else { None };
         let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, lease) else { return Ok(true) };
-        let reply = self.connection.write(transaction).await?;
-        let is_written = reply.succeeded();
-        lease.inspect(|lease| self.remember(plan, &reply, *lease, None));
-        let unused = match is_written {
-            true => plan.old_lease(),
-            false => lease.and_then(|lease| self.spare.replace(Spare { lease, purpose })).map(|spare| spare.lease),
-        };
-        unused.into_iter().for_each(|lease| self.connection.revoke(lease));
-        Ok(is_written)
+        let reply = self.connection.write(transaction.or_else([self.keys.read_own(plan.id)])).await?;
+        // The key was there when this operation read it, so a release is in time, whoever has deleted the key since. But its lease
+        // has to expire: if a client of version 0.1.4 has deleted the key, that client uses the lease for another lock.
+        if !reply.succeeded() && plan.deletes_key() && own_key(&reply).is_none() {
+            return Ok(true);
+        }
+        Ok(self.settle(plan, lease, &reply))
+    }
+
+    /// Returns whether the plan was written with its `new_lease`, and revokes the lease that the request does not need.
+    fn settle(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) -> bool {
+        if reply.succeeded() {
+            self.remember(plan, new_lease, reply);
+        } else {
+            let Some(new_lease) = new_lease else { return false };
+            let own = own_key(reply);
+            // Only a copy of this transaction can have put the key on that lease.
+            let was_written = own.as_ref().is_some_and(|own| own.lease() == new_lease);
+            if !was_written {
+                // The revocation also stops a late copy, or removes what that copy has written.
+                if !plan.late_copy_may_move_hold(own.as_ref()) {
+                    self.connection.revoke(new_lease);
+                }
+                return false;
+            }
+        }
+        if let Some(old_lease) = plan.old_lease() {
+            self.connection.revoke(old_lease);
+        }
+        true
     }
 
     /// Remembers the grant of a free lock, so that its release needs no read.
-    fn remember(&self, plan: &Plan<'_>, reply: &TxnResponse, lease: i64, reusable: Option<Lease>) {
-        let header = reply.header().filter(|_| reply.succeeded());
-        if let Some(lock) = header.and_then(|header| plan.taken_alone(header.revision(), lease)) {
-            self.recent.remember((plan.id, self.key.clone()), lock, reusable, self.begun);
+    fn remember(&self, plan: &Plan<'_>, lease: Option<i64>, reply: &TxnResponse) {
+        if let (Some(lease), Some(header)) = (lease, reply.header())
+            && let Some(lock) = plan.taken_alone(header.revision(), lease)
+        {
+            self.recent.remember((plan.id, self.key.clone()), lock, self.begun);
         }
-    }
-}
-
-impl Drop for Operation<'_> {
-    fn drop(&mut self) {
-        self.spare.iter().for_each(|spare| self.connection.revoke(spare.lease));
     }
 }
 

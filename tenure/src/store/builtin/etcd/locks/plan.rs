@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etcd_client::{Compare, CompareOp, PutOptions, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, KeyValue, PutOptions, Txn, TxnOp};
 
 use super::stored::{Keys, LeaseTime, Lock, STEP, part, seconds};
 use crate::record::{
@@ -47,6 +47,8 @@ pub(super) struct Plan<'a> {
     only_reads: bool,
     /// The lease that the key has lasts long enough.
     keeps_lease: bool,
+    /// A hold could depend on the new lease without a reply to this plan.
+    may_carry_hold: bool,
     pub(super) grants: Vec<Notification>,
     pub(super) wanted: Option<Notification>,
 }
@@ -72,7 +74,23 @@ impl<'a> Plan<'a> {
             Some(own) if matches!(op, Op::Release(_)) && !ttl.is_zero() => micros(ttl).max(own.ttl),
             _ => micros(ttl),
         };
-        Self { lock, id, basis, record, reply, ttl, only_reads: only_reads(op), keeps_lease: false, grants, wanted }
+        let is_holder = lock.entry(id).is_some_and(|own| own.fence > 0);
+        // When a waiter confirms its grant, it gets a new lease, unless the one that it has is longer.
+        let outlasts_hold = matches!(op, Op::Acquire(op) if seconds(ttl) > seconds(micros(op.ttl)));
+        let may_carry_hold = is_holder || outlasts_hold;
+        Self {
+            lock,
+            id,
+            basis,
+            record,
+            reply,
+            ttl,
+            only_reads: only_reads(op),
+            keeps_lease: false,
+            may_carry_hold,
+            grants,
+            wanted,
+        }
     }
 
     /// The request's lease, if a new one might end sooner. Only etcd knows that: pass its answer to [`compare`](Self::compare).
@@ -106,13 +124,24 @@ impl<'a> Plan<'a> {
     }
 
     /// The lease that the request has before the plan is written.
-    pub(super) fn lease_before(&self) -> Option<i64> {
+    fn lease_before(&self) -> Option<i64> {
         self.lock.requests.get(&self.id).map(|own| own.lease)
     }
 
     /// The lease that the request no longer needs once the plan is written.
     pub(super) fn old_lease(&self) -> Option<i64> {
-        self.lease_before().filter(|_| self.needs_lease() || part(&self.record, self.id, 0).is_none())
+        self.lease_before().filter(|_| self.needs_lease() || self.deletes_key())
+    }
+
+    pub(super) fn deletes_key(&self) -> bool {
+        self.lock.requests.contains_key(&self.id) && part(&self.record, self.id, 0).is_none()
+    }
+
+    /// Whether a late copy of the refused transaction could still put a hold on the new lease, which must then be left to expire.
+    /// `own` is the request's key at the refusal. No copy is written over a key that has changed.
+    pub(super) fn late_copy_may_move_hold(&self, own: Option<&KeyValue>) -> bool {
+        let expected = self.lock.requests.get(&self.id).map(|own| own.revision);
+        self.may_carry_hold && own.map(KeyValue::mod_revision) == expected
     }
 
     /// The lock after the plan was written at that revision, if it has granted a lock without any keys.

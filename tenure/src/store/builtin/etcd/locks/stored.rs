@@ -44,11 +44,12 @@ impl Keys {
     pub(super) fn sample(&self, op: &Op) -> Vec<TxnOp> {
         let size = if let Op::Renew(_) = op { RENEWAL_SAMPLE } else { SAMPLE };
         let sample = GetOptions::new().with_prefix().with_limit(size);
-        vec![
-            TxnOp::get(&*self.clock, None),
-            TxnOp::get(&*self.folder, Some(sample)),
-            TxnOp::get(self.request(op.id()), None),
-        ]
+        vec![TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(sample)), self.read_own(op.id())]
+    }
+
+    /// Reads the key of one request.
+    pub(super) fn read_own(&self, id: RequestId) -> TxnOp {
+        TxnOp::get(self.request(id), None)
     }
 }
 
@@ -78,6 +79,11 @@ pub(crate) fn found(reply: &TxnResponse) -> impl Iterator<Item = Found> {
         }
         _ => Found::default(),
     })
+}
+
+/// The key of the request, from a reply whose last part answers [`Keys::read_own`].
+pub(super) fn own_key(reply: &TxnResponse) -> Option<KeyValue> {
+    found(reply).last()?.keys.pop()
 }
 
 /// A lock as it was read.
