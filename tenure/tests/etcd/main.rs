@@ -9,6 +9,7 @@
 mod common;
 mod connecting;
 mod crowd;
+mod full;
 mod guess;
 mod proxy;
 mod repeats;

@@ -15,7 +15,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use async_trait::async_trait;
-use etcd_client::{Client, Txn, TxnOp};
+use etcd_client::{Client, Txn};
 use futures_util::FutureExt;
 use tokio::task::JoinHandle;
 
@@ -192,8 +192,7 @@ impl Store for Etcd {
     }
 
     async fn ping(&self) -> Result<()> {
-        let connection = self.connection();
-        connection.read(vec![TxnOp::get(format!("{}/", connection.prefix), None)]).await.map(drop)
+        self.connection().ping().await.map(drop)
     }
 
     async fn flush(&self) {

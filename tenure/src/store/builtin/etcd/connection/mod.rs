@@ -1,5 +1,5 @@
 //! The connection to one member, which is replaced when it fails or falls silent. Only reads are ever sent twice.
-//! `dial.rs` chooses the member and logs in.
+//! `dial.rs` chooses the member and logs in. `raft_terms.rs` remembers under which leader each lease was granted.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::{oneshot, watch};
 
 use self::dial::{Chosen, Cluster};
+use self::raft_terms::RaftTerms;
 use super::errors::{explain, needs_connection, needs_login, says};
 use super::locks::crowd::{Crowd, Crowds};
 use super::locks::recent::Recent;
@@ -24,6 +25,7 @@ use crate::store::shared::net::dial::HEAD_START;
 use crate::store::shared::net::listener::Listener;
 
 pub(super) mod dial;
+mod raft_terms;
 
 /// A member that has answered no request for so long is left. The requests that it has go on. If it answers
 /// one of them before another connection is open, it was only slow, and is used again.
@@ -38,6 +40,8 @@ pub(super) struct Connection {
     /// `None` for a client of the program, which connects again by itself.
     target: Option<Arc<Target>>,
     current: Mutex<Connecting>,
+    /// They outlast a session, because a new connection is no election.
+    raft_terms: Mutex<RaftTerms>,
 }
 
 /// Where to connect again.
@@ -134,7 +138,18 @@ impl Connection {
 
     pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
         let current = std::future::ready(Ok(Session::new(client, name))).boxed().shared();
-        Self { prefix, executor: Executor::Caller, process: Process::default(), target: None, current: current.into() }
+        Self {
+            prefix,
+            executor: Executor::Caller,
+            process: Process::default(),
+            target: None,
+            current: current.into(),
+            raft_terms: Mutex::default(),
+        }
+    }
+
+    fn raft_terms(&self) -> MutexGuard<'_, RaftTerms> {
+        self.raft_terms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn session(&self) -> Connecting {
@@ -200,7 +215,9 @@ impl Connection {
 
     async fn transact(&self, session: &Session, transaction: Txn, unclear: ErrorKind) -> Result<TxnResponse> {
         let mut client = session.client.kv_client().max_decoding_message_size(usize::MAX);
-        self.ask(session, client.txn(transaction).boxed(), unclear).await
+        let reply = self.ask(session, client.txn(transaction).boxed(), unclear).await?;
+        self.raft_terms().last_seen = raft_term(&reply);
+        Ok(reply)
     }
 
     pub(super) async fn write(&self, transaction: Txn) -> Result<TxnResponse> {
@@ -215,6 +232,11 @@ impl Connection {
             return reply;
         }
         self.transact(&*self.session().await?, transaction, ErrorKind::Unavailable).await
+    }
+
+    /// A read that finds nothing. Like each read, it takes a majority.
+    pub(super) async fn ping(&self) -> Result<TxnResponse> {
+        self.read(vec![TxnOp::get(format!("{}/", self.prefix), None)]).await
     }
 
     /// What `name` makes of the keys in a folder below the prefix, sorted and each once.
@@ -235,21 +257,34 @@ impl Connection {
         Ok(names)
     }
 
-    /// A new lease, which a majority grants. Old ones are only [kept alive](Self::keep_alive) if there is no other way: in some
-    /// versions, a leader that was replaced may still confirm that, or end them (etcd issue 15247).
+    /// A new lease, which a majority grants. Old ones are only [kept alive](Self::keep_alive) if there is no other way.
     pub(super) async fn lease(&self, ttl: Micros) -> Result<i64> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
-        let lease = client.grant(seconds(ttl) as i64, None).boxed();
-        Ok(self.ask(&session, lease, ErrorKind::Unavailable).await?.id())
+        // The reply has the member's term at the time of the reply, which may be later than that of the grant.
+        let term_before = self.raft_terms().last_seen;
+        let grant = client.grant(seconds(ttl) as i64, None).boxed();
+        let lease = self.ask(&session, grant, ErrorKind::Unavailable).await?.id();
+        self.raft_terms().remember(lease, term_before, Duration::from_secs(seconds(ttl)));
+        Ok(lease)
     }
 
-    /// Begins the term of a lease again. This writes nothing, so it also works while etcd is full. Read before, which takes a
-    /// majority: a leader that is elected after that read begins the term again by itself.
-    pub(super) async fn keep_alive(&self, lease: i64) -> Result<()> {
+    /// Begins the `ttl` of a lease again, and returns whether a hold may rely on that. This writes nothing, so it also works
+    /// while etcd is full.
+    ///
+    /// Only the present leader learns of it. A former leader that has stalled still has its own timer for the lease, and may
+    /// revoke the lease when it wakes up (etcd issue 15247). So it only counts if there was no election since the grant.
+    pub(super) async fn keep_alive(&self, lease: i64, ttl: Micros) -> Result<bool> {
+        let Some(term_of_grant) = self.raft_terms().of(lease) else { return Ok(false) };
         let session = self.session().await?;
         let mut client = session.client.lease_client();
-        self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await.map(drop)
+        self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await?;
+        // The member writes the term into that reply before it asks the leader. Only a later read shows each election.
+        if raft_term(&self.ping().await?) != term_of_grant {
+            return Ok(false);
+        }
+        self.raft_terms().remember(lease, term_of_grant, Duration::from_secs(seconds(ttl)));
+        Ok(true)
     }
 
     /// `None` if the lease has ended, or if a new leader has not started its timers yet.
@@ -266,6 +301,7 @@ impl Connection {
 
     /// Ends a lease that nothing needs any more. etcd itself removes a thousand in a second at most.
     pub(super) fn revoke(&self, lease: i64) {
+        self.raft_terms().forget(lease);
         let session = self.session();
         self.executor.spawn(async move {
             if let Ok(session) = session.await {
@@ -296,4 +332,8 @@ impl Connection {
             ended = deliver => ended,
         }
     }
+}
+
+fn raft_term(reply: &TxnResponse) -> u64 {
+    reply.header().map_or(0, |header| header.raft_term())
 }

@@ -240,7 +240,9 @@ impl<'a> Operation<'a> {
         let (own, plan) = (lock.requests.get(&op.id())?, self.plan(&lock, op, Basis::Nothing));
         match op {
             Op::Renew(_) if seconds(plan.ttl) == seconds(own.ttl) => {
-                self.connection.keep_alive(own.lease).await.ok()?
+                if !self.connection.keep_alive(own.lease, own.ttl).await.ok()? {
+                    return None;
+                }
             }
             // To other clients, this looks like the end of the lease.
             Op::Release(release) if release.tombstone.is_zero() => {
