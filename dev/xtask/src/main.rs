@@ -85,7 +85,8 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask publish [CRATE…]
       Uploads the four crates to crates.io, or the named ones. CONTRIBUTING.md has the steps before and after that.
   cargo xtask servers
-      Runs the conformance tests on the oldest and the newest Redis, Valkey and Postgres that conda-forge has.
+      Runs the conformance tests on the oldest and the newest Redis, Valkey and Postgres that conda-forge has, and on
+      a current etcd, which Go builds.
   cargo xtask interop [NAME…]
       Checks that tenure and other lock libraries exclude each other on one key: redsync, redislock, redlock, redis-py and
       rslock. It needs Go, Node and Python, as the comparison below does.

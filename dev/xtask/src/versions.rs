@@ -1,5 +1,6 @@
 //! `cargo xtask servers`: runs the conformance tests on other servers than Debian's: the oldest and the newest that can be had.
 
+use std::env;
 use std::path::{Path, PathBuf, absolute};
 
 use crate::run::{command, output, run, run_some_tests};
@@ -28,10 +29,15 @@ const SERVERS: [(Origin, &str, &[&str], &[&str]); 8] = [
 ];
 const REDIS: &[&str] = &["redis::", "redis_manager::", "sentinel::", "cluster::"];
 const FAULTS: &[&str] = &["store::faults::", "store::joined::", "store::refusals::"];
+/// The version of etcd's Go modules.
+const ETCD: &str = "v3.7.5";
 
 pub(crate) fn main() -> Outcome {
     if output(command("micromamba").arg("--version")).is_none() {
         return Ok(format!("{NOT_RUN}: micromamba is missing, which installs other versions"));
+    }
+    if output(command("go").arg("version")).is_none() {
+        return Ok(format!("{NOT_RUN}: Go is missing, which builds etcd {ETCD}"));
     }
     let mut tested = Vec::new();
     for (origin, program, stores, faults) in SERVERS {
@@ -53,7 +59,40 @@ pub(crate) fn main() -> Outcome {
         let version = output(command(program).arg("--version"));
         tested.push(version.unwrap_or_default().split_whitespace().take(3).collect::<Vec<_>>().join(" "));
     }
+    test_etcd()?;
+    tested.push(format!("etcd {ETCD}"));
     Ok(tested.join(", "))
+}
+
+fn test_etcd() -> Result<(), String> {
+    // `testkit` starts the first `etcd` and `etcdutl` on the path.
+    let mut folders = vec![build_etcd()?];
+    folders.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
+    let path = env::join_paths(folders).map_err(|error| error.to_string())?;
+    // The checks of one process share a server, on which the crowd would starve the others.
+    for tests in ["stores -- etcd:: --skip etcd::many_tasks", "stores -- etcd::many_tasks", "etcd -- --test-threads 4"]
+    {
+        run_some_tests(cargo_test(&format!("--quiet --test {tests}")).env("PATH", &path))?;
+    }
+    Ok(())
+}
+
+/// Builds the official `etcd` and `etcdutl`, and returns their folder.
+fn build_etcd() -> Result<PathBuf, String> {
+    let folder = folder(&format!("etcd-{ETCD}"))?;
+    let go = |args: &[&str]| run(command("go").args(args).current_dir(&folder));
+    // `go install` refuses etcd's modules, because they replace each other. So a module of ours requires them.
+    if !folder.join("go.mod").exists() {
+        std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
+        go(&["mod", "init", "servers"])?;
+    }
+    for (program, module) in [("etcd", "go.etcd.io/etcd/server/v3"), ("etcdutl", "go.etcd.io/etcd/etcdutl/v3")] {
+        if !folder.join(program).exists() {
+            go(&["get", &format!("{module}@{ETCD}")])?;
+            go(&["build", "-o", program, module])?;
+        }
+    }
+    Ok(folder)
 }
 
 fn folder(name: &str) -> Result<PathBuf, String> {
