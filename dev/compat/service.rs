@@ -8,7 +8,7 @@
 //! | `try NAME` | It works for a moment if the lock is free. |
 //! | `try-and-refresh NAME` | It does the same, but refreshes the lock first. |
 //! | `exit-on-loss NAME` | It works on a thread that never looks at the guard, and calls `exit` when the lock is lost. |
-//! | `close` | It drops the guards of `keep`, closes the client, and stays alive. |
+//! | `close` | It ends the tasks of `keep` and `contend`, closes the client, and stays alive. |
 //! | `return` | It returns from `main`, as it does at the end of its input. |
 //!
 //! | report | |
@@ -23,7 +23,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use tenure::store::Quorum;
-use tenure::{Client, ErrorKind, Guard};
+use tenure::{Client, Guard};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -44,18 +44,18 @@ pub(crate) async fn serve(store: &[String]) {
     let client = open(store).await.expect("the store opens");
     println!("open");
     let mut orders = read_orders();
-    let mut keepers = JoinSet::new();
+    let mut holders = JoinSet::new();
     while let Some(order) = orders.recv().await {
         let (verb, name) = order.split_once(' ').unwrap_or((&order, ""));
         let name = name.to_owned();
         match verb {
-            "keep" => drop(keepers.spawn(keep(client.clone(), name))),
-            "contend" => drop(tokio::spawn(contend(client.clone(), name))),
+            "keep" => drop(holders.spawn(keep(client.clone(), name))),
+            "contend" => drop(holders.spawn(contend(client.clone(), name))),
             "try" => drop(tokio::spawn(try_and_work(client.clone(), name))),
             "try-and-refresh" => drop(tokio::spawn(try_and_refresh(client.clone(), name))),
             "exit-on-loss" => drop(tokio::spawn(exit_on_loss(client.clone(), name))),
             "close" => {
-                keepers.shutdown().await;
+                holders.shutdown().await;
                 client.close().await;
                 println!("closed");
             }
@@ -100,7 +100,6 @@ async fn contend(client: Client, name: String) {
                 work(&guard, MOMENT).await;
                 report_loss(&name, guard.release().await);
             }
-            Err(error) if error.kind() == ErrorKind::Closed => return,
             Err(error) => eprintln!("{} the wait for {name} has failed: {error}", now()),
         }
         sleep(BETWEEN_TURNS).await;
