@@ -108,6 +108,7 @@ impl HeldLock {
             Err(loss) => self.lost = Some(loss),
         }
         if self.is_unlocked() {
+            self.hold.shared.exit_limit.lift();
             return None;
         }
         self.stage = Stage::Ended;
@@ -127,9 +128,11 @@ impl HeldLock {
         let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder };
         self.stage = Stage::Released;
         self.report(was_ours);
-        if !was_ours {
+        if was_ours {
+            self.hold.shared.exit_limit.lift();
+        } else {
             self.lost.get_or_insert(Loss::Gone);
-            self.hold.shared.note_loss_for_exit();
+            self.hold.shared.exit_limit.note_loss();
         }
         self.result()
     }
@@ -160,6 +163,7 @@ impl HeldLock {
     pub(crate) fn into_hold(mut self) -> Hold {
         self.begin_release();
         self.stage = Stage::Released;
+        self.hold.shared.exit_limit.lift();
         self.hold.clone()
     }
 }

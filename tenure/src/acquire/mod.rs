@@ -25,7 +25,6 @@ use crate::acquire::closing::Closing;
 use crate::acquire::local_queue::LocalQueue;
 use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
-use crate::base::env::check_not_exiting;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::holds::{Holds, passing, releasing};
 use crate::store::ClientStore;
@@ -74,10 +73,9 @@ impl ClientCore {
 
     /// # Errors
     ///
-    /// [`ErrorKind::Closed`] after [`close`](Self::close) or while the process exits, and [`ErrorKind::Unsupported`] after a fork.
+    /// [`ErrorKind::Closed`] after [`close`](Self::close), and [`ErrorKind::Unsupported`] after a fork.
     pub(crate) fn check_open(&self) -> Result<()> {
         self.store.process.check()?;
-        check_not_exiting()?;
         match self.holds.is_closed() {
             false => Ok(()),
             true => Err(Error::new(ErrorKind::Closed, "this client was closed: open another")),

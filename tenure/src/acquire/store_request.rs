@@ -29,7 +29,7 @@ use tenure_fence::Fence;
 use crate::acquire::exchange::{Exchange, Progress, Replied};
 use crate::acquire::request::Request;
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, ExitLimit, Moment, NEVER, Started, Trace};
+use crate::base::env::{self, Moment, NEVER, Started, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::hold::holds::Holds;
@@ -357,7 +357,7 @@ impl Drop for StoreRequest {
                 after: self.span.clone(),
                 backoff: Backoff::default(),
                 first_attempt: None,
-                exit_limit: ExitLimit::default(),
+                hold: None,
             },
         );
     }

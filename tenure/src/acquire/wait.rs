@@ -19,7 +19,7 @@ use crate::acquire::patience::{Patience, gave_up};
 use crate::acquire::report::Report;
 use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
-use crate::base::env::{Moment, NEVER, check_not_exiting};
+use crate::base::env::{Moment, NEVER, unless_exiting};
 use crate::base::error::{Error, Result};
 use crate::hold::hold::Hold;
 use crate::hold::state::Granted;
@@ -35,26 +35,26 @@ pub(crate) async fn wait(
     longest_outage: Option<Duration>,
 ) -> Result<HeldLock> {
     client.check_open()?;
+    unless_exiting(()).await?;
     let mut acquisition = Acquisition::new(client, request);
     let held = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
     let held = held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))?;
-    // The process may have begun to exit while the grant was on its way. Dropping `held` releases the lock.
-    check_not_exiting()?;
-    Ok(held)
+    // The process may have begun to exit while the grant was on its way.
+    unless_exiting(held).await
 }
 
 /// Takes the lock if it is free now.
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
+    unless_exiting(()).await?;
     let mut acquisition = Acquisition::new(client, request);
     let held = acquisition.report.span().around(acquisition.try_lock()).await;
     if !matches!(held, Ok(Some(_))) {
         acquisition.report.not_acquired(held.as_ref().err().map(Error::kind));
         return held;
     }
-    // The process may have begun to exit while the grant was on its way. Dropping `held` releases the lock.
-    check_not_exiting()?;
-    held
+    // The process may have begun to exit while the grant was on its way.
+    unless_exiting(held?).await
 }
 
 /// One task's attempt to get a lock. When it is dropped, the next task of this process takes its position and its

@@ -26,7 +26,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-pub(crate) use self::exit::{DelaysExit, ExitLimit, check_not_exiting};
+pub(crate) use self::exit::{DelaysExit, ExitLimit, unless_exiting};
 #[cfg(any(feature = "kubernetes", feature = "postgres"))]
 pub(crate) use self::start::with_result;
 pub(crate) use self::start::{Started, start_on};

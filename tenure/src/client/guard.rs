@@ -266,7 +266,7 @@ impl Guard {
         }
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
         if verified.as_ref().is_err_and(Error::is_lost) {
-            self.held.hold.shared.note_loss_for_exit();
+            self.held.hold.shared.exit_limit.note_loss();
         }
         verified
     }

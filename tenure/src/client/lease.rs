@@ -18,7 +18,7 @@ use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
 use crate::base::duration::within;
-use crate::base::env::{ExitLimit, Moment, NEVER, Trace, check_not_exiting};
+use crate::base::env::{ExitLimit, Moment, Trace, unless_exiting};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
@@ -78,8 +78,7 @@ impl Lease {
         // A renewal never shortens a hold, so the shortest one only reads its state.
         lease.renew(Duration::from_micros(1)).await?;
         lease.exit_limit = ExitLimit::new(&lease.client.store.env, lease.deadline);
-        check_not_exiting()?;
-        Ok(lease)
+        unless_exiting(lease).await
     }
 
     /// It fails if the term has passed meanwhile. Then, and if the future is dropped, `held` releases the lock.
@@ -98,8 +97,8 @@ impl Lease {
             let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
             return Err(Error::new(ErrorKind::NoReply, message));
         }
+        let held = unless_exiting(held).await?;
         let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
-        check_not_exiting()?;
         let hold = held.into_hold();
         let (deadline, store_clock) = (hold.shared.deadline(), hold.shared.store_clock());
         let ticket = Ticket {
@@ -197,7 +196,7 @@ impl Lease {
             }
         }
         let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder } || was_sent;
-        self.exit_limit.move_to(NEVER);
+        self.exit_limit.lift();
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
         store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
@@ -206,13 +205,15 @@ impl Lease {
 
     /// Turns the lease into a guard, which renews the lock in the background and releases it on drop.
     pub fn into_guard(self) -> Guard {
-        let Self { client, op_timeout, ticket, deadline, store_clock, .. } = self;
+        let Self { client, op_timeout, ticket, deadline, store_clock, exit_limit, .. } = self;
         let Ticket { key, id, owner, fence, permits, term: ttl, tombstone: ambiguous, .. } = ticket;
         let (max_hold, renewal, keep_for) = (None, Renewal::Adaptive, Duration::ZERO);
         let terms = Terms { key, permits, ttl, max_hold, renewal, op_timeout, keep_for };
         let (now, is_wanted) = (client.store.env.now(), false);
         let granted = Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted };
         let hold = client.holds.begin(terms.into(), granted);
+        // The hold has a limit of its own.
+        exit_limit.lift();
         Guard::new(HeldLock::new(client, Some(owner), hold, None))
     }
 

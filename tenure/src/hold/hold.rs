@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_fence::Fence;
 
-use crate::base::env::{Env, ExitLimit, Moment, NEVER, Trace};
+use crate::base::env::{Env, ExitLimit, Moment, Trace};
 use crate::base::health::Estimate;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
@@ -56,8 +56,8 @@ pub(crate) struct SharedHold {
     locked: Mutex<Locked>,
     /// Notifies the tasks that wait for its loss when it ends or is passed on.
     pub(super) changed: Notify,
-    /// It follows the state.
-    exit_limit: ExitLimit,
+    /// It moves with the deadline, and stays until the store has answered the release.
+    pub(crate) exit_limit: ExitLimit,
 }
 
 #[derive(Debug)]
@@ -182,16 +182,10 @@ impl SharedHold {
         let result = change(state);
         match state.end() {
             None => self.exit_limit.move_to(state.deadline()),
-            // A release in the background has a limit of its own.
-            Some(End::Released) => self.exit_limit.move_to(NEVER),
+            Some(End::Released) => {}
             Some(End::Lost(_)) => self.exit_limit.note_loss(),
         }
         result
-    }
-
-    /// Notes a loss that the state does not have, because the hold has ended already or may go on.
-    pub(crate) fn note_loss_for_exit(&self) {
-        self.exit_limit.note_loss();
     }
 
     /// Begins its span, unless it has one: several guards of one owner share it.

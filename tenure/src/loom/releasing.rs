@@ -21,7 +21,7 @@ fn pending_release(world: &World) -> PendingRelease {
         after: Default::default(),
         backoff: Backoff::default(),
         first_attempt: None,
-        exit_limit: Default::default(),
+        hold: None,
     }
 }
 

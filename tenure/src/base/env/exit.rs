@@ -5,12 +5,12 @@
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use slab::Slab;
 
-use super::{Env, Moment};
+use super::{Env, Executor, Moment, NEVER};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::{PerProcess, Process};
 
@@ -26,7 +26,7 @@ struct Exit {
     unfinished: AtomicUsize,
     /// We cannot know whether the program has stopped the work of a lost hold, so this is never reset.
     has_lost_a_hold: AtomicBool,
-    /// One for each [`ExitLimit`]. Only this file runs while the mutex is locked, so it cannot hang the exiting thread.
+    /// One for each [`ExitLimit`].
     deadlines: Mutex<Slab<Moment>>,
 }
 
@@ -52,9 +52,10 @@ impl Drop for DelaysExit {
     }
 }
 
-/// The deadline of a hold, beyond which a process that exits does not wait. The default is no limit, and stays none.
+/// The deadline of a hold, beyond which a process that exits does not wait. The default value does nothing.
 ///
-/// If it is dropped after its deadline, the hold counts as lost.
+/// [Lift](Self::lift) it when the hold has ended well. Otherwise a drop near its deadline or after it counts as a loss, because
+/// the program may be about to exit for that reason.
 #[derive(Debug, Default)]
 pub(crate) struct ExitLimit(Option<Entry>);
 
@@ -80,6 +81,10 @@ impl ExitLimit {
         }
     }
 
+    pub(crate) fn lift(&self) {
+        self.move_to(NEVER);
+    }
+
     /// Notes that the hold was lost. The process no longer waits when it exits.
     pub(crate) fn note_loss(&self) {
         if let Some(entry) = self.entry() {
@@ -97,20 +102,30 @@ impl Drop for ExitLimit {
     fn drop(&mut self) {
         let Some(entry) = self.entry() else { return };
         let mut deadlines = entry.exit.deadlines();
-        if deadlines.remove(entry.key) <= Env::system().now() {
+        if deadlines.remove(entry.key) <= Env::system().now() + LONGEST_WAIT {
             self.note_loss();
         }
     }
 }
 
+/// Returns what was granted, unless the process has begun to exit. Then it drops that, and waits for the end of the process: an
+/// error could make a thread of the program panic, and so change the exit code.
+///
 /// # Errors
 ///
-/// [`ErrorKind::Closed`] once the process has begun to exit.
-pub(crate) fn check_not_exiting() -> Result<()> {
-    if EXIT.get().has_begun.load(SeqCst) {
-        return Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"));
+/// [`ErrorKind::Closed`] if the process is still there after that wait. An exit hook of the program may be waiting for the caller.
+pub(crate) async fn unless_exiting<T>(granted: T) -> Result<T> {
+    if !EXIT.get().has_begun.load(SeqCst) {
+        return Ok(granted);
     }
-    Ok(())
+    drop(granted);
+    let wait = Executor::Thread.run(async {
+        Env::system().sleep(2 * LONGEST_WAIT).await;
+        Ok(())
+    });
+    // In a box, so that the future of a free lock stays small.
+    Box::pin(wait).await?;
+    Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"))
 }
 
 impl Exit {
@@ -118,10 +133,15 @@ impl Exit {
         self.deadlines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether all holds of the process last until that time.
-    fn are_held_until(&self, time: Moment) -> bool {
+    /// Whether no hold was lost, and no deadline comes before that time.
+    fn may_wait_until(&self, time: Moment) -> bool {
+        let are_in_time = match self.deadlines.try_lock() {
+            Ok(deadlines) => deadlines.iter().all(|(_, deadline)| *deadline > time),
+            // A signal handler may have called `exit` on the thread that has the mutex. The caller asks again in a moment.
+            Err(TryLockError::WouldBlock) => true,
+            Err(TryLockError::Poisoned(_)) => false,
+        };
         // A limit that is dropped notes its loss before it unlocks the mutex, so the loss is read last.
-        let are_in_time = self.deadlines().iter().all(|(_, deadline)| *deadline > time);
         are_in_time && !self.has_lost_a_hold.load(SeqCst)
     }
 }
@@ -134,9 +154,20 @@ extern "C" fn wait() {
     let give_up_at = Env::system().now() + LONGEST_WAIT;
     while exit.unfinished.load(Relaxed) > 0 {
         let next_look = Env::system().now() + PAUSE;
-        if next_look > give_up_at || !exit.are_held_until(next_look) {
+        if next_look > give_up_at || !exit.may_wait_until(next_look) {
             return;
         }
         std::thread::sleep(PAUSE);
     }
+}
+
+#[cfg(test)]
+#[test]
+fn the_wait_ends_at_the_earliest_deadline_and_at_a_loss() {
+    let exit = Exit::default();
+    exit.deadlines().insert(Moment(900));
+    exit.deadlines().insert(Moment(500));
+    assert!(exit.may_wait_until(Moment(499)) && !exit.may_wait_until(Moment(500)));
+    exit.has_lost_a_hold.store(true, SeqCst);
+    assert!(!exit.may_wait_until(Moment(0)));
 }

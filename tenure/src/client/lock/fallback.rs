@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::acquire::held_lock::HeldLock;
-use crate::base::env::{Trace, check_not_exiting};
+use crate::base::env::{Trace, unless_exiting};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::lock::Lock;
@@ -60,7 +60,7 @@ pub(crate) fn fall_back<'a>(
         };
         let other = match ask(lock, error).await? {
             Fallback::Unlocked => {
-                check_not_exiting()?;
+                unless_exiting(()).await?;
                 report(false);
                 return Ok(Some(Guard::new(HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone()))));
             }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::Holds;
 use super::first_attempts::FirstAttempt;
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, ExitLimit, Moment, NEVER, Trace};
+use crate::base::env::{self, Moment, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::hold::hold::Hold;
+use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Release, Reply, Role};
 use crate::store::Lane;
@@ -36,8 +36,8 @@ pub(crate) struct PendingRelease {
     pub(crate) backoff: Backoff,
     /// While this is set, the client's requests for the same lock wait for the release.
     pub(crate) first_attempt: Option<FirstAttempt>,
-    /// The deadline of the hold that it releases. The program may have dropped the guard because that deadline was near.
-    pub(crate) exit_limit: ExitLimit,
+    /// `None` for a request that has not become a hold.
+    pub(crate) hold: Option<Arc<SharedHold>>,
 }
 
 /// Releases a hold that has ended. With `held`, the release is reported.
@@ -47,12 +47,8 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held: Option<Duratio
     // A renewal that got no reply may have been carried out. The deadline has a margin, and ends with `max_hold`.
     let expires = if may_be_renewed || terms.max_hold.is_some() { now + terms.ttl } else { deadline + terms.ttl / 50 };
     let (retry_until, backoff) = (now.max(deadline) + terms.ttl + terms.op_timeout, Backoff::default());
-    // No task has worked under a hold that nobody has accepted, and a lost one has noted its loss.
-    let exit_limit = if held.is_some() { ExitLimit::new(&holds.store.env, deadline) } else { ExitLimit::default() };
-    release(
-        holds,
-        PendingRelease { terms, op, expires, retry_until, held, after, backoff, first_attempt: None, exit_limit },
-    );
+    let hold = Some(hold.shared.clone());
+    release(holds, PendingRelease { terms, op, expires, retry_until, held, after, backoff, first_attempt: None, hold });
 }
 
 /// Begins a release. The store has it before this returns, unless many are under way. So the lock is free also if the
@@ -133,8 +129,15 @@ pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result
         let retry_at = now + release.backoff.failed(&store.env);
         return holds.schedule().add_release(retry_at, release);
     }
-    release.exit_limit.move_to(NEVER);
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
+    if let Some(hold) = &release.hold {
+        // After a failed attempt, the store may lack the hold because that attempt has released it.
+        if was_ours || release.backoff.failures > 0 {
+            hold.exit_limit.lift();
+        } else {
+            hold.exit_limit.note_loss();
+        }
+    }
     if let Some(held) = release.held {
         let (terms, event) = (&release.terms, EventKind::Released { held, was_ours });
         store.telemetry.report(&terms.key, terms.permits, &release.after, event);

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use futures_util::poll;
 use shutdown_hooks::add_shutdown_hook;
-use tenure::store::{Op, Reply, Store};
-use tenure::{Client, Error, ErrorKind, Fallback, Key, Result, block_on};
+use tenure::store::{Op, Release, Reply, Store};
+use tenure::{Client, Error, ErrorKind, Fallback, Guard, Key, Result, block_on};
 use testkit::child::Role;
 use tokio::sync::{Semaphore, watch};
 
@@ -22,16 +23,21 @@ const WHOLE_WAIT: Duration = ms(990);
 const SHORT_TTL: Duration = ms(400);
 
 /// What has happened in a process before it exits, and whether it then waits for a release that gets no answer.
-const SITUATIONS: [(&str, bool); 9] = [
+const SITUATIONS: [(&str, bool); 14] = [
     ("holds with far deadlines", true),
     ("short holds that were released", true),
     ("a lost guard", false),
     ("a release that finds the lock lost", false),
+    ("a release in the background that finds the lock lost", false),
     ("a lost lease", false),
     ("an expired lease that was dropped", false),
     ("a guard near its deadline", false),
     ("a dropped guard near its deadline", false),
+    ("a guard near its deadline that was passed on to nobody", false),
+    ("a guard near its deadline that was kept", false),
+    ("a guard near its deadline whose release is awaited", false),
     ("a lease near its deadline", false),
+    ("a dropped lease near its deadline", false),
 ];
 
 pub(crate) async fn exit_waits_neither_after_a_loss_nor_beyond_a_deadline(world: &World) -> Result<()> {
@@ -43,7 +49,7 @@ pub(crate) async fn exit_waits_neither_after_a_loss_nor_beyond_a_deadline(world:
 }
 
 pub(crate) async fn nothing_is_granted_once_the_process_exits(world: &World) -> Result<()> {
-    assert_eq!(run_child(world, "exit_grants", "-").await, "[]", "these were not refused as closed");
+    assert_eq!(run_child(world, "exit_grants", "-").await, "[]", "these were granted, or refused too early");
     Ok(())
 }
 
@@ -123,11 +129,12 @@ async fn arrange(situation: &str, client: &Client, silent: &Client, [name, other
             assert!(guard.refresh().await.unwrap_err().is_lost());
         }
         "a release that finds the lock lost" => {
-            let guard = lock.lock().await?;
-            // Unlike a break, this sends no notification.
-            let release = tenure::store::Release { id: guard.id(), tombstone: Duration::ZERO, fence: 0 };
-            client.store().apply(&Key::new(name)?, &Op::Release(release)).await?;
+            let guard = lost_unnoticed(client, name).await?;
             assert!(guard.release().await.unwrap_err().is_lost());
+        }
+        "a release in the background that finds the lock lost" => {
+            drop(lost_unnoticed(client, name).await?);
+            client.close().await;
         }
         "a lost lease" => {
             let mut lease = lock.lease(ms(30_000)).await?;
@@ -140,10 +147,34 @@ async fn arrange(situation: &str, client: &Client, silent: &Client, [name, other
         }
         "a guard near its deadline" => std::mem::forget(client.lock(name).ttl(SHORT_TTL).watchdog(false).await?),
         "a dropped guard near its deadline" => drop(silent.lock(name).ttl(SHORT_TTL).await?),
+        "a guard near its deadline that was passed on to nobody" => {
+            let lock = silent.lock(name).ttl(SHORT_TTL).build()?;
+            let guard = lock.lock().await?;
+            let mut waiter = lock.lock().into_future();
+            let _ = poll!(&mut waiter);
+            drop(guard);
+        }
+        "a guard near its deadline that was kept" => {
+            drop(silent.lock(name).ttl(SHORT_TTL).keep_for(SHORT_TTL / 2).await?)
+        }
+        "a guard near its deadline whose release is awaited" => {
+            let mut release = Box::pin(silent.lock(name).ttl(SHORT_TTL).await?.release());
+            let _ = poll!(&mut release);
+            std::mem::forget(release);
+        }
+        "a dropped lease near its deadline" => drop(short_lease(client, name).await?),
         "a lease near its deadline" => std::mem::forget(short_lease(client, name).await?),
         _ => panic!("there is no situation {situation:?}"),
     }
     Ok(())
+}
+
+/// A guard whose hold the store no longer has. Unlike a break, this sends no notification.
+async fn lost_unnoticed(client: &Client, name: &str) -> Result<Guard> {
+    let guard = client.lock(name).await?;
+    let release = Release { id: guard.id(), tombstone: Duration::ZERO, fence: 0 };
+    client.store().apply(&Key::new(name)?, &Op::Release(release)).await?;
+    Ok(guard)
 }
 
 /// On a busy machine, so short a lease may end before it is returned.
@@ -222,11 +253,19 @@ fn exit_grants(url: &str, [shared, owned, leased]: [&str; 3]) -> Result<()> {
     let (free, again) = (client.read(shared), owner.lock(owned));
     std::thread::spawn(move || {
         MEETING.wait();
+        let begun = Instant::now();
         open_gate.send_replace(true);
-        let mut results = block_on(join_all(under_way.map(async |(what, task)| (what, task.await.unwrap()))));
-        results.push(("a new wait", block_on(free).map(drop)));
-        results.push(("an owner's second guard", block_on(again).map(drop)));
-        results.retain(|(_, result)| !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed));
+        // The error must not come while the process usually still waits.
+        let is_right = |result: Result<()>| {
+            result.is_err_and(|error| error.kind() == ErrorKind::Closed) && begun.elapsed() > WHOLE_WAIT
+        };
+        let mut results = block_on(async {
+            let new = [("a new wait", free), ("an owner's second guard", again)];
+            let new = new.map(|(what, lock)| (what, tokio::spawn(async move { lock.await.map(drop) })));
+            let tasks = under_way.into_iter().chain(new);
+            join_all(tasks.map(async |(what, task)| (what, is_right(task.await.unwrap())))).await
+        });
+        results.retain(|(_, is_right)| !is_right);
         println!("result: {results:?}");
         MEETING.wait();
     });
