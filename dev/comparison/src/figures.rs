@@ -5,9 +5,10 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) overlap: Duration,
-    /// Only the kept locks count, because the others are held too briefly to meet a fault in every run.
+    /// Of the kept locks.
     pub(crate) lost_holds: usize,
-    pub(crate) has_lost_any: bool,
+    /// Of the free locks and the contended one.
+    pub(crate) lost_short_holds: usize,
     pub(crate) failed_tries: usize,
     /// From the end of the faults to the end of the last try that failed or took longer than the `op_timeout`. It is all the time
     /// that was watched if a try never ended, or if the service never got the contended lock again.
@@ -23,6 +24,7 @@ pub(crate) struct Figures {
 pub(crate) enum Figure {
     Overlap,
     LostHolds,
+    LostShortHolds,
     FailedTries,
     Recovery,
     PeakConnections,
@@ -31,9 +33,10 @@ pub(crate) enum Figure {
 }
 
 impl Figure {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Overlap,
         Self::LostHolds,
+        Self::LostShortHolds,
         Self::FailedTries,
         Self::Recovery,
         Self::PeakConnections,
@@ -45,6 +48,7 @@ impl Figure {
         match self {
             Self::Overlap => "ms of overlap",
             Self::LostHolds => "holds lost",
+            Self::LostShortHolds => "short holds lost",
             Self::FailedTries => "tries failed",
             Self::Recovery => "s until it works",
             Self::PeakConnections => "connections at the peak",
@@ -58,6 +62,7 @@ impl Figure {
         match self {
             Self::Overlap => Some(figures.overlap.as_micros().div_ceil(1_000) as usize),
             Self::LostHolds => Some(figures.lost_holds),
+            Self::LostShortHolds => Some(figures.lost_short_holds),
             Self::FailedTries => Some(figures.failed_tries),
             Self::Recovery => Some(figures.recovery.as_secs_f64().round() as usize),
             Self::PeakConnections => Some(figures.peak_connections),
@@ -71,6 +76,8 @@ impl Figure {
         match self {
             Self::Overlap => 0,
             Self::LostHolds | Self::ClosedConnections | Self::LocksLeft => best,
+            // Chance decides which short holds a fault meets.
+            Self::LostShortHolds => best + 2,
             // A burst has eight tries, and may fall on either side of a time limit.
             Self::FailedTries => best + best / 4 + 16,
             // An attempt to connect may have begun just before the fault ended.

@@ -56,12 +56,7 @@ pub fn main(args: &[String]) -> ExitCode {
     println!("{} cases with the seed {}\n\n{}", cases.len(), options.seed, verdict::heading(&versions));
     let comparisons = compare_side_by_side(&cases, &versions);
 
-    let mut failures = Vec::new();
-    for first in comparisons.iter().filter(|comparison| !comparison.findings().is_empty()) {
-        println!("\nOnce more, alone:");
-        let second = compare(&first.case, &versions);
-        failures.extend(second.repeats_of(first));
-    }
+    let failures: Vec<_> = comparisons.iter().flat_map(repeat_alone).collect();
     println!("\n{}", verdict::listed_findings(&comparisons));
     if failures.is_empty() {
         return ExitCode::SUCCESS;
@@ -69,6 +64,18 @@ pub fn main(args: &[String]) -> ExitCode {
     println!("These findings have repeated:\n{}", failures.join("\n"));
     println!("The errors of the processes are in {}", version::logs().display());
     ExitCode::FAILURE
+}
+
+/// A line for each finding that repeats.
+fn repeat_alone(first: &Comparison) -> Vec<String> {
+    for _ in 0..first.runs_alone() {
+        println!("\nOnce more, alone:");
+        let repeats = compare(&first.case, &first.versions).repeats_of(first);
+        if !repeats.is_empty() {
+            return repeats;
+        }
+    }
+    Vec::new()
 }
 
 fn compare_side_by_side(cases: &[Case], versions: &[Version]) -> Vec<Comparison> {

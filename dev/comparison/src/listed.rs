@@ -5,7 +5,8 @@ use crate::figures::{Figure, Figures};
 
 struct Listed {
     reason: &'static str,
-    figures: &'static [Figure],
+    /// Each figure, and by how much it may exceed that of the better release.
+    excess: &'static [(Figure, usize)],
     /// It gets the figures of this tree.
     applies: fn(&Case, &Figures) -> bool,
 }
@@ -13,22 +14,22 @@ struct Listed {
 /// The prices that we choose to pay. The changelog has each of them.
 const PRICES: &[Listed] = &[Listed {
     reason: "A process that has lost a lock does not wait for its releases when it exits, because other threads may still work.",
-    figures: &[Figure::LocksLeft],
-    applies: |case, figures| case.ending == Ending::Return && figures.has_lost_any,
+    excess: &[(Figure::LocksLeft, 3)],
+    applies: |case, figures| case.ending == Ending::Return && figures.lost_holds + figures.lost_short_holds > 0,
 }];
 
 /// Faults that are still to be mended.
 const FAULTS: &[Listed] = &[
     Listed {
         reason: "After a late answer, a dead connection to Redis is only noticed after 1.5 times as long as that answer took.",
-        figures: &[Figure::LostHolds, Figure::FailedTries, Figure::Recovery],
+        excess: &[(Figure::LostHolds, 3), (Figure::FailedTries, 80), (Figure::Recovery, 25)],
         applies: |case, _| {
             is_on_redis(case) && matches!(case.faults[..], [Fault::Freeze | Fault::Stall | Fault::Pause, Fault::Silent])
         },
     },
     Listed {
         reason: "While Redis is silent, the client opens further connections, and keeps each one that it has replaced for 20 s.",
-        figures: &[Figure::PeakConnections, Figure::ClosedConnections],
+        excess: &[(Figure::PeakConnections, 33), (Figure::ClosedConnections, 9)],
         applies: |case, _| {
             let is_silence = |fault: &Fault| matches!(fault, Fault::Stall | Fault::Silent | Fault::Pause);
             is_on_redis(case) && case.faults.iter().any(is_silence)
@@ -36,12 +37,12 @@ const FAULTS: &[Listed] = &[
     },
     Listed {
         reason: "Attempts to connect to Postgres that hang can take all places of the pool, beside an idle connection.",
-        figures: &[Figure::FailedTries, Figure::Recovery],
+        excess: &[(Figure::FailedTries, 130), (Figure::Recovery, 7)],
         applies: |case, _| case.store == Store::Pooled && case.faults.contains(&Fault::Hang),
     },
     Listed {
         reason: "After a freeze, the renewals on etcd are not answered before the next stall begins.",
-        figures: &[Figure::LostHolds],
+        excess: &[(Figure::LostHolds, 3)],
         applies: |case, _| case.store == Store::Etcd && case.faults == [Fault::Freeze, Fault::Stall],
     },
 ];
@@ -50,8 +51,11 @@ fn is_on_redis(case: &Case) -> bool {
     matches!(case.store, Store::Redis | Store::Quorum)
 }
 
-/// Why this tree is worse in that figure, if that is known.
-pub(crate) fn reason(case: &Case, figures: &Figures, figure: Figure) -> Option<&'static str> {
-    let mut all = PRICES.iter().chain(FAULTS);
-    all.find(|listed| listed.figures.contains(&figure) && (listed.applies)(case, figures)).map(|listed| listed.reason)
+/// Why a figure of this tree exceeds that of the better release by so much, if that is known.
+pub(crate) fn reason(case: &Case, figures: &Figures, figure: Figure, excess: usize) -> Option<&'static str> {
+    let covers = |listed: &&Listed| {
+        let is_within = listed.excess.iter().any(|(named, most)| *named == figure && excess <= *most);
+        is_within && (listed.applies)(case, figures)
+    };
+    PRICES.iter().chain(FAULTS).find(covers).map(|listed| listed.reason)
 }

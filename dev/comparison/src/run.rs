@@ -201,9 +201,10 @@ impl<'a> Run<'a> {
         } else {
             now()
         };
+        let lost_holds = seen.lost.iter().filter(|name| KEPT.contains(&name.as_str())).count();
         Figures {
-            lost_holds: KEPT.iter().filter(|kept| seen.lost.iter().any(|lost| lost == *kept)).count(),
-            has_lost_any: !seen.lost.is_empty(),
+            lost_holds,
+            lost_short_holds: seen.lost.len() - lost_holds,
             failed_tries: sent - seen.tries.iter().filter(|one| one.is_taken).count(),
             recovery: troubled_until.saturating_sub(healed_at),
             peak_connections: self.peak_connections,
@@ -214,6 +215,7 @@ impl<'a> Run<'a> {
     fn end_by_close(&mut self, figures: &mut Figures) {
         self.service.order("close");
         self.pass_until(2 * TTL, |run| run.witness.seen().is_closed);
+        assert!(self.witness.seen().is_closed, "`close` does not return");
         self.pass(AFTER_END);
         figures.closed_connections = Some(self.servers.connections());
         figures.locks_left = Some(self.locks_left());

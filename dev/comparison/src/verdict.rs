@@ -43,6 +43,15 @@ impl Comparison {
         self.worse_figures().filter(|figure| self.listed_reason(*figure).is_none()).map(Finding::Worse).collect()
     }
 
+    /// How often the case may run alone until its findings repeat. An overlap is grave, and depends on exact timing.
+    pub(crate) fn runs_alone(&self) -> usize {
+        match self.findings() {
+            findings if findings.contains(&Finding::Worse(Figure::Overlap)) => 4,
+            findings if findings.is_empty() => 0,
+            _ => 1,
+        }
+    }
+
     /// A line for each finding that both comparisons have.
     pub(crate) fn repeats_of(&self, first: &Self) -> Vec<String> {
         let is_repeat = |finding: &Finding| *finding == Finding::RunFailed || first.findings().contains(finding);
@@ -79,14 +88,19 @@ impl Comparison {
         if self.versions.last() != Some(&Version::TODAY) || figure == Figure::Overlap {
             return None;
         }
-        listed::reason(&self.case, self.figures.last()?.as_ref()?, figure)
+        let judged = self.versions.len() - 1;
+        let excess = self.value(judged, figure)?.saturating_sub(self.best_before(judged, figure)?);
+        listed::reason(&self.case, self.figures[judged].as_ref()?, figure, excess)
     }
 
     /// Whether the version with that index is clearly worse than the best one before it.
     fn is_worse(&self, version: usize, figure: Figure) -> bool {
         let Some(value) = self.value(version, figure) else { return false };
-        let best = (0..version).filter_map(|earlier| self.value(earlier, figure)).min();
-        value > figure.limit(best.unwrap_or(value))
+        value > figure.limit(self.best_before(version, figure).unwrap_or(value))
+    }
+
+    fn best_before(&self, version: usize, figure: Figure) -> Option<usize> {
+        (0..version).filter_map(|earlier| self.value(earlier, figure)).min()
     }
 
     fn value(&self, version: usize, figure: Figure) -> Option<usize> {
@@ -137,6 +151,16 @@ mod tests {
     fn an_overlap_is_a_finding_also_if_the_releases_have_longer_ones() {
         let overlap = |micros| Some(Figures { overlap: Duration::from_micros(micros), ..Figures::default() });
         assert_eq!(compare([900_000, 900_000, 1].map(overlap)).findings(), [Finding::Worse(Figure::Overlap)]);
+    }
+
+    #[test]
+    fn a_listed_fault_excuses_only_its_own_cases_and_only_up_to_its_size() {
+        let peak = |peak_connections| Some(Figures { peak_connections, ..Figures::default() });
+        for (fault, today, is_found) in [(Fault::Pause, 9, false), (Fault::Pause, 99, true), (Fault::Cut, 9, true)] {
+            let comparison =
+                Comparison { case: Case::new(Store::Redis, &[fault], 1), ..compare([1, 9, today].map(peak)) };
+            assert_eq!(!comparison.findings().is_empty(), is_found, "{}", comparison.row());
+        }
     }
 
     #[test]
