@@ -114,3 +114,21 @@ async fn many_migrations_wait_for_one_that_is_slow() {
     };
     tokio::join!(others, end_slow).0.unwrap();
 }
+
+/// With a snapshot from before its wait, the second migration would not see the tables of the first.
+#[tokio::test]
+async fn a_migration_that_has_waited_for_another_creates_no_second_table_under_repeatable_read() {
+    let server = server_with("CREATE SCHEMA other");
+    let first = session(&server, &format!("BEGIN; {}", Postgres::MIGRATION)).await;
+    server.psql("ALTER ROLE postgres SET default_transaction_isolation = 'repeatable read'");
+    server.psql("ALTER ROLE postgres SET search_path = other");
+    let url = patient(&server.url());
+    let end_first = async {
+        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'";
+        until("the second migration waits", async || server.psql(waiting) == "1").await;
+        first.batch_execute("COMMIT").await.unwrap();
+    };
+    let (second, ()) = tokio::join!(within(Postgres::migrate(&url)), end_first);
+    assert_eq!(second.unwrap_err().kind(), ErrorKind::Mismatch);
+    assert_eq!(server.psql("SELECT count(*) FROM pg_tables WHERE tablename = 'tenure_lock'"), "1");
+}

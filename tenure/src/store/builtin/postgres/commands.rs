@@ -81,7 +81,9 @@ impl PostgresServer {
 
     /// Runs SQL in one transaction, with the search path that the URL names.
     pub(super) async fn run_in_schema(&self, sql: &str) -> Result<()> {
-        let statements = set_search_path("LOCAL", &self.0.connector.options.schemas) + sql;
+        // At a stricter level, a migration that has waited for another one would not see its tables.
+        let level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
+        let statements = [level, &set_search_path("LOCAL", &self.0.connector.options.schemas), sql].concat();
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
