@@ -6,6 +6,7 @@
 //! A revocation also arrives at any later time, and an operation may be cancelled. A rival's key comes and goes in the first lock.
 //!
 //! **What it leaves out.** Expiry, fences and queues. A hold that stays on the lease that it had as a waiter. Elections.
+//! A guess that is still under way beside the next attempt. Writes that check no clock, which a late copy outlives for longer.
 //! Only one late transaction is under way at a time.
 
 use stateright::{Model, Property};

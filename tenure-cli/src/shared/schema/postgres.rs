@@ -8,7 +8,8 @@ use tenure::{Error, ErrorKind, Result};
 use super::Difference;
 
 const MIGRATE: &str = "run `tenure migrate` as the owner of the tables, unless a restore is still running";
-const REPAIR: &str = "run `tenure migrate --repair` as the owner of the tables, but only if no restore is running";
+const REPAIR: &str = "let the restore end, or repeat it with --clean. Only if you cannot, run `tenure migrate --repair` as the owner of \
+                      the tables, which brings back no rows";
 
 /// The [`Schema`] of a name. Postgres may put quotes around each name that it prints, so this reads the catalogs themselves.
 const FOUND: &str = r#"
@@ -112,7 +113,7 @@ fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
     let alter = |change: String| format!("run `SET lock_timeout = '500ms'; ALTER TABLE {full_name} {change}`");
     let replace = format!(
         "stop all clients, and restore {table} from a backup. Without a backup, run `DROP TABLE {full_name} CASCADE`, \
-         which loses its rows, and migrate"
+         which loses its rows and grants, migrate, and grant the rights again"
     );
 
     let mut differences = Vec::new();
@@ -145,11 +146,18 @@ fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
         differences.push(Difference::new(format!("the columns of {table} are in another order"), &replace));
     }
     for (place, column) in found.columns.iter().enumerate() {
-        let is_in_the_way = table == "tenure_request" || column.needs_value || places.iter().any(|ours| *ours > place);
-        if is_in_the_way && expected.column(&column.name).is_none() {
-            let what = format!("the additional column {table}.{} keeps tenure from adding rows", column.name);
-            differences.push(Difference::new(what, alter(format!("DROP COLUMN {}", quoted(&column.name)))));
+        if expected.column(&column.name).is_some() {
+            continue;
         }
+        let change = if table == "tenure_request" || places.iter().any(|ours| *ours > place) {
+            format!("DROP COLUMN {}", quoted(&column.name))
+        } else if column.needs_value {
+            format!("ALTER {} DROP NOT NULL", quoted(&column.name))
+        } else {
+            continue;
+        };
+        let what = format!("the additional column {table}.{} keeps tenure from adding rows", column.name);
+        differences.push(Difference::new(what, alter(change)));
     }
     differences
 }

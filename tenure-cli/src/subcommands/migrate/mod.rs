@@ -48,7 +48,8 @@ pub(crate) async fn migrate(store: impl FnOnce() -> Result<Choice>, options: &Mi
         return Err(Error::new(ErrorKind::Corrupt, message).into());
     }
     if !before.is_empty() {
-        out.say(&format!("repaired this: {}", schema::text(&before)));
+        // A restore that has just ended may have added some of it.
+        out.say(&format!("this is no longer so: {}", schema::text(&before)));
     } else if store.is_default() {
         // A script that has forgotten its store must not take this for the migration of its database.
         return Err(Failure::usage(NO_TABLES));

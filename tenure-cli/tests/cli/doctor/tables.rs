@@ -38,7 +38,9 @@ fn the_schema_of_postgres_is_compared_and_repaired() {
         server.psql(damage);
         is_found_and_repaired(&store, words, &["migrate"]);
     }
-    server.psql("ALTER TABLE tenure_note DROP value");
+    server.psql("ALTER TABLE tenure_note DROP CONSTRAINT tenure_note_pkey, ADD id serial PRIMARY KEY");
+    assert!(text(&store.output(&["migrate", "--repair"]).stderr).contains("add a UNIQUE constraint"));
+    server.psql("ALTER TABLE tenure_note ADD UNIQUE (name), DROP value");
     doctor(&store.url).has("error", "tables", "column tenure_note.value");
     assert!(text(&store.output(&["migrate"]).stderr).contains("was not repaired"));
 }
@@ -84,7 +86,11 @@ fn the_advice_for_a_column_or_an_index_repairs_the_table_and_keeps_it() {
             false,
         ),
         ("ALTER TABLE tenure_note ADD tenant int NOT NULL", "tenure_note.tenant", false),
-        ("ALTER TABLE tenure_note DROP value, ADD remark int, ADD value bytea", "tenure_note.remark", false),
+        (
+            "ALTER TABLE tenure_note DROP tenant, DROP value, ADD remark int, ADD value bytea",
+            "tenure_note.remark",
+            false,
+        ),
         (
             "TRUNCATE tenure_request; ALTER TABLE tenure_request ALTER until TYPE int",
             "integer instead of bigint",

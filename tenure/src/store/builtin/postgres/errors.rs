@@ -48,12 +48,16 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         ),
         "42P10" => (
             ErrorKind::Unavailable,
-            "has a table of tenure without its primary key. If a restore is running, wait for its end. Otherwise run `tenure migrate --repair` as the owner of the tables",
+            "has a table of tenure without its primary key. If a restore is running, wait for its end. If one has failed, repeat it. Only if you cannot, run `tenure migrate --repair` as the owner of the tables",
         ),
         "42P01" | "42883" | "42704" => (
             ErrorKind::Missing,
             "lacks a table or function. `tenure migrate` creates those for locks, and `tenure tx migration --dialect postgres` \
              prints the SQL for transactions",
+        ),
+        "42P16" if text.contains("tenure_") => (
+            ErrorKind::Unsupported,
+            "has a table of tenure with a primary key on other columns. Drop that key, or add a UNIQUE constraint on the column that `tenure doctor` names",
         ),
         "53300" => (ErrorKind::Unavailable, "accepts no further connection: lower pool_size, or raise its limit"),
         "42703" => (

@@ -47,7 +47,7 @@ pub(super) struct Plan<'a> {
     only_reads: bool,
     /// The lease that the key has lasts long enough.
     keeps_lease: bool,
-    /// A hold could depend on the new lease without a reply to this plan.
+    /// The request holds the lock, or its new lease is so long that a later hold would stay on it.
     may_carry_hold: bool,
     pub(super) grants: Vec<Notification>,
     pub(super) wanted: Option<Notification>,

@@ -44,6 +44,7 @@ END IF;
 PERFORM set_config('search_path', coalesce(home, quote_ident(current_schema()), ''), true);
 
 -- Until its tables exist, a restore looks like a first installation. Only pg_restore can be known by its name.
+-- Complete tables have three keys and five further indexes.
 IF (SELECT count(*) < 8 FROM pg_index WHERE indrelid IN (to_regclass('tenure_lock'), to_regclass('tenure_request'), to_regclass('tenure_note'))) THEN
     BEGIN
         is_restoring := EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'pg_restore' AND datname = current_database());

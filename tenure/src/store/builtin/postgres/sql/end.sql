@@ -12,7 +12,7 @@ FOR attempt IN 1..7 LOOP
         EXIT;
     EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
         IF attempt = 7 THEN
-            RAISE 'nothing was changed, because another transaction, such as a backup, keeps a table in use. Wait for its end. This had to wait: %',
+            RAISE 'nothing was changed, because another transaction, such as a backup or autovacuum, keeps a table in use. Wait for its end. This had to wait: %',
                 split_part(command, ';', 1) USING ERRCODE = '55P03';
         END IF;
         PERFORM pg_sleep(1);

@@ -1,7 +1,7 @@
 
 -- A restore adds the keys last. With a key, clients would add rows before those of the dump, and the restore would then load none.
 IF cardinality(keyless) > 0 THEN
-    RAISE 'the primary key is missing in %. If a restore is running, wait for its end. Otherwise run `tenure migrate --repair`',
+    RAISE 'the primary key is missing in %. If a restore is running, wait for its end. If one has failed, repeat it. Only if you cannot, run `tenure migrate --repair`',
         array_to_string(keyless, ', ') USING ERRCODE = '55000';
 END IF;
 
