@@ -401,7 +401,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] program::a_guard_that_is_dropped_as_main_returns_is_released:
                 "A guard that is dropped as `main` returns is released, if the store answers within a second and the next promise allows the wait.", except NO_THREAD;
             [Once] exit::exit_waits_neither_after_a_loss_nor_beyond_a_deadline:
-                "A process that exits does not wait beyond the deadline of one of its holds, and not at all once it has lost one.", except NO_THREAD;
+                "A process that exits does not wait beyond the deadline of one of its holds, and not at all once it has learned of a loss.", except NO_THREAD;
             [Once] exit::nothing_is_granted_once_the_process_exits:
                 "While the end of a process waits for a release, its other threads get no further lock.", except NO_THREAD;
             [Once] load::futures_that_nobody_polls_hold_up_no_other_task (weight 8):

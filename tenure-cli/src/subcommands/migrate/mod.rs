@@ -49,7 +49,7 @@ pub(crate) async fn migrate(store: impl FnOnce() -> Result<Choice>, options: &Mi
     }
     if !before.is_empty() {
         // A restore that has just ended may have added some of it.
-        out.say(&format!("this is no longer so: {}", schema::text(&before)));
+        out.say(&format!("these differences are gone: {}", schema::text(&before)));
     } else if store.is_default() {
         // A script that has forgotten its store must not take this for the migration of its database.
         return Err(Failure::usage(NO_TABLES));

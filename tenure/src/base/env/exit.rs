@@ -52,7 +52,7 @@ impl Drop for DelaysExit {
     }
 }
 
-/// The deadline of a hold, beyond which a process that exits does not wait. The default value does nothing.
+/// The deadline of a hold, beyond which a process that exits does not wait. The default value sets no limit and notes no loss.
 ///
 /// [Lift](Self::lift) it when the hold has ended well. Otherwise a drop near its deadline or after it counts as a loss, because
 /// the program may be about to exit for that reason.
@@ -137,7 +137,7 @@ impl Exit {
     fn may_wait_until(&self, time: Moment) -> bool {
         let are_in_time = match self.deadlines.try_lock() {
             Ok(deadlines) => deadlines.iter().all(|(_, deadline)| *deadline > time),
-            // A signal handler may have called `exit` on the thread that has the mutex. The caller asks again in a moment.
+            // Another thread has the mutex for a moment. Waiting for it would hang if a signal handler has called `exit` on that thread.
             Err(TryLockError::WouldBlock) => true,
             Err(TryLockError::Poisoned(_)) => false,
         };

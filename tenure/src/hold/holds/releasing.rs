@@ -36,7 +36,7 @@ pub(crate) struct PendingRelease {
     pub(crate) backoff: Backoff,
     /// While this is set, the client's requests for the same lock wait for the release.
     pub(crate) first_attempt: Option<FirstAttempt>,
-    /// `None` for a request that has not become a hold.
+    /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become one.
     pub(crate) hold: Option<Arc<SharedHold>>,
 }
 
@@ -130,13 +130,9 @@ pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result
         return holds.schedule().add_release(retry_at, release);
     }
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
+    // It is no loss if the store lacked the hold, because an earlier attempt may have released it.
     if let Some(hold) = &release.hold {
-        // After a failed attempt, the store may lack the hold because that attempt has released it.
-        if was_ours || release.backoff.failures > 0 {
-            hold.exit_limit.lift();
-        } else {
-            hold.exit_limit.note_loss();
-        }
+        hold.exit_limit.lift();
     }
     if let Some(held) = release.held {
         let (terms, event) = (&release.terms, EventKind::Released { held, was_ours });

@@ -26,9 +26,9 @@ const SHORT_TTL: Duration = ms(400);
 const SITUATIONS: [(&str, bool); 14] = [
     ("holds with far deadlines", true),
     ("short holds that were released", true),
+    ("a release in the background that comes second", true),
     ("a lost guard", false),
     ("a release that finds the lock lost", false),
-    ("a release in the background that finds the lock lost", false),
     ("a lost lease", false),
     ("an expired lease that was dropped", false),
     ("a guard near its deadline", false),
@@ -129,11 +129,11 @@ async fn arrange(situation: &str, client: &Client, silent: &Client, [name, other
             assert!(guard.refresh().await.unwrap_err().is_lost());
         }
         "a release that finds the lock lost" => {
-            let guard = lost_unnoticed(client, name).await?;
+            let guard = released_unnoticed(client, name).await?;
             assert!(guard.release().await.unwrap_err().is_lost());
         }
-        "a release in the background that finds the lock lost" => {
-            drop(lost_unnoticed(client, name).await?);
+        "a release in the background that comes second" => {
+            drop(released_unnoticed(client, name).await?);
             client.close().await;
         }
         "a lost lease" => {
@@ -170,7 +170,7 @@ async fn arrange(situation: &str, client: &Client, silent: &Client, [name, other
 }
 
 /// A guard whose hold the store no longer has. Unlike a break, this sends no notification.
-async fn lost_unnoticed(client: &Client, name: &str) -> Result<Guard> {
+async fn released_unnoticed(client: &Client, name: &str) -> Result<Guard> {
     let guard = client.lock(name).await?;
     let release = Release { id: guard.id(), tombstone: Duration::ZERO, fence: 0 };
     client.store().apply(&Key::new(name)?, &Op::Release(release)).await?;
