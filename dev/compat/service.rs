@@ -8,7 +8,7 @@
 //! | `try NAME` | It works for a moment if the lock is free. |
 //! | `try-and-refresh NAME` | It does the same, but refreshes the lock first. |
 //! | `exit-on-loss NAME` | It works on a thread that never looks at the guard, and calls `exit` when the lock is lost. |
-//! | `close` | It ends the tasks of `keep` and `contend`, closes the client, and stays alive. |
+//! | `close` | It ends all tasks, because a guard would keep the connections open. Then it closes the client, and stays alive. |
 //! | `return` | It returns from `main`, as it does at the end of its input. |
 //!
 //! | report | |
@@ -44,18 +44,18 @@ pub(crate) async fn serve(store: &[String]) {
     let client = open(store).await.expect("the store opens");
     println!("open");
     let mut orders = read_orders();
-    let mut holders = JoinSet::new();
+    let mut tasks = JoinSet::new();
     while let Some(order) = orders.recv().await {
         let (verb, name) = order.split_once(' ').unwrap_or((&order, ""));
         let name = name.to_owned();
         match verb {
-            "keep" => drop(holders.spawn(keep(client.clone(), name))),
-            "contend" => drop(holders.spawn(contend(client.clone(), name))),
-            "try" => drop(tokio::spawn(try_and_work(client.clone(), name))),
-            "try-and-refresh" => drop(tokio::spawn(try_and_refresh(client.clone(), name))),
-            "exit-on-loss" => drop(tokio::spawn(exit_on_loss(client.clone(), name))),
+            "keep" => drop(tasks.spawn(keep(client.clone(), name))),
+            "contend" => drop(tasks.spawn(contend(client.clone(), name))),
+            "try" => drop(tasks.spawn(try_and_work(client.clone(), name))),
+            "try-and-refresh" => drop(tasks.spawn(try_and_refresh(client.clone(), name))),
+            "exit-on-loss" => drop(tasks.spawn(exit_on_loss(client.clone(), name))),
             "close" => {
-                holders.shutdown().await;
+                tasks.shutdown().await;
                 client.close().await;
                 println!("closed");
             }
