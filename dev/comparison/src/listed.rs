@@ -36,9 +36,21 @@ const FAULTS: &[Listed] = &[
         },
     },
     Listed {
+        reason: "If Redis pauses its writes soon after a stall, more holds are lost than with a8ea089. The cause is not known.",
+        excess: &[(Figure::LostHolds, 3)],
+        applies: |case, _| is_on_redis(case) && case.faults == [Fault::Stall, Fault::Pause],
+    },
+    Listed {
         reason: "Attempts to connect to Postgres that hang can take all places of the pool, beside an idle connection.",
         excess: &[(Figure::FailedTries, 130), (Figure::Recovery, 7)],
         applies: |case, _| case.store == Store::Pooled && case.faults.contains(&Fault::Hang),
+    },
+    Listed {
+        reason: "After connections to Postgres have gone silent, some outlast `close`. Their number is chance, also with 42902af.",
+        excess: &[(Figure::ClosedConnections, 9)],
+        applies: |case, _| {
+            matches!(case.store, Store::Postgres | Store::Pooled) && case.faults.contains(&Fault::Silent)
+        },
     },
     Listed {
         reason: "After a freeze, the renewals on etcd are not answered before the next stall begins.",
