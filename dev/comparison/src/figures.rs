@@ -1,4 +1,4 @@
-//! What one run measures, and when a figure is clearly worse than another.
+//! The figures of one run, and the limits above which they are clearly worse than those of another.
 
 use std::time::Duration;
 

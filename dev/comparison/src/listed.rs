@@ -46,7 +46,7 @@ const FAULTS: &[Listed] = &[
         applies: |case, _| case.store == Store::Pooled && case.faults.contains(&Fault::Hang),
     },
     Listed {
-        reason: "After connections to Postgres have gone silent, some outlast `close`. Their number is chance, also with 42902af.",
+        reason: "After connections to Postgres have gone silent, some outlast `close`. Their number varies, also with 42902af.",
         excess: &[(Figure::ClosedConnections, 9)],
         applies: |case, _| {
             matches!(case.store, Store::Postgres | Store::Pooled) && case.faults.contains(&Fault::Silent)

@@ -35,7 +35,7 @@ pub(crate) fn heading(versions: &[Version]) -> String {
 }
 
 impl Comparison {
-    /// What is wrong with the judged version, except for what is listed.
+    /// The findings against the judged version that are not listed.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         if self.figures.iter().any(Option::is_none) {
             return vec![Finding::RunFailed];

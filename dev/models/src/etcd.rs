@@ -189,7 +189,7 @@ impl State {
         lock != 0 || !self.has_rival
     }
 
-    /// What etcd does with a transaction. Returns whether it has written it.
+    /// Applies a transaction as etcd does, and returns whether it was written.
     fn apply(&mut self, transaction: Transaction) -> bool {
         let Transaction { op, expected, lease, is_doomed, .. } = transaction;
         let lock = op.lock();

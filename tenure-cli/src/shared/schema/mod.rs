@@ -7,7 +7,7 @@ pub(crate) mod sqlite;
 pub(crate) struct Difference {
     /// A phrase such as "the table clock is missing".
     found: String,
-    /// What to do about it.
+    /// The fix for this difference.
     fix: String,
     /// Locks and jobs work with it, but they may be slow.
     pub(crate) is_only_slow: bool,
@@ -27,7 +27,7 @@ pub(crate) fn text(differences: &[Difference]) -> String {
         + &if more.is_empty() { String::new() } else { format!(", and there are {} more differences", more.len()) }
 }
 
-/// What to do about the differences. Each fix comes once.
+/// The fixes for the differences, without duplicates.
 pub(crate) fn fixes(differences: &[Difference]) -> Vec<&str> {
     let mut fixes = Vec::new();
     for difference in differences {
