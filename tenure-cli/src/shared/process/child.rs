@@ -1,7 +1,6 @@
 //! The command's own process.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
@@ -38,7 +37,7 @@ impl Child {
     ) -> io::Result<Self> {
         let mut process = Command::new(this_program()?);
         // A terminal sends Ctrl-C and Ctrl-Z to one group, and only that group may read. So the command stays in ours.
-        let has_terminal = File::open("/dev/tty").is_ok();
+        let has_terminal = super::signals::has_terminal();
         if !has_terminal {
             process.process_group(0);
         }

@@ -52,7 +52,7 @@ impl Signals {
     /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that the terminal
     /// is gone, so it counts as TERM there.
     pub(crate) fn listen_for_daemon() -> io::Result<Self> {
-        Ok(Self { alias: File::open("/dev/tty").is_ok().then_some((SIGHUP, SIGTERM)), ..Self::listen()? })
+        Ok(Self { alias: has_terminal().then_some((SIGHUP, SIGTERM)), ..Self::listen()? })
     }
 
     /// The same for a run of `tenure cron`, where [`KILL_COMMAND`] counts as KILL.
@@ -103,6 +103,11 @@ impl Signals {
             }
         }
     }
+}
+
+/// Whether this process has a terminal, which sends signals to its whole group.
+pub(crate) fn has_terminal() -> bool {
+    File::open("/dev/tty").is_ok()
 }
 
 /// Catches the signals to forward, and SIGCHLD. Those that are ignored already (by nohup, or in a shell's background job) stay

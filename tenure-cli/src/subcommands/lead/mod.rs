@@ -24,13 +24,16 @@ use crate::shared::locking::report::{Event, Level, Reporter, start_writer};
 use crate::shared::locking::waiting::{refuse_own_name, report_outages};
 use crate::shared::output::Output;
 use crate::shared::process::orphans;
-use crate::shared::process::signals::Signals;
+use crate::shared::process::signals::{Signals, has_terminal};
 use crate::shared::store::{Choice, op_timeout};
 use crate::shared::supervisor::{Ending, Supervision, release, run_command};
 use crate::shared::view::lock::who;
 
 /// A candidate that has waited for this long says who leads.
 const STANDBY: Duration = Duration::from_secs(1);
+/// The terminal sends Ctrl-C to us and to the program. On a busy machine we can learn of the program's end first, so we wait this
+/// long for the signal.
+const LATE_CTRL_C: Duration = Duration::from_millis(500);
 
 /// Campaigns and runs the program, until a signal ends us.
 pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<End> {
@@ -102,6 +105,9 @@ async fn take_terms(
         let end = run_command((client, &guard), store, supervision, report.reporter, signals, Vec::new(), None).await;
         // The orphans must be gone before the lock expires, too.
         orphans::stop(supervision.grace.min(guard.remaining() / 2)).await;
+        if matches!(end, Ok(Ending::Exited(_))) && has_terminal() {
+            clock::timeout(LATE_CTRL_C, signals.end()).await;
+        }
         if signals.told_to_end.is_some() {
             let cause = end.as_ref().map_or_else(|failure| failure.message.clone(), Ending::to_string);
             report.say(&Change::TermEnded { failed: false, cause, pause_ms: None });
