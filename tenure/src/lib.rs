@@ -106,8 +106,10 @@ pub use tenure_fence::Fence;
 /// For the other crates of this project. Any version may change it.
 #[cfg(feature = "internals")]
 pub mod internals {
+    pub use crate::base::backoff::Backoff;
     pub use crate::base::duration::parse as parse_duration;
     pub use crate::base::env::{Env, Moment, Trace, spawn, spawn_thread};
+    pub use crate::base::error::Cause;
     #[cfg(feature = "etcd")]
     pub use crate::store::builtin::etcd::inspect::EtcdHealth;
     #[cfg(feature = "kubernetes")]
@@ -135,6 +137,11 @@ pub mod internals {
     /// Whether a transaction in the store's database can verify a lock, and then holds it until it ends.
     pub fn verifies_transactions(store: &dyn crate::store::Store) -> bool {
         crate::store::properties(store).verifies_transactions
+    }
+
+    /// Why the error arose.
+    pub fn cause(error: &crate::Error) -> Cause {
+        error.cause()
     }
 
     /// The default `queue_ttl` of the store's locks.

@@ -1,25 +1,51 @@
 //! The delay before something that failed is tried again.
 
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+
 use std::time::Duration;
 
 use crate::base::env::Env;
 
-/// Delays that double with each failure in a row, from 10 ms to 1 s.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Backoff {
-    /// How many failures there were in a row.
-    pub(crate) failures: u8,
+/// Delays that double with each failure in a row. The default goes from 10 ms to 1 s.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Backoff {
+    first: Duration,
+    longest: Duration,
+    failures: u32,
 }
 
 impl Backoff {
-    const FIRST: Duration = Duration::from_millis(10);
-    const LONGEST: Duration = Duration::from_secs(1);
+    /// Delays from `first` to `longest`.
+    pub const fn new(first: Duration, longest: Duration) -> Self {
+        Self { first, longest, failures: 0 }
+    }
 
-    /// Counts a failure, and returns the delay before the next attempt: random, so that those who failed together do not
-    /// come back together.
-    pub(crate) fn failed(&mut self, env: &Env) -> Duration {
-        let delay = (Self::FIRST * 2_u32.pow(self.failures.min(7).into())).min(Self::LONGEST);
+    /// The same delays after so many failures in a row, which the caller has counted.
+    #[must_use]
+    pub const fn after(self, failures: u32) -> Self {
+        Self { failures, ..self }
+    }
+
+    /// How many failures there were in a row.
+    pub const fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Counts a failure, and returns the delay before the next attempt.
+    pub fn next_delay(&mut self) -> Duration {
+        let delay = self.first.saturating_mul(2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
-        env.jitter(delay)
+        delay.min(self.longest)
+    }
+
+    /// The same with a random factor, so that clients which failed together do not come back together.
+    pub fn failed(&mut self, env: &Env) -> Duration {
+        env.jitter(self.next_delay())
+    }
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self::new(Duration::from_millis(10), Duration::from_secs(1))
     }
 }

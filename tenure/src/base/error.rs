@@ -43,6 +43,19 @@ pub enum ErrorKind {
     Overloaded,
 }
 
+/// Why an error arose, where its [`ErrorKind`] does not say that. Code decides by this value, and never by a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+pub enum Cause {
+    /// A time limit has passed without an answer.
+    Silent,
+    /// The connection has ended. A new connection may work at once.
+    HungUp,
+    /// Anything else.
+    Other,
+}
+
 /// An error of kind [`ErrorKind::Invalid`].
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, message)
@@ -52,11 +65,12 @@ pub(crate) fn invalid(message: impl Into<String>) -> Error {
 #[derive(Clone)]
 pub struct Error(Arc<Inner>);
 
+#[derive(Clone)]
 struct Inner {
     kind: ErrorKind,
+    cause: Cause,
     message: String,
-    source: Option<Box<dyn std::error::Error + Send + Sync>>,
-    is_hang_up: bool,
+    source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 /// The result type of this crate.
@@ -65,7 +79,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 impl Error {
     /// An error of that kind. The message says what failed, why, and what to do.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Arc::new(Inner { kind, message: message.into(), source: None, is_hang_up: false }))
+        Self(Arc::new(Inner { kind, cause: Cause::Other, message: message.into(), source: None }))
     }
 
     /// The same with its cause, which [`source`](std::error::Error::source) returns.
@@ -74,17 +88,26 @@ impl Error {
         message: impl Into<String>,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Self {
-        Self(Arc::new(Inner { kind, message: message.into(), source: Some(source.into()), is_hang_up: false }))
+        let source = Some(Arc::from(source.into()));
+        Self(Arc::new(Inner { kind, cause: Cause::Other, message: message.into(), source }))
     }
 
-    /// Notes in a new error whether the server has closed the connection. A new connection may then work at once.
-    pub(crate) fn hung_up(mut self, is_hang_up: bool) -> Self {
-        Arc::get_mut(&mut self.0).into_iter().for_each(|error| error.is_hang_up = is_hang_up);
+    /// The same error with that cause.
+    pub(crate) fn because(mut self, cause: Cause) -> Self {
+        Arc::make_mut(&mut self.0).cause = cause;
         self
     }
 
+    pub(crate) fn cause(&self) -> Cause {
+        self.0.cause
+    }
+
+    pub(crate) fn hung_up(self, is_hang_up: bool) -> Self {
+        if is_hang_up { self.because(Cause::HungUp) } else { self }
+    }
+
     pub(crate) fn is_hang_up(&self) -> bool {
-        self.0.is_hang_up
+        self.cause() == Cause::HungUp
     }
 
     /// The kind of the error.

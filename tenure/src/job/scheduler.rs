@@ -326,7 +326,7 @@ impl<'a> Scheduler<'a> {
         if error.kind() != ErrorKind::Mismatch {
             self.meet(Obstacle::new(self.plan, since, GapReason::StoreFailed, Some(error.to_string())), &mut notify);
         }
-        if self.backoff.failures == 0 {
+        if self.backoff.failures() == 0 {
             notify(Notice::Waits(error));
         }
         self.pause = self.backoff.failed(self.plan.env());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::base::env::{self, Env, Executor, Moment, Started, Trace};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::base::lateness::Lateness;
@@ -209,13 +209,14 @@ impl ClientStore {
         let doubt = if kind == ErrorKind::NoReply { "; it may have done what was asked" } else { "" };
         let (late, slowest) =
             (format!("did not answer within {limit:?}{doubt}"), self.lateness.slowest(self.env.now()));
-        match slowest > limit && !self.health.is_down() {
+        let error = match slowest > limit && !self.health.is_down() {
             true => Error::new(
                 kind,
                 format!("the store is slow, and {late}. Allow more than the {slowest:.1?} that it took lately"),
             ),
             false => Error::new(kind, format!("the store {late}")),
-        }
+        };
+        error.because(Cause::Silent)
     }
 
     /// Records how the node answered to what was sent at `sent`.

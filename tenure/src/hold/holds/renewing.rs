@@ -122,7 +122,7 @@ pub(crate) fn answered(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Atte
         // Somebody has replaced the record.
         Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
         Err(error) => {
-            let backoff = Backoff { failures: hold.read(State::failures) }.failed(&store.env);
+            let backoff = Backoff::default().after(hold.read(State::failures).into()).failed(&store.env);
             Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
         }
     };

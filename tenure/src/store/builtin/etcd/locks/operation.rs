@@ -133,7 +133,7 @@ impl<'a> Operation<'a> {
         }
         let (env, mut backoff) = (Env::system(), Backoff::default());
         loop {
-            match self.after_conflict(op, backoff.failures).await {
+            match self.after_conflict(op, backoff.failures()).await {
                 Ok(Some(reply)) => return Ok(unless_stale(reply, op, env.now() - self.begun)),
                 Ok(None) => env.sleep(backoff.failed(&env) / 8).await,
                 // The client has to release what may be in the queue.
@@ -177,7 +177,7 @@ impl<'a> Operation<'a> {
     }
 
     /// `None` if it takes another round.
-    async fn after_conflict(&mut self, op: &Op, round: u8) -> Result<Option<Reply>> {
+    async fn after_conflict(&mut self, op: &Op, round: u32) -> Result<Option<Reply>> {
         let lock = if let Op::Renew(_) = op { self.sample(op).await? } else { self.whole().await? };
         let Op::Acquire(acquire) = op else { return self.finish(&lock, op, Basis::Nothing).await };
         self.check_room(&lock, op)?;
@@ -406,7 +406,7 @@ fn waiter_ahead(sample: &Lock, op: &Op) -> Option<RequestId> {
 }
 
 /// A busy lock with the same clock defeats one basis, and a crowd of waiters the other. So they take turns.
-fn basis_of_grants(lock: &Lock, round: u8) -> Basis {
+fn basis_of_grants(lock: &Lock, round: u32) -> Basis {
     // An owner that holds the lock can overtake.
     let is_in_order = lock.record.holders.iter().all(|holder| holder.owner.is_none());
     if round % 2 == 1 && is_in_order { Basis::Folder } else { Basis::Clock }
