@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use tenure::{Client, Guard, block_on};
+use tenure::store::{Capabilities, Memory, Op, Properties, Reply, RequestId, Snapshot, Store, Watch};
+use tenure::{Client, Guard, Key, Result, block_on};
 use testkit::{Redis, eventually, patient};
 use tracing::dispatcher::with_default;
 use tracing::level_filters::LevelFilter;
@@ -138,4 +139,54 @@ async fn work_under_the_global_subscriber_may_set_another_one_across_an_await() 
     let _leader = client.leader("b").start(async move |_| work().await).unwrap();
     tokio::time::sleep(ms(1)).await;
     assert_eq!(lines.count("after the await"), 2);
+}
+
+/// A store of the program, which notes whether it still is in the caller's span after it has waited.
+#[derive(Debug)]
+struct InSpan {
+    memory: Memory,
+    has_own_thread: bool,
+    spans: Arc<Mutex<Vec<Option<&'static str>>>>,
+}
+
+#[async_trait::async_trait]
+impl Store for InSpan {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        tokio::time::sleep(ms(1)).await;
+        self.spans.lock().unwrap().push(tracing::Span::current().metadata().map(|span| span.name()));
+        self.memory.apply(key, op).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.memory.read(key).await
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        self.memory.scan().await
+    }
+
+    fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        self.memory.watch(key, id)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.memory.capabilities()
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        Some(Properties::new().own_thread(self.has_own_thread))
+    }
+}
+
+#[test]
+fn a_store_runs_a_request_and_a_release_in_the_span_of_their_task() {
+    for has_own_thread in [false, true] {
+        let (_, subscriber) = Lines::at(LevelFilter::INFO);
+        let spans = Arc::<Mutex<Vec<_>>>::default();
+        let store = InSpan { memory: Memory::new(), has_own_thread, spans: spans.clone() };
+        let client = Client::builder(Arc::new(store)).ttl(ms(3_600_000)).op_timeout(ms(60_000)).build().unwrap();
+        let work = async { client.lock("a").await?.release().await };
+        with_default(&subscriber, || block_on(work.instrument(info_span!("request")))).unwrap();
+        assert_eq!(*spans.lock().unwrap(), [Some("request"); 2], "own thread: {has_own_thread}");
+    }
 }

@@ -60,17 +60,17 @@ const FEW: usize = 8;
 const STEPS: usize = 32;
 
 /// Runs `work` on tenure's `thread`, or else in the caller's runtime. Unless the thread is busy, the caller takes the first step.
-/// So a request is sent before this returns, and the thread only wakes up for the reply.
+/// So a request is sent before this returns, and the thread only wakes up for the reply. The work stays in the caller's span.
 pub(crate) fn start_on<T: Send + 'static>(
     thread: Option<Handle>,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Started<T> {
     let Some(runtime) = thread else {
-        let (task, result) = with_result(work.boxed());
+        let (task, result) = with_result(Trace::carry_with_span(work).boxed());
         super::start(task);
         return result;
     };
-    let (queue, work) = (queue(&runtime), AssertUnwindSafe(Trace::carry(work)).catch_unwind());
+    let (queue, work) = (queue(&runtime), AssertUnwindSafe(Trace::carry_with_span(work)).catch_unwind());
     let is_busy = queue.strong_count() > FEW;
     let (step, task) = async_task::spawn(unconstrained(work), move |step| _ = queue.send(step));
     if is_busy {

@@ -62,6 +62,11 @@ impl Trace {
         Traced { future: Some(task), trace: Self::detached(), is_task: true }
     }
 
+    /// The same for work that its caller awaits, which also stays within the caller's span.
+    pub(crate) fn carry_with_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
+        Traced { future: Some(task), trace: Self::begin(Span::current), is_task: true }
+    }
+
     /// Another span of the same subscriber.
     pub(crate) fn then(&self, begin: impl FnOnce() -> Span) -> Self {
         let _default = self.make_default();
@@ -108,12 +113,6 @@ impl Trace {
         }
     }
 
-    /// One step of a future of `around`, which has a span, or of `carry`, which has none.
-    fn step<T>(&self, step: impl FnOnce() -> T) -> T {
-        let _default = self.span().is_none().then(|| self.make_default());
-        self.in_span(step)
-    }
-
     fn make_default(&self) -> Option<DefaultGuard> {
         self.0.as_ref()?.make_default()
     }
@@ -154,7 +153,7 @@ pin_project_lite::pin_project! {
         fn drop(this: Pin<&mut Self>) {
             let mut this = this.project();
             // `async_task` would abort the process for a panic in the drop of a task.
-            let dropped = catch_unwind(AssertUnwindSafe(|| this.trace.step(|| this.future.set(None))));
+            let dropped = catch_unwind(AssertUnwindSafe(|| step(this.trace, *this.is_task, || this.future.set(None))));
             if let (Err(panic), false) = (dropped, *this.is_task) {
                 resume_unwind(panic);
             }
@@ -167,6 +166,11 @@ impl<F: Future> Future for Traced<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        this.trace.step(|| this.future.as_pin_mut().expect("only `drop` removes it").poll(context))
+        step(this.trace, *this.is_task, || this.future.as_pin_mut().expect("only `drop` removes it").poll(context))
     }
+}
+
+/// A task of tenure gets the subscriber of the trace. A future of the program keeps its own.
+fn step<T>(trace: &Trace, is_task: bool, step: impl FnOnce() -> T) -> T {
+    if is_task { trace.in_scope(step) } else { trace.in_span(step) }
 }
