@@ -1,4 +1,4 @@
-//! One operation of a request, from the wait for room to the reply. It runs on the store's executor, and ends when it is dropped.
+//! One attempt of a request. It runs on the store's executor, and ends when it is dropped.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,38 +9,31 @@ use tokio::runtime;
 use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
 use crate::base::env::{self, Moment, NEVER, Started};
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::hold::holds::Holds;
 use crate::record::{Op, Reply};
-use crate::store::Lane;
+use crate::store::attempt::{self, Ending, Plan, Purpose};
 
 pub(super) struct Exchange {
-    pub(super) progress: Started<Progress>,
+    pub(super) ending: Started<Ending<Replied>>,
     /// When the operation was sent; [`NEVER`] if it was cancelled before.
     sent: Arc<OnceLock<Moment>>,
     /// Over the program's connection, it only goes on while this runtime does.
     pub(super) runtime: Option<runtime::Id>,
 }
 
-pub(super) enum Progress {
-    Replied(Replied),
-    /// The `op_timeout` has passed. The reply may still come.
-    Overdue(Error, Started<Replied>),
-}
-
 pub(super) struct Replied {
     pub(super) reply: Reply,
     pub(super) sent: Moment,
-    pub(super) took: Duration,
     /// For how long the operation has asked to stay in the store's queue.
     pub(super) queue_ttl: Duration,
 }
 
 impl Exchange {
-    pub(super) fn begin(holds: &Arc<Holds>, request: &Arc<Request>, lane: Lane, op: Op) -> Self {
+    pub(super) fn begin(holds: &Arc<Holds>, request: &Arc<Request>, purpose: Purpose, op: Op) -> Self {
         let sent = Arc::<OnceLock<_>>::default();
-        let progress = holds.store.start(run(holds.clone(), request.clone(), lane, op, sent.clone()));
-        Self { progress, sent, runtime: env::runtime_id() }
+        let ending = holds.store.start(run(holds.clone(), request.clone(), purpose, op, sent.clone()));
+        Self { ending, sent, runtime: env::runtime_id() }
     }
 
     /// `None` while the operation waits for room.
@@ -57,33 +50,43 @@ impl Exchange {
 async fn run(
     holds: Arc<Holds>,
     request: Arc<Request>,
-    lane: Lane,
+    purpose: Purpose,
     op: Op,
-    sent: Arc<OnceLock<Moment>>,
-) -> Result<Progress> {
-    let (store, limit, longest) = (holds.store.clone(), request.terms.op_timeout, request.terms.latest_answer());
-    let admitted = store.admit(lane, request.key(), 1, limit).await;
-    let at = admitted.at;
-    if sent.set(at).is_err() {
-        return std::future::pending().await;
-    }
-    let mut replied = apply(holds, request, lane, op, at).boxed();
-    if let Some(replied) = store.env.timeout(limit, &mut replied).await {
-        return store.end(admitted, replied).map(Progress::Replied);
-    }
-    let error = store.timed_out(at, limit);
-    let (failed, env) = (store.end(admitted, Err(error.clone())), store.env.clone());
-    let late = async move { env.timeout(longest.saturating_sub(limit), replied).await.unwrap_or(failed) };
-    Ok(Progress::Overdue(error, store.start(late.boxed())))
+    first_sent: Arc<OnceLock<Moment>>,
+) -> Result<Ending<Replied>> {
+    let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit: request.terms.op_timeout };
+    let send = |_| {
+        let now = holds.store.env.now();
+        let is_cancelled = *first_sent.get_or_init(|| now) == NEVER;
+        let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
+        sending.reply(is_cancelled)
+    };
+    Ok(attempt::carry_out(&holds.store, plan, send).await)
 }
 
-async fn apply(holds: Arc<Holds>, request: Arc<Request>, lane: Lane, op: Op, mut sent: Moment) -> Result<Replied> {
-    let (store, key) = (&holds.store, request.key());
-    let queue_ttl = if let Op::Acquire(op) = &op { op.queue_ttl } else { Duration::ZERO };
-    // A new request must not overtake this client's releases of the lock. A queued one has its position already.
-    let reply = match (lane == Lane::Requests).then(|| holds.first_attempts.answered(key)).flatten() {
-        None => store.answer(key, &op).await?,
-        Some(releases) => apply_behind(releases, store, &request, &op, !queue_ttl.is_zero(), &mut sent).boxed().await?,
-    };
-    Ok(Replied { reply, sent, took: store.env.now() - sent, queue_ttl })
+struct Sending {
+    holds: Arc<Holds>,
+    request: Arc<Request>,
+    purpose: Purpose,
+    op: Op,
+    sent: Moment,
+}
+
+impl Sending {
+    async fn reply(mut self, is_cancelled: bool) -> Result<Replied> {
+        if is_cancelled {
+            return std::future::pending().await;
+        }
+        let Self { holds, request, purpose, op, sent } = &mut self;
+        let queue_ttl = if let Op::Acquire(op) = op { op.queue_ttl } else { Duration::ZERO };
+        // A new request must not overtake this client's releases of the lock. A queued one has its position already.
+        let releases = if *purpose == Purpose::Request { holds.first_attempts.answered(request.key()) } else { None };
+        let reply = match releases {
+            None => holds.store.inner.apply(request.key(), op).await?,
+            Some(releases) => {
+                apply_behind(releases, &holds.store, request, op, !queue_ttl.is_zero(), sent).boxed().await?
+            }
+        };
+        Ok(Replied { reply, sent: *sent, queue_ttl })
+    }
 }

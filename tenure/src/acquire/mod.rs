@@ -4,9 +4,9 @@
 //! | --- | --- |
 //! | `wait.rs` | the steps from the call to the hold; begin here |
 //! | `local_queue/` | the tasks of this process that want the same lock |
-//! | `request.rs`, `store_request.rs`, `exchange.rs` | what a lock asks for, one such request, and one of its operations |
+//! | `request.rs`, `store_request.rs`, `exchange.rs` | what a lock asks for, one such request, and one of its attempts |
 //! | `held_lock.rs` | the release |
-//! | `patience.rs`, `report.rs` | timeouts and retries; events and metrics |
+//! | `wait_limits.rs`, `report.rs` | timeouts and retries; events and metrics |
 //!
 //! | a special case, which a reader can skip | |
 //! | --- | --- |
@@ -35,13 +35,13 @@ pub(crate) mod held_lock;
 pub(crate) mod local_queue;
 pub(crate) mod outage;
 mod own_releases;
-mod patience;
 mod report;
 pub(crate) mod request;
 pub(crate) mod sharing;
 mod store_request;
 mod unanswered;
 pub(crate) mod wait;
+mod wait_limits;
 
 /// How long `close` waits for the log and the `on_event` callback, which may block for ever.
 const LAST_EVENTS: Duration = Duration::from_secs(5);
@@ -100,7 +100,7 @@ impl ClientCore {
         passing::release_kept(&self.holds);
         self.closing.until_finished(&self.store.env).await;
         releasing::all_released(&self.holds).await;
-        self.store.inner.flush().await;
+        self.store.close().await;
         self.store.env.timeout(LAST_EVENTS, self.store.telemetry.until_events_are_handled()).await;
     }
 }

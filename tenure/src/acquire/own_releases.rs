@@ -29,9 +29,9 @@ pub(super) async fn apply_behind(
     if request.may_reenter || (ends_if_busy && !store.properties.has_queue) {
         env.timeout(limit / 3, releases).await;
         *sent = env.now();
-        return store.answer(key, op).await;
+        return store.inner.apply(key, op).await;
     }
-    let first = store.answer(key, op).await?;
+    let first = store.inner.apply(key, op).await?;
     let is_final = match first.outcome {
         Outcome::Busy { .. } => ends_if_busy,
         outcome => matches!(outcome, Outcome::Refused(_)),
@@ -40,7 +40,7 @@ pub(super) async fn apply_behind(
         return Ok(first);
     }
     let sent_again = env.now();
-    match store.answer(key, op).await {
+    match store.inner.apply(key, op).await {
         // The store has done nothing, so the first answer stands.
         Err(error) if !error.is_ambiguous() => Ok(first),
         second => {

@@ -26,7 +26,7 @@ use std::time::Duration;
 use futures_util::future::{MaybeDone, maybe_done};
 use tenure_fence::Fence;
 
-use crate::acquire::exchange::{Exchange, Progress, Replied};
+use crate::acquire::exchange::{Exchange, Replied};
 use crate::acquire::request::Request;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, NEVER, Started, Trace};
@@ -36,7 +36,8 @@ use crate::hold::holds::Holds;
 use crate::hold::holds::releasing::{self, PendingRelease};
 use crate::hold::state::{ClockReading, Granted};
 use crate::record::{Op, Outcome, Release, RequestId};
-use crate::store::{Lane, Watch};
+use crate::store::Watch;
+use crate::store::attempt::{self, Ending, Late, Purpose};
 
 /// A waiter with so many ahead of it asks rarely.
 const FAR_BACK: u32 = 16;
@@ -57,9 +58,7 @@ pub(crate) struct StoreRequest {
     unanswered_since: Option<Moment>,
     is_withdrawn: bool,
     /// The oldest operation whose reply is overdue.
-    late: MaybeDone<Started<Replied>>,
-    /// How long the last reply took.
-    took: Duration,
+    late: MaybeDone<Started<attempt::Answer<Replied>>>,
     /// A notification ended its last rest.
     pub(crate) was_notified: bool,
     backoff: Backoff,
@@ -108,7 +107,6 @@ impl StoreRequest {
             unanswered_since: None,
             is_withdrawn: false,
             late: MaybeDone::Gone,
-            took: Duration::ZERO,
             was_notified: false,
             backoff: Backoff::default(),
             notifications: None,
@@ -134,7 +132,7 @@ impl StoreRequest {
         }
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
-        Ok(self.holds.store.overdue(sent).map_or(Answer::TimedOut, Answer::Failed))
+        Ok(attempt::cut_off(&self.holds.store, sent).map_or(Answer::TimedOut, Answer::Failed))
     }
 
     async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
@@ -145,19 +143,22 @@ impl StoreRequest {
                 (Some(Err(error)), _) if error.is_transient() => continue,
                 (Some(late), _) => late,
                 (None, State::Sent(exchange)) => {
-                    let progress = tokio::select! {
+                    let ending = tokio::select! {
                         biased;
                         () = &mut self.late, if is_overdue => continue,
-                        progress = &mut exchange.progress => progress,
+                        ending = &mut exchange.ending => ending,
                     };
-                    (self.sent, self.state) = (exchange.sent().unwrap_or(self.sent), State::Due);
-                    match progress {
-                        Ok(Progress::Replied(replied)) => Ok(replied),
-                        Ok(Progress::Overdue(error, late)) if !is_overdue => {
-                            self.late = maybe_done(late);
+                    self.sent = exchange.sent().unwrap_or(self.sent);
+                    self.state = State::Due;
+                    match ending {
+                        Ok(Ending::Answered(answer)) => Ok(answer),
+                        Ok(Ending::Overdue { error, late }) => {
+                            if !is_overdue {
+                                self.await_late(late, error.clone());
+                            }
                             Err(error)
                         }
-                        Ok(Progress::Overdue(error, _)) | Err(error) => Err(error),
+                        Ok(Ending::Failed(error)) | Err(error) => Err(error),
                     }
                 }
                 (None, _) => {
@@ -175,11 +176,19 @@ impl StoreRequest {
         }
     }
 
+    /// Lets an overdue operation go on, for as long as its grant would be of use.
+    fn await_late(&mut self, late: Late<Replied>, overdue: Error) {
+        let store = &self.holds.store;
+        let env = store.env.clone();
+        let left = (self.sent + self.request.terms.latest_answer()) - env.now();
+        self.late = maybe_done(store.start(async move { env.timeout(left, late).await.unwrap_or(Err(overdue)) }));
+    }
+
     fn send(&mut self, if_busy: IfBusy) {
         let (store, Request { terms, queue_ttl, .. }) = (&self.holds.store, &*self.request);
         self.sent = store.env.now();
-        let patience = terms.latest_answer().max(*queue_ttl).max(2 * terms.op_timeout);
-        if !self.is_withdrawn && self.unanswered_since.is_some_and(|since| self.sent - since > patience) {
+        let withdraw_after = terms.latest_answer().max(*queue_ttl).max(2 * terms.op_timeout);
+        if !self.is_withdrawn && self.unanswered_since.is_some_and(|since| self.sent - since > withdraw_after) {
             (self.is_withdrawn, self.late) = (true, MaybeDone::Gone);
         }
         if if_busy == IfBusy::Queue {
@@ -193,8 +202,8 @@ impl StoreRequest {
             IfBusy::Leave => self.request.op(self.id, Duration::ZERO),
             IfBusy::Queue => self.request.op(self.id, self.queue_ttl()),
         };
-        let lane = if self.is_queued() { Lane::Waiters } else { Lane::Requests };
-        self.state = State::Sent(Exchange::begin(&self.holds, &self.request, lane, op));
+        let purpose = if self.is_queued() { Purpose::QueuedRequest } else { Purpose::Request };
+        self.state = State::Sent(Exchange::begin(&self.holds, &self.request, purpose, op));
     }
 
     /// Waits until it is time to ask again, at the latest until `latest`.
@@ -251,14 +260,16 @@ impl StoreRequest {
         }
     }
 
-    fn answer(&mut self, result: Result<Replied>) -> Result<Answer> {
+    fn answer(&mut self, result: Result<attempt::Answer<Replied>>) -> Result<Answer> {
         let now = self.holds.store.env.now();
         match result {
             Err(error) if error.is_transient() => return Ok(self.failed(error, now)),
             _ => self.stop(State::Over),
         }
-        let (Replied { reply, sent, took, queue_ttl }, key) = (result?, self.request.key());
-        (self.sent, self.took) = (sent, took);
+        let attempt::Answer { value: Replied { reply, sent, queue_ttl }, unanswered } = result?;
+        let key = self.request.key();
+        self.sent = sent;
+        self.is_ambiguous |= unanswered.is_some();
         match reply.outcome {
             Outcome::Held { fence, waiting, .. } => {
                 // The time counts from when the request was sent: the store cannot have granted it earlier.
@@ -299,8 +310,9 @@ impl StoreRequest {
             self.unanswered_since.get_or_insert(self.sent);
         }
         // On a store that is known to be slow, an early second operation would only get in the way of the first.
-        let (store, is_awaited) = (&self.holds.store, !matches!(self.late, MaybeDone::Gone));
-        let answered_by = if is_awaited { self.sent + store.patience(Duration::ZERO) } else { now };
+        let store = &self.holds.store;
+        let is_awaited = !matches!(self.late, MaybeDone::Gone);
+        let answered_by = if is_awaited { self.sent + store.health.limit(Duration::ZERO, now) } else { now };
         self.state = State::Resting { until: answered_by.max(now + self.backoff.failed(&store.env)) };
         Answer::Failed(error)
     }
@@ -317,7 +329,14 @@ impl StoreRequest {
             _ => *queue_ttl,
         };
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
-        (wanted + if self.took > *queue_ttl / 3 { 3 * self.took } else { Duration::ZERO }).min(terms.ttl)
+        let slowest = self.slowest();
+        let for_slowness = if slowest > *queue_ttl / 3 { 3 * slowest } else { Duration::ZERO };
+        (wanted + for_slowness).min(terms.ttl)
+    }
+
+    /// How long the store has lately taken for an answer at most.
+    fn slowest(&self) -> Duration {
+        self.holds.store.health.slowest(self.sent)
     }
 
     /// The pause before a queued request is sent again. The first waiter also asks when the holder's ttl ends, because
@@ -330,7 +349,7 @@ impl StoreRequest {
             (false, _) => refresh.min(poll * (1 + ahead / FAR_BACK)),
             (true, 0) => refresh.min(retry_in + Duration::from_millis(1)),
             (true, ..FAR_BACK) => refresh,
-            (true, _) => queue_ttl.saturating_sub(2 * refresh + 3 * self.took).max(refresh),
+            (true, _) => queue_ttl.saturating_sub(2 * refresh + 3 * self.slowest()).max(refresh),
         }
     }
 }

@@ -15,10 +15,10 @@ use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::local_queue::{Next, Position};
 use crate::acquire::outage::Outage;
-use crate::acquire::patience::{Patience, gave_up};
 use crate::acquire::report::Report;
 use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
+use crate::acquire::wait_limits::{WaitLimits, gave_up};
 use crate::base::env::{Moment, NEVER, unless_exiting};
 use crate::base::error::{Error, Result};
 use crate::hold::hold::Hold;
@@ -97,10 +97,10 @@ impl<'a> Acquisition<'a> {
             return Ok(held);
         }
         // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
-        let mut patience = Patience::new(self.request, give_up_at, longest_outage);
+        let mut limits = WaitLimits::new(self.request, give_up_at, longest_outage);
         self.position = self.request.local_queue.then(|| self.client.queue.join(self.request, self.now));
         let may_ask = self.asks_from().is_some_and(|from| from <= self.now);
-        if !may_ask && let Some(held) = Box::pin(self.wait_in_process(&mut patience)).await? {
+        if !may_ask && let Some(held) = Box::pin(self.wait_in_process(&mut limits)).await? {
             return Ok(held);
         }
         // 3. The task asks the store, which grants the lock or queues the request. Then it rests, and asks again.
@@ -114,7 +114,7 @@ impl<'a> Acquisition<'a> {
                     Answer::Failed(_) | Answer::TimedOut => {}
                 }
             }
-            Box::pin(self.rest(&mut patience)).await?;
+            Box::pin(self.rest(&mut limits)).await?;
         }
     }
 
@@ -132,7 +132,6 @@ impl<'a> Acquisition<'a> {
         }
         let answer = match self.ask(IfBusy::Leave, NEVER).await? {
             Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
-            Answer::Failed(error) if error.is_hang_up() => Box::pin(self.ask_after_hang_up(error)).await?,
             answer => answer,
         };
         match answer {
@@ -157,18 +156,18 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Waits until the task may ask the store. It may get the lock before.
-    async fn wait_in_process(&mut self, patience: &mut Patience) -> Result<Option<HeldLock>> {
+    async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
         let mut early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.asks_from().is_none() {
-            let retry_at = patience.next_retry(self.now);
+            let retry_at = limits.next_retry(self.now);
             if early_at <= self.now || retry_at.is_none() {
-                if let Some(held) = self.ask_early(patience.give_up_at, retry_at.is_some()).await? {
+                if let Some(held) = self.ask_early(limits.give_up_at, retry_at.is_some()).await? {
                     return Ok(Some(held));
                 }
                 early_at = self.now + self.request.queue_ttl.max(self.now - self.report.begun);
             }
             let retry_at = retry_at.ok_or_else(|| self.final_error())?;
-            if let Some(hold) = self.wait_for_front(retry_at.min(early_at).min(patience.give_up_at)).await {
+            if let Some(hold) = self.wait_for_front(retry_at.min(early_at).min(limits.give_up_at)).await {
                 return Ok(Some(self.take(hold).await));
             }
             self.client.check_open()?;
@@ -176,12 +175,12 @@ impl<'a> Acquisition<'a> {
                 return Ok(Some(held));
             }
             self.outage = self.outage_of_the_front();
-            self.check(patience)?;
+            self.check(limits)?;
         }
         // The process may be leaving the lock free for other libraries. A task that cannot wait for so long asks at
         // once.
         if let Some(from) =
-            self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < patience.give_up_at)
+            self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < limits.give_up_at)
         {
             self.client.store.env.sleep_until(from).await;
             self.now = self.client.store.env.now();
@@ -258,21 +257,21 @@ impl<'a> Acquisition<'a> {
     /// # Errors
     ///
     /// When the wait is over.
-    async fn rest(&mut self, patience: &mut Patience) -> Result<()> {
+    async fn rest(&mut self, limits: &mut WaitLimits) -> Result<()> {
         let (client, env) = (self.client, &self.client.store.env);
         if let (Some(position), Some(asked)) = (&self.position, &self.store_request) {
             client.queue.not_granted(position, asked, asked.rests_until().unwrap_or(self.now), &self.outage);
         }
-        self.check(patience)?;
-        let retry_at = patience.next_retry(self.now).ok_or_else(|| self.final_error())?;
+        self.check(limits)?;
+        let retry_at = limits.next_retry(self.now).ok_or_else(|| self.final_error())?;
         tokio::select! {
             biased;
             () = self.ensure_store_request().rest(retry_at) => {}
-            () = env.sleep_until(patience.give_up_at), if patience.give_up_at < NEVER => {}
+            () = env.sleep_until(limits.give_up_at), if limits.give_up_at < NEVER => {}
             () = client.closed() => {}
         }
         self.now = env.now();
-        self.check(patience)
+        self.check(limits)
     }
 
     /// Begins the hold that the store has granted. The renewal task renews it from now on.
@@ -295,8 +294,8 @@ impl<'a> Acquisition<'a> {
         HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task)
     }
 
-    fn check(&self, patience: &Patience) -> Result<()> {
-        if patience.is_over(&self.outage, self.now) { Err(self.final_error()) } else { Ok(()) }
+    fn check(&self, limits: &WaitLimits) -> Result<()> {
+        if limits.is_over(&self.outage, self.now) { Err(self.final_error()) } else { Ok(()) }
     }
 
     /// The error with which the task gives up.
@@ -337,16 +336,6 @@ impl<'a> Acquisition<'a> {
     async fn ask_again_for_kept_lock(&mut self) -> Result<Answer> {
         self.client.store.env.sleep(KEPT_PAUSE).await;
         self.ask(IfBusy::Leave, NEVER).await
-    }
-
-    /// Outages: the server may have closed an idle connection while this process was frozen. A new one gets the rest of the time.
-    async fn ask_after_hang_up(&mut self, first: Error) -> Result<Answer> {
-        let give_up_at = self.ensure_store_request().sent + self.request.terms.op_timeout;
-        Ok(match self.ask(IfBusy::Leave, give_up_at).await? {
-            Answer::Failed(second) if !first.is_ambiguous() => Answer::Failed(second),
-            Answer::Failed(_) | Answer::TimedOut => Answer::Failed(first),
-            answer => answer,
-        })
     }
 
     /// Outages: notes whether the store has answered.

@@ -9,14 +9,14 @@ use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
 
 /// The limits of one wait: a timeout, the length of an outage, and the user's policy for retries.
-pub(crate) struct Patience {
+pub(crate) struct WaitLimits {
     pub(crate) give_up_at: Moment,
     longest_outage: Option<Duration>,
     delays: Option<Delays>,
     retry_at: Moment,
 }
 
-impl Patience {
+impl WaitLimits {
     pub(crate) fn new(request: &Request, give_up_at: Moment, longest_outage: Option<Duration>) -> Self {
         let delays = request.retries.as_ref().map(|retries| retries.0());
         Self { give_up_at, longest_outage, delays, retry_at: Moment::default() }

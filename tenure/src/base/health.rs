@@ -1,4 +1,6 @@
-//! The measured health of a node: how long its answers take, how often it fails, and what that means for renewals.
+//! The measured health of a node: how long its answers take, how often it fails, and what that means for time limits and renewals.
+//!
+//! A time limit only [grows](Health::limit) after a slow answer, which a dead node never gives.
 //!
 //! Every operation of the client is a sample, at most one for each round trip. So requests that fail together count as one
 //! failure. Round trips and failures are smoothed as in RFC 6298, section 2:
@@ -51,6 +53,8 @@ pub struct NodeHealth {
 
 /// How many failures in a row are an outage.
 const DOWN_AT: u32 = 3;
+/// How far a time limit grows, and for how long a late answer is awaited and remembered.
+pub(crate) const LONGEST_ANSWER: Duration = Duration::from_secs(60);
 
 /// The measurements of one node.
 #[derive(Debug, Default)]
@@ -60,6 +64,8 @@ pub(crate) struct Health {
     /// Whether the last sample was a failure.
     troubled: AtomicBool,
     samples: Mutex<Samples>,
+    /// See [`Health::of_member`].
+    is_member: bool,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +79,9 @@ struct Samples {
     short_waits: Duration,
     down: bool,
     recovered_at: Option<Moment>,
+    /// The time of the slowest recent answer, and when it was noted.
+    slowest: Duration,
+    slowest_at: Moment,
 }
 
 /// In seconds.
@@ -106,6 +115,42 @@ const TICK: f64 = 0.002;
 const SILENCE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 impl Health {
+    /// For a node of a quorum. Its limit grows further and shrinks more slowly, because a quorum cannot use a late answer, and quick
+    /// reads must not hide slow writes.
+    pub(crate) fn of_member() -> Self {
+        Self { is_member: true, ..Self::default() }
+    }
+
+    /// Notes how long an answer took. A quicker one halves the time of the slowest for each period that has passed.
+    pub(crate) fn took(&self, took: Duration, now: Moment) {
+        let mut samples = self.samples();
+        let period_in_seconds = if self.is_member { (4 * samples.slowest).as_secs().max(1) } else { 1 };
+        let periods = ((now - samples.slowest_at).as_secs() / period_in_seconds).min(31);
+        if took >= samples.slowest || periods > 0 {
+            samples.slowest = took.max(samples.slowest / (1 << periods)).min(LONGEST_ANSWER);
+            samples.slowest_at = now;
+        }
+    }
+
+    /// The time of the slowest recent answer.
+    pub(crate) fn slowest(&self, now: Moment) -> Duration {
+        let samples = self.samples();
+        if now - samples.slowest_at < LONGEST_ANSWER { samples.slowest } else { Duration::ZERO }
+    }
+
+    /// The time limit to use in place of `usual`. It is longer while the node is slow.
+    pub(crate) fn limit(&self, usual: Duration, now: Moment) -> Duration {
+        let slowest = self.slowest(now);
+        // If the connection dies next, a hold must have the time for another attempt.
+        let wanted = if self.is_member && slowest > usual / 2 { 4 * slowest } else { slowest * 3 / 2 };
+        wanted.min(LONGEST_ANSWER).max(usual)
+    }
+
+    /// The smoothed time of the answers; zero before the first one.
+    pub(crate) fn latency(&self) -> Duration {
+        Duration::from_secs_f64(self.samples().answer.map_or(0.0, |answer| answer.smoothed))
+    }
+
     /// Records an answer to what was sent at `sent`.
     pub(crate) fn answered(&self, sent: Moment, now: Moment) -> Option<NodeChange> {
         let is_old = || sent.0 < self.sampled_at.load(Relaxed) && !self.troubled.load(Relaxed);

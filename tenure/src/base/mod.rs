@@ -1,4 +1,4 @@
-//! Errors, names, clocks and other side effects, synchronisation, the health of a node, and the differences between systems.
+//! Errors, names, clocks and other side effects, synchronisation, the health of a node and the timer for its answers, and the differences between systems.
 //!
 //! This layer uses no other.
 
@@ -8,9 +8,9 @@ pub(crate) mod env;
 pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod key;
-pub(crate) mod lateness;
 pub(crate) mod loss;
 pub(crate) mod margin;
 pub(crate) mod process;
 pub(crate) mod sync;
 pub(crate) mod system;
+pub(crate) mod time_limit;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::{Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
 
 use crate::acquire::ClientCore;
@@ -18,6 +19,7 @@ use crate::client::lease::{Lease, Ticket};
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::{Options, option_setters};
 use crate::record::{Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
+use crate::store::attempt::Purpose;
 use crate::store::{ClientStore, NoteWatch, Store};
 use crate::telemetry::event::{Callback, Event, Events};
 use crate::telemetry::metrics::Metrics;
@@ -152,7 +154,7 @@ impl Client {
     /// The stream has an error if the store does not answer. Locks are missing then.
     pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
         let (store, limit) = (&self.client.store, self.options.op_timeout);
-        let batches = store.scan(limit).map_ok(move |mut keys| {
+        let batches = store.list(limit, |store| async move { store.scan().await }).map_ok(move |mut keys| {
             keys.retain(|key| wanted(key.as_str()));
             stream::iter(keys).chunks(BATCH).then(move |keys| LockInfo::read_batch(store, keys, limit))
         });
@@ -226,10 +228,14 @@ impl Client {
             // Renewals that were sent before may arrive until the hold would have expired.
             let left = holder.until.and_then(|until| until.duration_since(read_at).ok());
             let op = Op::Release(Release { id: holder.id, tombstone: left.unwrap_or_default(), fence: 0 });
-            let reply = store.apply(&key, &op, limit).await?;
+            let reply = store.release(&key, op, limit).await?;
             if reply.outcome == (Outcome::NotHeld { was: Role::Holder }) {
                 let notification = Notification { id: holder.id, inbox, kind: NotificationKind::Broken(by.clone()) };
-                store.env.timeout(limit, store.inner.notify(&key, notification)).await;
+                let notified = store.read_or_write(Purpose::Hint, &key, limit, move |store, key| {
+                    Box::pin(store.notify(key, notification.clone()).map(Ok))
+                });
+                // Without the notification, the holder learns of the break at its next renewal.
+                let _ = notified.await;
                 broken.push(holder);
             }
         }

@@ -13,8 +13,7 @@ use crate::base::key::Key;
 use crate::base::system;
 use crate::client::codec::Codec;
 use crate::record::{Entry, Micros, Permits, Record, RequestId};
-use crate::store::ClientStore;
-use crate::store::Snapshot;
+use crate::store::{ClientStore, Snapshot, Store};
 use tenure_fence::Fence;
 
 /// The state of a lock. All times are on the store's clock.
@@ -47,12 +46,19 @@ impl LockInfo {
         Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
     }
 
-    /// Reads a part of a list, and leaves out free locks. As there are many, the reply may take ten times as long as `limit`.
-    pub(crate) async fn read_batch(store: &ClientStore, keys: Vec<Key>, limit: Duration) -> Result<Vec<Result<Self>>> {
-        let limit = 10 * limit;
-        let Some(snapshots) = store.env.timeout(limit, store.inner.read_many(&keys)).await else {
-            return Err(Error::new(ErrorKind::Unavailable, format!("the store did not answer within {limit:?}")));
+    /// Reads a part of a list, and leaves out free locks.
+    pub(crate) async fn read_batch(
+        store: &Arc<ClientStore>,
+        keys: Vec<Key>,
+        limit: Duration,
+    ) -> Result<Vec<Result<Self>>> {
+        let keys = Arc::<[Key]>::from(keys);
+        let wanted = keys.clone();
+        let read = move |store: Arc<dyn Store>| {
+            let keys = wanted.clone();
+            async move { Ok(store.read_many(&keys).await) }
         };
+        let snapshots = store.list(limit, read).await?;
         let stale = store.inner.capabilities().stale_reads;
         let infos = keys.iter().zip(snapshots).filter_map(|(key, snapshot)| match snapshot {
             Ok(seen) if seen.record.holders.is_empty() && seen.record.queue.is_empty() => None,

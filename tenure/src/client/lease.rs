@@ -26,7 +26,7 @@ pub(crate) use crate::client::ticket::Ticket;
 use crate::hold::state::{ClockReading, Granted};
 use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Role};
-use crate::store::again_after_hang_up;
+use crate::store::attempt::Purpose;
 use crate::telemetry::event::EventKind;
 
 /// A lock that is held for a term, also after this value and its process are gone. Another process resumes it with its
@@ -225,10 +225,8 @@ impl Lease {
             let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
-        let (store, op) = (&self.client.store, Op::Renew(Renew { id, ttl, fence: fence.get() }));
-        let reply = store
-            .measured(again_after_hang_up(|| store.inner.apply(&key, &op)), store.patience(self.op_timeout))
-            .await?;
+        let op = Op::Renew(Renew { id, ttl, fence: fence.get() });
+        let reply = self.client.store.apply(Purpose::Lease, &key, op, self.op_timeout).await?.value;
         let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
             self.deadline = sent;
             return Err(self.lose());

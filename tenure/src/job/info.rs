@@ -1,6 +1,7 @@
 //! Reads the state of jobs for display. That needs no schedule and no right to write.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -11,12 +12,12 @@ use super::companion::{Part, Purpose, is_companion};
 use super::holder;
 use super::pause::{Pause, PauseInfo};
 use super::source::Source;
-use super::state::{INTERRUPTED, Record, State, is_unreadable, notes};
-use crate::base::error::{Error, ErrorKind, Result};
+use super::state::{INTERRUPTED, Record, State, is_unreadable, notes_of};
+use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::time;
-use crate::store::WallClock;
+use crate::store::{Store, WallClock};
 
 /// How many jobs are read at the same time for a list.
 const READS: usize = 64;
@@ -122,9 +123,8 @@ impl JobInfo {
     }
 
     pub(super) async fn list(client: &Client) -> Result<Vec<Self>> {
-        let limit = 10 * client.options.op_timeout;
-        let silent = || Error::new(ErrorKind::Unavailable, format!("the store did not list its jobs within {limit:?}"));
-        let keys = client.client.store.env.timeout(limit, notes(client)?.list()).await.ok_or_else(silent)??;
+        let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
+        let keys = client.client.store.list(client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
         // Only the companions that exist are read.
         let is_shown = |key: &Key| [":pause", ":source"].iter().any(|part| key.as_str().ends_with(part));

@@ -245,7 +245,7 @@ pub(super) fn notes(client: &Client) -> Result<&dyn NoteStore> {
     notes_of(&**client.store())
 }
 
-fn notes_of(store: &dyn Store) -> Result<&dyn NoteStore> {
+pub(super) fn notes_of(store: &dyn Store) -> Result<&dyn NoteStore> {
     store.note_store().ok_or_else(|| {
         let fix = "Use another store, or implement `Store::note_store`";
         let kind = store.capabilities().kind;

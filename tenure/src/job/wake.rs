@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use super::companion::{Companion, Part, Purpose, data_of, hash};
-use super::state::notes;
+use super::state::notes_of;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::leader::work::rest;
-use crate::store::Note;
+use crate::store::{Note, attempt};
 
 const POLL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
@@ -49,11 +49,13 @@ impl Sleeper {
     /// Sleeps for that long, unless the job is changed or the client is closed.
     pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration) {
         let (store, name) = (&client.client.store, Part::Changes.key(&all_jobs()));
-        // This does not count for the store's health: in a ring, the note's server may be down while those of our jobs are up.
         let read = || async {
             client.client.check_open()?;
-            let read = store.env.timeout(store.patience(client.options.op_timeout), notes(client)?.peek(&name)).await;
-            read.unwrap_or_else(|| Ok(store.note_watch.subscribe().borrow().clone()))
+            let limit = client.options.op_timeout;
+            let peeked = store.read_or_write(attempt::Purpose::Hint, &name, limit, |store, name| {
+                Box::pin(async move { notes_of(store)?.peek(name).await })
+            });
+            peeked.await
         };
         let poll = async {
             // A scheduler that reads its job soon would only drop the request.

@@ -1,6 +1,5 @@
-//! A store as one client uses it: every reply has a time limit, and counts for the measured health of the node.
+//! A store as one client uses it, and the operations whose callers only want an answer in time. Each is an [attempt](super::attempt).
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,18 +8,22 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::base::env::{self, Env, Executor, Moment, Started, Trace};
-use crate::base::error::{Cause, Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
-use crate::base::lateness::Lateness;
 use crate::base::process::Process;
-use crate::record::{Op, Reply};
+use crate::base::time_limit::{Straggler, under_limits_of_store};
+use crate::record::{Op, Outcome, Reply, Role};
 use crate::store::admission::{Admission, Admitted, Lane};
+use crate::store::attempt::{self, Answer, Plan, Purpose};
 use crate::store::builtin::properties;
 use crate::store::note_watch::NoteWatch;
 use crate::store::shared::{Properties, Snapshot, Store};
 use crate::telemetry::Telemetry;
 use crate::telemetry::event::EventKind;
+
+/// A listing may take this many times as long as one answer.
+const LISTING: u32 = 10;
 
 /// The store of a client, its clock, and where its events and metrics go.
 #[derive(Debug)]
@@ -33,13 +36,13 @@ pub(crate) struct ClientStore {
     pub(crate) process: Process,
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
-    pub(crate) health: Health,
+    pub(crate) health: Arc<Health>,
+    pub(crate) straggler: Straggler,
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
     /// The latest reading of the store's wall clock for a job.
     pub(crate) wall_clock: tokio::sync::watch::Sender<Option<(u64, Moment)>>,
     admission: Admission,
-    lateness: Arc<Lateness>,
     /// The subscriber for the events of nodes, which belong to no lock.
     trace: Trace,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
@@ -56,11 +59,11 @@ impl ClientStore {
             inner,
             env,
             telemetry,
-            health: Health::default(),
+            health: Arc::default(),
+            straggler: Straggler::default(),
             note_watch: Arc::default(),
             wall_clock: Default::default(),
             admission: Admission::default(),
-            lateness: Arc::default(),
             trace: Trace::detached(),
             members: AtomicU64::default(),
         }
@@ -80,17 +83,16 @@ impl ClientStore {
         env::start_on((self.executor() == Executor::Thread).then(|| Executor::Thread.runtime()).flatten(), work)
     }
 
-    /// Waits until the node of that key has room for an operation, or for several. Their time limit begins afterwards.
-    /// Call it on the executor, never in a future that the program polls.
-    pub(crate) async fn admit(&self, lane: Lane, key: &Key, wanted: usize, limit: Duration) -> Admitted {
+    /// Waits until the node of that key has room for an operation, or for several.
+    pub(super) async fn admit(&self, lane: Lane, key: &Key, wanted: usize, limit: Duration) -> Admitted {
         let gate = self.admission.gate(lane, self.inner.node_of(key), self.properties.load);
-        gate.admit(key, wanted, limit, &self.env).await
+        gate.admit(key, wanted, limit, &self.env, &self.health).await
     }
 
-    /// Makes room for the next operations, and returns the result of these.
-    pub(crate) fn end<T>(&self, admitted: Admitted, result: Result<T>) -> Result<T> {
-        admitted.end(result.is_ok(), self.properties.load, self.env.now());
-        result
+    /// Lets the store end its background work and close its connections, unless another client or a hold needs them.
+    pub(crate) async fn close(&self) {
+        self.straggler.give_up();
+        self.inner.flush().await;
     }
 
     /// Takes no new locks at that node for a while.
@@ -98,136 +100,121 @@ impl ClientStore {
         self.admission.pause_requests(node, self.env.now() + time);
     }
 
-    /// Runs an operation on the executor, when its node has room.
-    async fn admitted<T: Send + 'static, F: Future<Output = Result<T>> + Send>(
+    /// Carries out one attempt on the executor. It may call `send` twice.
+    pub(crate) async fn ask<T, F>(
         self: &Arc<Self>,
-        lane: Lane,
-        key: &Key,
+        purpose: Purpose,
+        key: Option<&Key>,
         limit: Duration,
-        operation: impl FnOnce(Arc<Self>, Key) -> F + Send + 'static,
-    ) -> Result<T> {
+        send: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'static,
+    ) -> Result<Answer<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
         self.process.check()?;
-        let (store, key) = (self.clone(), key.clone());
+        let store = self.clone();
+        let key = key.cloned();
         let work = async move {
-            let admitted = store.admit(lane, &key, 1, limit).await;
-            let result = operation(store.clone(), key).await;
-            store.end(admitted, result)
+            let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
+            attempt::carry_out(&store, plan, |_| send(store.inner.clone())).await.in_time(&store)
         };
         self.start(work).await
     }
 
-    /// Releases a lock, [patiently](Self::patiently).
+    /// The same for an operation on a lock.
+    pub(crate) fn apply<'a>(
+        self: &'a Arc<Self>,
+        purpose: Purpose,
+        key: &'a Key,
+        op: Op,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Answer<Reply>>> + 'a {
+        let lock = key.clone();
+        self.ask(purpose, Some(key), limit, move |store| {
+            let (key, op) = (lock.clone(), op.clone());
+            async move { store.apply(&key, &op).await }
+        })
+    }
+
+    /// Releases a hold, and says whether the store still had it.
     pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
-        self.admitted(Lane::Releases, key, limit, async move |store, key| {
-            let ours = store.clone();
-            store.patiently(Box::pin(async move { ours.answer(&key, &op).await }), limit).await
-        })
-        .await
+        let Answer { value: reply, unanswered } = self.apply(Purpose::Release, key, op, limit).await?;
+        match unanswered {
+            // Either the first release has arrived, or the store has lost the hold.
+            Some(error) if reply.outcome != (Outcome::NotHeld { was: Role::Holder }) => Err(error),
+            _ => Ok(reply),
+        }
     }
 
-    /// Reads a lock's record. The reply may take as long as `limit`.
+    /// Reads a lock's record.
     pub(crate) async fn read(self: &Arc<Self>, key: &Key, limit: Duration) -> Result<Snapshot> {
-        self.admitted(Lane::Others, key, limit, async move |store, key| {
-            let snapshot = store.env.timeout(limit, again_after_hang_up(|| store.inner.read(&key))).await;
-            snapshot.unwrap_or_else(|| Err(store.unanswered(ErrorKind::Unavailable, limit)))
-        })
-        .await
+        self.read_or_write(Purpose::Read, key, limit, |store, key| store.read(key)).await
     }
 
-    /// Reads or writes for a job, [patiently](Self::patiently). It may call `operation` twice.
+    /// Reads or writes for a job. It may call `operation` twice.
     pub(crate) fn for_job<'a, T: Send + 'static>(
         self: &'a Arc<Self>,
         key: &'a Key,
         limit: Duration,
         operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
     ) -> BoxFuture<'a, Result<T>> {
-        Box::pin(self.admitted(Lane::Others, key, limit, move |store, key| async move {
-            let ours = store.clone();
-            let answer = async move { ours.recorded(again_after_hang_up(|| operation(&*ours.inner, &key))).await };
-            store.patiently(Box::pin(answer), limit).await
-        }))
+        self.read_or_write(Purpose::Job, key, limit, operation)
     }
 
-    /// Waits for an answer for as long as `usual`, and for longer while the store is known to be slow.
-    pub(crate) async fn patiently<T: Send + 'static>(
-        &self,
-        answer: BoxFuture<'static, Result<T>>,
-        usual: Duration,
-    ) -> Result<T> {
-        let (sent, limit) = (self.env.now(), || self.patience(usual));
-        let answer = self.lateness.within((&self.env, self.executor()), limit, answer).await;
-        answer.unwrap_or_else(|| Err(self.timed_out(sent, limit())))
-    }
-
-    pub(crate) fn patience(&self, usual: Duration) -> Duration {
-        self.lateness.limit(usual, self.env.now())
-    }
-
-    /// Carries out one operation. Its reply may take as long as `limit`.
-    pub(crate) async fn apply(&self, key: &Key, op: &Op, limit: Duration) -> Result<Reply> {
-        self.measured(self.inner.apply(key, op), limit).await
-    }
-
-    /// The same without a time limit.
-    pub(crate) async fn answer(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.recorded(self.inner.apply(key, op)).await
-    }
-
-    /// The same for several operations. It fails if the node has failed all of them.
-    pub(crate) async fn answers(&self, ops: &[(Key, Op)]) -> Result<Vec<Result<Reply>>> {
-        self.recorded(async {
-            let replies = self.inner.apply_many(ops).await;
-            let has_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(is_of_the_node));
-            let errors = replies.iter().filter_map(|reply| reply.as_ref().err()).filter(|_| has_failed);
-            errors.max_by_key(|error| error.is_ambiguous()).cloned().map_or(Ok(replies), Err)
-        })
-        .await
-    }
-
-    /// Waits for an answer of the store for no longer than `limit`, and records it for the node's health.
-    pub(crate) async fn measured<T>(&self, operation: impl Future<Output = Result<T>>, limit: Duration) -> Result<T> {
-        let sent = self.env.now();
-        self.env.timeout(limit, self.recorded(operation)).await.unwrap_or_else(|| Err(self.timed_out(sent, limit)))
-    }
-
-    async fn recorded<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
-        self.process.check()?;
-        let (sent, result) = (self.env.now(), operation.await);
-        self.record(sent, result.as_ref().err());
-        result
-    }
-
-    /// Records that no answer came within `limit` to what was sent at `sent`. Returns the error.
-    pub(crate) fn timed_out(&self, sent: Moment, limit: Duration) -> Error {
-        let error = self.unanswered(ErrorKind::NoReply, limit);
-        self.record(sent, Some(&error));
-        error
-    }
-
-    fn unanswered(&self, kind: ErrorKind, limit: Duration) -> Error {
-        let limit = Duration::from_millis(limit.as_millis() as u64);
-        let doubt = if kind == ErrorKind::NoReply { "; it may have done what was asked" } else { "" };
-        let (late, slowest) =
-            (format!("did not answer within {limit:?}{doubt}"), self.lateness.slowest(self.env.now()));
-        let error = match slowest > limit && !self.health.is_down() {
-            true => Error::new(
-                kind,
-                format!("the store is slow, and {late}. Allow more than the {slowest:.1?} that it took lately"),
-            ),
-            false => Error::new(kind, format!("the store {late}")),
+    /// Carries out an operation that does no harm if the store gets it twice.
+    pub(crate) fn read_or_write<'a, T: Send + 'static>(
+        self: &'a Arc<Self>,
+        purpose: Purpose,
+        key: &'a Key,
+        limit: Duration,
+        operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
+    ) -> BoxFuture<'a, Result<T>> {
+        let shared = Arc::new((key.clone(), operation));
+        let send = move |store: Arc<dyn Store>| {
+            let shared = shared.clone();
+            async move {
+                let (key, operation) = &*shared;
+                operation(&*store, key).await
+            }
         };
-        error.because(Cause::Silent)
+        Box::pin(async move { Ok(self.ask(purpose, Some(key), limit, send).await?.value) })
+    }
+
+    /// Lists names, or reads many records. That may take [several times](LISTING) as long as `limit`.
+    pub(crate) async fn list<T, F>(
+        self: &Arc<Self>,
+        limit: Duration,
+        list: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'static,
+    ) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let send = move |store| under_limits_of_store(list(store));
+        Ok(self.ask(Purpose::Listing, None, LISTING * limit, send).await?.value)
+    }
+
+    /// Sends several operations together. It fails if the node has failed all of them.
+    pub(crate) fn apply_many(&self, ops: Vec<(Key, Op)>) -> impl Future<Output = Result<Vec<Result<Reply>>>> + use<> {
+        let store = self.inner.clone();
+        async move {
+            let replies = store.apply_many(&ops).await;
+            let has_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(is_of_the_node));
+            let errors = replies.iter().filter_map(|reply| reply.as_ref().err());
+            match errors.max_by_key(|error| error.is_ambiguous()) {
+                Some(error) if has_failed => Err(error.clone()),
+                _ => Ok(replies),
+            }
+        }
     }
 
     /// Records how the node answered to what was sent at `sent`.
-    fn record(&self, sent: Moment, error: Option<&Error>) {
+    pub(super) fn record(&self, sent: Moment, error: Option<&Error>) {
         let now = self.env.now();
         let error = error.filter(|error| is_of_the_node(error));
         let turn = match error {
-            None => {
-                self.lateness.answered(sent, now);
-                self.health.answered(sent, now)
-            }
+            None => self.health.answered(sent, now),
             Some(error) => self.health.failed(sent, now, error.is_ambiguous()),
         };
         #[cfg(feature = "metrics")]
@@ -258,34 +245,9 @@ impl ClientStore {
         let members = self.inner.nodes().into_iter().map(|node| node.node).collect();
         self.telemetry.send(&store, &self.trace, EventKind::MembersChanged { members });
     }
-
-    /// A wait ends without the reply to what was sent then. Returns the error, unless a working store may take so long: a request
-    /// may take several round trips.
-    pub(crate) fn overdue(&self, sent: Moment) -> Option<Error> {
-        let waited = Duration::from_millis((self.env.now() - sent).as_millis() as u64);
-        let is_short = waited < 3 * self.health.usual().unwrap_or(Duration::from_millis(50));
-        let error = self.timed_out(sent, waited);
-        (self.health.is_down() || !is_short).then_some(error)
-    }
-
-    /// Lists the names of the locks. As there may be many, the reply may take ten times as long as `limit`.
-    pub(crate) async fn scan(&self, limit: Duration) -> Result<Vec<Key>> {
-        self.process.check()?;
-        let names = self.env.timeout(10 * limit, again_after_hang_up(|| self.inner.scan())).await;
-        names.unwrap_or_else(|| Err(self.unanswered(ErrorKind::Unavailable, 10 * limit)))
-    }
 }
 
 /// Whether the error says something about the node, and not only about what was asked.
 fn is_of_the_node(error: &Error) -> bool {
     error.is_transient() || error.kind() == ErrorKind::Denied
-}
-
-/// Sends an operation once more if the server has closed the connection, as it may have done while this process was frozen.
-pub(crate) async fn again_after_hang_up<T, F: Future<Output = Result<T>>>(send: impl Fn() -> F) -> Result<T> {
-    let first = match send().await {
-        Err(error) if error.is_hang_up() => error,
-        result => return result,
-    };
-    send().await.map_err(|second| if first.is_ambiguous() { first } else { second })
 }

@@ -22,9 +22,11 @@
 
 // How many operations a client has under way.
 mod admission;
+// The way of each operation from a client to its store: room, time limit and health.
+pub(crate) mod attempt;
 // The stores of this crate, and the table that finds them by URL.
 pub(crate) mod builtin;
-// A store as one client uses it: with time limits, and measured.
+// A store as one client uses it.
 mod client_store;
 // A note that many tasks wait for.
 mod note_watch;
@@ -33,7 +35,6 @@ pub(crate) mod shared;
 // Stores around any other store.
 mod wrappers;
 
-pub(crate) use self::admission::Lane;
 #[cfg(feature = "etcd")]
 pub use self::builtin::etcd::{Etcd, EtcdBuilder};
 #[cfg(feature = "kubernetes")]
@@ -50,7 +51,7 @@ pub use self::builtin::redis::{Redis, RedisBuilder, RedisConnection};
 #[cfg(all(feature = "sqlite", unix))]
 pub use self::builtin::sqlite::Sqlite;
 pub(crate) use self::builtin::{properties, properties_of};
-pub(crate) use self::client_store::{ClientStore, again_after_hang_up};
+pub(crate) use self::client_store::ClientStore;
 pub(crate) use self::note_watch::NoteWatch;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub use self::shared::Password;

@@ -353,9 +353,11 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             outages::a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock:
                 "The fallback handler is called for an outage, and not for a busy lock.", except NO_NETWORK;
             outages::a_request_is_sent_again_if_its_idle_connection_was_closed:
-                "`try_lock`, a read and `refresh` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
+                "`try_lock`, a read, `refresh` and `release` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
             slowness::a_slow_store_costs_no_hold_and_grants_a_free_lock:
                 "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock. `keep_for` and `retry` [narrow this](locks.md#a-slow-store).", except NO_NETWORK;
+            slowness::a_dead_connection_costs_no_hold_whatever_the_limits_of_the_store:
+                "A connection that dies in silence is replaced in time for the next renewals, also after a late answer, and with long time limits in the URL.", except NO_NETWORK;
             slowness::a_waiter_that_gets_no_answers_says_so_and_leaves_the_lock_to_others:
                 "A waiter whose requests arrive, but get no answers, reports that and leaves the lock to others.", except NO_NETWORK;
         },
@@ -429,6 +431,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "`close` waits until a leader has handed over, and a candidate has left the queue.";
             closing::the_last_client_that_closes_leaves_no_connection:
                 "`close` closes the connections, unless a guard or another client still uses the store.", except NO_NETWORK;
+            closing::a_task_that_was_waiting_leaves_no_connection_after_close:
+                "`close` also closes the connections if a task is waiting for a lock.", except NO_NETWORK;
             closing::close_lets_a_job_finish_a_short_run:
                 "`close` lets a job finish and record a run that takes no longer than the ttl.";
         },

@@ -96,8 +96,11 @@ async fn short_disturbances_do_not_end_a_hold() {
             1 => _ = server.command(&["CLIENT", "KILL", "TYPE", "normal"]),
             2 => proxy.half_close(),
             3 => {
+                // Otherwise the same attempt would succeed on a new connection.
+                proxy.refuse(true);
                 proxy.lose_reply(1);
                 let error = holder.becomes_suspect().await;
+                proxy.refuse(false);
                 assert!(error.contains("may have been carried out"), "{error}");
             }
             _ => proxy.delay(ms(100)),

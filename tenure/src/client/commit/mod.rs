@@ -21,10 +21,9 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-
 use self::report::Report;
 use crate::acquire::ClientCore;
+use crate::base::backoff::Backoff;
 use crate::base::duration::within;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::client::client::Client;
@@ -36,12 +35,13 @@ use crate::hold::hold::Hold;
 use crate::hold::state::{ClockReading, Event};
 use crate::record::{Txid, micros};
 use crate::store::ClientStore;
+use crate::store::attempt::{Answer, Purpose};
 use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict, properties_of};
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(3600);
 const RETENTION_LIMITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
-/// The pauses before the store is asked again: the first, and the longest.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+/// The delays before the store is asked again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// A fenced commit: writes that the store carries out together, and only while the locks are held.
 ///
@@ -211,7 +211,8 @@ impl Transaction {
     async fn settle(self) -> Result<Verdict> {
         let Self { txid, client, holds, steps, retention, .. } = self;
         within("outcome_retention", retention, RETENTION_LIMITS)?;
-        let (store, now) = (commit_store(&*client.store.inner)?, client.store.env.now());
+        commit_store(&*client.store.inner)?;
+        let now = client.store.env.now();
         // While a commit may still arrive at the store, its hold is not passed on within the process. So the store
         // learns of the hold's end, and refuses a late commit.
         let end_commit = |hold: &Hold| _ = client.holds.handle(&hold.shared, Event::CommitAnswered);
@@ -224,7 +225,7 @@ impl Transaction {
         let hold = |hold: &Hold| CommitHold { lock: hold.key().clone(), id: hold.shared.id, fence: hold.fence.get() };
         let commit = Commit { txid, holds: holds.iter().map(hold).collect(), steps, retention };
         let limit = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
-        let verdict = ask(&client.store, limit, || store.commit(&commit)).await;
+        let verdict = ask(&client.store, limit, Question::Commit(commit)).await;
         if !verdict.as_ref().is_err_and(is_uncertain) {
             holds.iter().for_each(end_commit);
         }
@@ -284,8 +285,8 @@ impl Client {
     /// The transaction may have been rolled back.
     pub async fn resolve(&self, txid: &Txid) -> Result<bool> {
         let store = &self.client.store;
-        let commits = commit_store(&*store.inner)?;
-        match ask(store, self.options.op_timeout, || commits.resolve(txid)).await? {
+        commit_store(&*store.inner)?;
+        match ask(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
             Verdict::TooLate => {
                 let message = format!(
                     "the store has forgotten the outcome of the transaction {txid}, and will not carry it out any more. Resolve \
@@ -298,33 +299,50 @@ impl Client {
     }
 }
 
+enum Question {
+    Commit(Commit),
+    Resolve(Txid),
+}
+
+impl Question {
+    async fn send(self: Arc<Self>, store: Arc<dyn Store>) -> Result<Verdict> {
+        let commits = commit_store(&*store)?;
+        match &*self {
+            Self::Commit(commit) => commits.commit(commit).await,
+            Self::Resolve(txid) => commits.resolve(txid).await,
+        }
+    }
+}
+
 /// Asks the store, and again when no reply comes. Each attempt may take `limit`.
 ///
 /// # Errors
 ///
 /// [`ErrorKind::NoReply`] if the transaction may have been carried out; after any other error it never will be.
-async fn ask<'a>(
-    store: &ClientStore,
-    limit: Duration,
-    question: impl Fn() -> BoxFuture<'a, Result<Verdict>>,
-) -> Result<Verdict> {
+async fn ask(store: &Arc<ClientStore>, limit: Duration, question: Question) -> Result<Verdict> {
+    let question = Arc::new(question);
     let give_up_at = store.env.now() + 2 * limit;
-    let (mut pause, mut no_reply) = (PAUSE.0, None);
+    let mut backoff = BACKOFF;
+    let mut no_reply = None;
     loop {
-        let error = match (store.measured(question(), limit).await, no_reply) {
-            // The first attempt may have committed, and its outcome may be forgotten since.
-            (Ok(Verdict::TooLate), Some(error)) => return Err(error),
-            (Ok(verdict), _) => return Ok(verdict),
-            (Err(error), _) if error.is_ambiguous() => error,
-            (Err(error), None) => return Err(error),
-            (Err(_), Some(earlier)) => earlier,
+        let question = question.clone();
+        let error = match store.ask(Purpose::Commit, None, limit, move |store| question.clone().send(store)).await {
+            Ok(Answer { value: verdict, unanswered }) => {
+                return match no_reply.or(unanswered) {
+                    // An earlier attempt may have committed, and its outcome may be forgotten since.
+                    Some(error) if verdict == Verdict::TooLate => Err(error),
+                    _ => Ok(verdict),
+                };
+            }
+            Err(error) if error.is_ambiguous() => error,
+            Err(error) => no_reply.ok_or(error)?,
         };
-        if store.env.now() + pause >= give_up_at {
+        let delay = backoff.failed(&store.env);
+        if store.env.now() + delay >= give_up_at {
             return Err(error);
         }
         no_reply = Some(error);
-        store.env.sleep(store.env.jitter(pause)).await;
-        pause = (2 * pause).min(PAUSE.1);
+        store.env.sleep(delay).await;
     }
 }
 

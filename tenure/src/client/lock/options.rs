@@ -243,7 +243,7 @@ macro_rules! option_setters {
         /// The time limit for one reply of the store: 2 s by default, 1 ms to 10 min.
         ///
         /// A `try_lock` or a read fails after it. A renewal or the request of a wait is repeated, but its late reply still counts.
-        /// The stores have limits of their own, such as `response_timeout` on Redis, which grow when replies come late.
+        /// A release, a `refresh` and a job get more time while the store is known to be slow.
         pub fn op_timeout(mut self, timeout: Duration) -> Self {
             self.set().op_timeout = timeout;
             self

@@ -13,7 +13,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Release, Reply, Role};
-use crate::store::Lane;
+use crate::store::attempt::{self, Plan, Purpose};
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 
@@ -105,18 +105,28 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
 /// Sends releases of one node, as many at a time as the node has room for.
 pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
     let limit = batch.iter().map(|release| release.terms.op_timeout).max().unwrap_or_default();
-    let (store, mut unanswered) = (&holds.store, Unanswered { holds, batch });
+    let store = &holds.store;
+    let mut unanswered = Unanswered { holds, batch };
     while let Some(first) = unanswered.batch.first() {
-        let admitted = store.admit(Lane::Releases, &first.terms.key, unanswered.batch.len(), limit).await;
-        let some = &unanswered.batch[..admitted.count(unanswered.batch.len())];
-        let op = |release: &PendingRelease| (release.terms.key.clone(), Op::Release(release.op.clone()));
-        let ops: Vec<_> = some.iter().map(op).collect();
-        let (ours, count) = (store.clone(), ops.len());
-        let replies = store.patiently(Box::pin(async move { ours.answers(&ops).await }), limit).await;
-        let replies = store.end(admitted, replies).unwrap_or_else(|error| vec![Err(error); count]);
-        for (release, reply) in unanswered.batch.drain(..count).zip(replies) {
+        let operations = unanswered.batch.len();
+        let plan = Plan { purpose: Purpose::Release, key: Some(&first.terms.key), operations, limit };
+        let mut sent = operations;
+        let send = |room: usize| {
+            sent = room;
+            let op = |release: &PendingRelease| (release.terms.key.clone(), Op::Release(release.op.clone()));
+            store.apply_many(unanswered.batch[..room].iter().map(op).collect())
+        };
+        let replies = match attempt::carry_out(store, plan, send).await.in_time(store) {
+            Ok(answer) => answer.value,
+            Err(error) => vec![Err(error); sent],
+        };
+        for (release, reply) in unanswered.batch.drain(..sent).zip(replies) {
             answered(holds, release, reply);
         }
+    }
+    // A task may leave the queue, or drop its guard, after `close`. Its release has then opened a connection again.
+    if holds.is_closed() && holds.schedule().pending_releases == 0 {
+        Box::pin(store.close()).await;
     }
 }
 

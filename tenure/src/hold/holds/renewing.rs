@@ -13,22 +13,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 
 use super::{BATCH, Holds};
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::Estimate;
-use crate::base::lateness::patiently;
 use crate::hold::hold::SharedHold;
 use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, State};
 use crate::record::{Op, Outcome, Renew, Reply};
-use crate::store::again_after_hang_up;
+use crate::store::attempt::{self, Ending, Late, Plan, Purpose};
 use crate::telemetry::event::EventKind;
 
 /// For so many attempts of one hold, a late answer is awaited at the same time. The first may have gone to a dead connection.
 const LATE_ATTEMPTS: u8 = 2;
+/// An answer that no hold needs any more keeps its connection open for no longer than this.
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Renews holds for which the renewal is due. It fails if none of them was renewed in time.
 pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
@@ -36,7 +36,7 @@ pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estima
     let limit = batch.iter().map(|hold| limit(hold, estimate, now)).min().unwrap_or_default();
     // On a store that is known to be slow, an early second attempt would only get in the way of the first.
     let left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
-    let limit = holds.store.patience(limit).min(left / 2).max(limit);
+    let limit = holds.store.health.limit(limit, now).min(left / 2).max(limit);
     renew(holds.clone(), batch.into_iter().map(|hold| (begin(holds, &hold, false), hold)).collect(), limit).await
 }
 
@@ -46,55 +46,109 @@ pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estima
 ///
 /// Those of the store. Without an error, the hold may still have been lost.
 pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Result<()> {
-    let (store, end) = (&holds.store, holds.store.env.now() + holds.store.patience(hold.terms.op_timeout));
-    let attempt = || vec![(begin(holds, hold, true), hold.clone())];
-    let limit = || Duration::from_millis((end - store.env.now()).as_micros().div_ceil(1_000) as u64);
-    again_after_hang_up(|| store.start(renew(holds.clone(), attempt(), limit()).boxed())).await
-}
-
-async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
-    let (store, sent) = (holds.store.clone(), holds.store.env.now());
-    let ops: Vec<_> = batch.iter().map(|(attempt, hold)| (hold.terms.key.clone(), op(hold, attempt))).collect();
-    let mut answers: Answers = Box::pin(patiently(true, async move {
-        match &ops[..] {
-            // A store may send it together with other operations, and answer it alone.
-            [(key, op)] => store.answer(key, op).await.map(|reply| vec![Ok(reply)]),
-            _ => store.answers(&ops).await,
-        }
-    }));
-    let in_time = holds.store.env.timeout(limit, &mut answers).await;
-    let is_overdue = in_time.is_none();
-    let result = in_time.unwrap_or_else(|| Err(holds.store.timed_out(sent, limit)));
-    let replies = result.clone().unwrap_or_else(|error| vec![Err(error); batch.len()]);
-    batch.iter().zip(&replies).for_each(|((attempt, hold), reply)| answered(&holds, hold, *attempt, reply));
-    if is_overdue && batch.iter().any(|(_, hold)| hold.late_attempts.load(Relaxed) < LATE_ATTEMPTS) {
-        batch.iter().for_each(|(_, hold)| _ = hold.late_attempts.fetch_add(1, Relaxed));
-        holds.store.executor().spawn(Late(batch).listen(holds, answers, limit));
-    }
-    result.map(drop)
+    let store = &holds.store;
+    let limit = store.health.limit(hold.terms.op_timeout, store.env.now());
+    let batch = vec![(begin(holds, hold, true), hold.clone())];
+    store.start(renew(holds.clone(), batch, limit).boxed()).await
 }
 
 type Batch = Vec<(Attempt, Arc<SharedHold>)>;
-type Answers = BoxFuture<'static, Result<Vec<Result<Reply>>>>;
+type Replies = Vec<Result<Reply>>;
 
-/// Attempts that have counted as failures, and whose answers may still come.
-struct Late(Batch);
-
-impl Late {
-    /// Waits for the answers while they can save a hold. It looks at that after each `pause`.
-    async fn listen(self, holds: Arc<Holds>, mut answers: Answers, pause: Duration) {
-        let (env, pause) = (&holds.store.env, pause.max(Duration::from_millis(1)));
-        while self.0.iter().any(|(attempt, hold)| hold.read(|state| state.needs(attempt, env.now()))) {
-            let Some(replies) = env.timeout(pause, &mut answers).await else { continue };
-            let replies = self.0.iter().zip(replies.unwrap_or_default()).filter(|(_, reply)| reply.is_ok());
-            return replies.for_each(|((attempt, hold), reply)| answered(&holds, hold, *attempt, &reply));
+async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
+    let store = &holds.store;
+    let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
+    let send = |_| match &batch[..] {
+        // A store may send it together with other operations, and answer it alone.
+        [(attempt, hold)] => {
+            let (store, key, op) = (store.inner.clone(), hold.terms.key.clone(), op(hold, attempt));
+            async move { Ok(vec![Ok(store.apply(&key, &op).await?)]) }.left_future()
+        }
+        _ => {
+            let ops = batch.iter().map(|(attempt, hold)| (hold.terms.key.clone(), op(hold, attempt)));
+            store.apply_many(ops.collect()).right_future()
+        }
+    };
+    match attempt::carry_out(store, plan, send).await {
+        Ending::Answered(answer) => {
+            for ((attempt, hold), reply) in batch.iter().zip(replies(&holds, &batch, answer)) {
+                answered(&holds, hold, *attempt, &reply);
+            }
+            Ok(())
+        }
+        Ending::Failed(error) => Err(failed(&holds, &batch, error)),
+        Ending::Overdue { error, late } => {
+            let error = failed(&holds, &batch, error);
+            if let Some(overdue) = Overdue::new(batch) {
+                store.executor().spawn(overdue.use_late_answer(holds.clone(), late, limit));
+            }
+            Err(error)
         }
     }
 }
 
-impl Drop for Late {
+/// The reply to each renewal of the batch.
+fn replies(holds: &Arc<Holds>, batch: &Batch, answer: attempt::Answer<Replies>) -> Replies {
+    // The renewals were sent twice, and the first ones may still arrive. So each hold keeps counting one as under way.
+    if answer.unanswered.is_some() {
+        for (_, hold) in batch {
+            begin(holds, hold, false);
+        }
+    }
+    answer.value
+}
+
+/// Passes the error on to each hold, and returns it.
+fn failed(holds: &Arc<Holds>, batch: &Batch, error: Error) -> Error {
+    let reply = Err(error.clone());
+    for (attempt, hold) in batch {
+        answered(holds, hold, *attempt, &reply);
+    }
+    error
+}
+
+/// Renewals that have counted as failures, and whose answers may still come.
+struct Overdue(Batch);
+
+impl Overdue {
+    /// `None` if each of the holds awaits [enough](LATE_ATTEMPTS) late answers already.
+    fn new(batch: Batch) -> Option<Self> {
+        if batch.iter().all(|(_, hold)| hold.late_attempts.load(Relaxed) >= LATE_ATTEMPTS) {
+            return None;
+        }
+        for (_, hold) in &batch {
+            hold.late_attempts.fetch_add(1, Relaxed);
+        }
+        Some(Self(batch))
+    }
+
+    /// Waits for the answer while it can save a hold. It looks at that after each `pause`.
+    async fn use_late_answer(self, holds: Arc<Holds>, mut late: Late<Replies>, pause: Duration) {
+        let env = &holds.store.env;
+        let pause = pause.clamp(Duration::from_millis(1), LONGEST_PAUSE);
+        let answer = loop {
+            if !self.0.iter().any(|(attempt, hold)| hold.read(|state| state.needs(attempt, env.now()))) {
+                return;
+            }
+            match env.timeout(pause, &mut late).await {
+                Some(Ok(answer)) => break answer,
+                Some(Err(_)) => return,
+                None => {}
+            }
+        };
+        for ((attempt, hold), reply) in self.0.iter().zip(replies(&holds, &self.0, answer)) {
+            if reply.is_ok() {
+                answered(&holds, hold, *attempt, &reply);
+            }
+        }
+    }
+}
+
+impl Drop for Overdue {
     fn drop(&mut self) {
-        self.0.iter().for_each(|(_, hold)| _ = hold.late_attempts.fetch_sub(1, Relaxed));
+        for (_, hold) in &self.0 {
+            hold.late_attempts.fetch_sub(1, Relaxed);
+        }
     }
 }
 

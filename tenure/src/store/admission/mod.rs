@@ -14,15 +14,18 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use self::window::{Blocked, Sample, Window};
 use crate::base::env::{self, Env, Moment};
+use crate::base::health::Health;
 use crate::base::key::Key;
 use crate::store::shared::Load;
 
 /// Each lane has a limit of its own, so that a flood in one does not delay the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub(super) enum Lane {
     Requests,
     /// Requests that are queued in the store already. They lose their place if they are late.
     Waiters,
+    /// The renewals of leases.
+    Leases,
     Releases,
     /// Reads, and the notes of jobs.
     Others,
@@ -42,14 +45,14 @@ pub(super) struct Gate {
 }
 
 /// Operations count as under way until this is dropped.
-pub(crate) struct Admitted {
+pub(super) struct Admitted {
     gate: Arc<Gate>,
     room: usize,
     /// Their lock, if they have gone beyond the limit.
     beyond: Option<Key>,
     /// The time that they have.
     limit: Duration,
-    pub(crate) at: Moment,
+    pub(super) at: Moment,
 }
 
 impl Admission {
@@ -75,12 +78,19 @@ impl Admission {
 
 impl Gate {
     /// Waits until there is room for an operation, or for several, up to `wanted`. `limit` is their time limit.
-    pub(super) async fn admit(self: Arc<Self>, key: &Key, wanted: usize, limit: Duration, env: &Env) -> Admitted {
+    pub(super) async fn admit(
+        self: Arc<Self>,
+        key: &Key,
+        wanted: usize,
+        limit: Duration,
+        env: &Env,
+        health: &Health,
+    ) -> Admitted {
         let had_room = self.room.try_acquire().map(SemaphorePermit::forget).is_ok();
         let mut admitted = Admitted { gate: self, room: had_room.into(), beyond: None, limit, at: env.now() };
         if !had_room || admitted.pause().is_some() {
             // In a box, so that the future of a free lock stays small.
-            Box::pin(admitted.wait(key, env)).await;
+            Box::pin(admitted.wait(key, env, health)).await;
         }
         if admitted.room > 0 && wanted > 1 {
             admitted.room += admitted.gate.room.forget_permits(wanted - 1);
@@ -93,10 +103,11 @@ impl Gate {
 }
 
 impl Admitted {
-    async fn wait(&mut self, key: &Key, env: &Env) {
+    async fn wait(&mut self, key: &Key, env: &Env, health: &Health) {
         let mut room = pin!(self.gate.room.acquire());
         while self.room == 0 {
-            let blocked = lock(&self.gate.window).blocked(key, self.at, self.limit, env.now());
+            let latency = health.latency();
+            let blocked = lock(&self.gate.window).blocked(key, self.at, self.limit, latency, env.now());
             let Blocked::Wait(pause) = blocked else {
                 (self.beyond, self.at) = ((blocked == Blocked::GoBeyond).then(|| key.clone()), env.now());
                 return;
@@ -116,7 +127,7 @@ impl Admitted {
     }
 
     /// How many of the `wanted` operations may be sent.
-    pub(crate) fn count(&self, wanted: usize) -> usize {
+    pub(super) fn count(&self, wanted: usize) -> usize {
         if self.room == 0 { wanted } else { self.room }
     }
 

@@ -15,9 +15,9 @@ const STALL: Duration = Duration::from_millis(250);
 pub(super) struct Window {
     pub(super) size: usize,
     most: usize,
-    /// How long an answer takes without a load, and how long the latest one took.
+    /// How long an answer of this lane takes without a load. The node's estimate cannot say that, because the operations of the lanes
+    /// take different numbers of round trips. It only decides the size, and no time limit.
     fastest: Duration,
-    latest: Duration,
     /// Changes with each slow answer.
     is_odd: bool,
     /// When the last room was taken without a wait, and when an operation with room got its answer.
@@ -53,16 +53,24 @@ pub(super) enum Blocked {
 
 impl Window {
     pub(super) fn new(most: usize) -> Self {
-        let (latest, is_odd, filled_at, answered_at, paused_until, beyond) = Default::default();
-        let (size, fastest) = (FIRST.min(most), Duration::MAX);
-        Self { size, most, fastest, latest, is_odd, filled_at, answered_at, paused_until, beyond }
+        Self {
+            size: FIRST.min(most),
+            most,
+            fastest: Duration::MAX,
+            is_odd: false,
+            filled_at: Moment::default(),
+            answered_at: Moment::default(),
+            paused_until: Moment::default(),
+            beyond: Vec::new(),
+        }
     }
 
     /// Adapts the size. Returns how much room has become free.
     pub(super) fn end(&mut self, sample: Sample, now: Moment) -> usize {
         let Sample { room, took, limit, is_answered, was_full } = sample;
         if is_answered && room > 0 {
-            (self.answered_at, self.latest, self.fastest) = (now, took, self.fastest.min(took));
+            self.answered_at = now;
+            self.fastest = self.fastest.min(took);
             // So few operations are little load. If they are slow, the store may be farther away than it was.
             if self.size <= FIRST {
                 self.fastest += (took - self.fastest) / FIRST as u32;
@@ -86,8 +94,16 @@ impl Window {
 
     /// Decides about an operation that has waited since `begun`. The operations of a stalled window may only wait for their own
     /// locks, as on Postgres while a transaction keeps a row. So other locks may send one operation each.
-    pub(super) fn blocked(&mut self, key: &Key, begun: Moment, limit: Duration, now: Moment) -> Blocked {
-        let (stall, heard_at) = (STALL.max(2 * self.latest), self.answered_at.max(self.paused_until));
+    pub(super) fn blocked(
+        &mut self,
+        key: &Key,
+        begun: Moment,
+        limit: Duration,
+        latency: Duration,
+        now: Moment,
+    ) -> Blocked {
+        let stall = STALL.max(2 * latency);
+        let heard_at = self.answered_at.max(self.paused_until);
         let (stalled_at, given_up_at) = (heard_at.max(self.filled_at) + stall, heard_at.max(begun) + limit);
         if now >= given_up_at {
             return Blocked::GiveUp;
@@ -142,7 +158,7 @@ mod tests {
             ("a silent store", "c", 2_000, 0, Blocked::GiveUp),
         ] {
             window.paused_until = Moment(0) + paused_until * MS;
-            let blocked = window.blocked(&Key::new(lock).unwrap(), Moment(0), LIMIT, Moment(0) + now * MS);
+            let blocked = window.blocked(&Key::new(lock).unwrap(), Moment(0), LIMIT, MS, Moment(0) + now * MS);
             assert_eq!(blocked, expected, "{what}");
         }
     }

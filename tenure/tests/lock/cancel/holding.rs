@@ -133,7 +133,11 @@ async fn lost_of_several_can_be_called_again() {
         kept.keep(locks.lock_all(&both).await.unwrap())
     };
     let call = async |locks: &Client, guards: Rc<Guards>| {
-        tokio::join!(guards.lost(), async { locks.break_lock("b").await.unwrap() });
+        let break_one = async {
+            tokio::time::sleep(ms(5)).await;
+            locks.break_lock("b").await.unwrap()
+        };
+        tokio::join!(guards.lost(), break_one);
     };
     let check = async |locks: &Client, store: &Chaos| {
         let guards = kept.take();

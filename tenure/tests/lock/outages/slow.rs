@@ -61,6 +61,20 @@ async fn a_lost_attempt_is_repeated_after_the_op_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_renewals_of_leases_wait_for_room() {
+    let (locks, store) = client();
+    let mut leases = Vec::new();
+    for n in 0..200 {
+        leases.push(locks.lock(format!("lease {n}")).lease(TTL).await.unwrap());
+    }
+    store.take_sends();
+    store.fault(Fault::Hang);
+    let refreshes = futures_util::future::join_all(leases.iter_mut().map(tenure::Lease::refresh));
+    assert!(timeout(ms(100), refreshes).await.is_err());
+    assert_eq!(store.take_sends().len(), 32, "the first size of a window");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_late_answer_does_not_revive_a_lost_hold() {
     let (ours, _, store) = slow_and_quick_client();
     let guard = ours.lock("a").await.unwrap();

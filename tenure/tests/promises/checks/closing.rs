@@ -96,3 +96,21 @@ pub(crate) async fn the_last_client_that_closes_leaves_no_connection(world: &Wor
     guard.release().await?;
     ended("the waiter gets the lock", waiter).await?.release().await
 }
+
+pub(crate) async fn a_task_that_was_waiting_leaves_no_connection_after_close(world: &World) -> Result<()> {
+    let FarClient { client, links } = world.far_client().await;
+    let theirs = world.client().await;
+    let name = world.name();
+    let _guard = theirs.lock(&*name).await?;
+    let mut wait = client.lock(&*name).into_future();
+    let is_queued = eventually("it waits", async || Ok(theirs.info(&name).await?.waiters.len() == 1));
+    tokio::select! {
+        _ = &mut wait => panic!("the lock is busy"),
+        is_queued = is_queued => is_queued?,
+    }
+    // The wait is not polled meanwhile, so it only leaves the queue afterwards.
+    client.close().await;
+    assert_eq!(kind_of(wait.await), ErrorKind::Closed);
+    eventually("it has left the queue", async || Ok(theirs.info(&name).await?.waiters.is_empty())).await?;
+    eventually("all connections are closed", async || Ok(links.iter().all(|link| link.connections() == 0))).await
+}

@@ -186,6 +186,68 @@ async fn a_slow_reply_does_not_end_the_connection() {
 }
 
 #[tokio::test]
+async fn no_option_delays_the_replacement_of_a_dead_connection_or_of_an_attempt_that_hangs() {
+    let server = testkit::Redis::start();
+    let link = testkit::Link::to(server.port());
+    let store = connect(&format!("redis://127.0.0.1:{}?{NO_TIMEOUTS}", link.port())).await;
+    link.silence_present();
+    link.hang_new(true);
+    let unanswered = tokio::spawn({
+        let store = store.clone();
+        async move { store.apply(&key("a"), &acquire(1)).await }
+    });
+    until("an attempt to connect hangs", async || link.connections() >= 2).await;
+    link.hang_new(false);
+    // Until the new connection is there, these commands go to the dead one.
+    let name = key("b");
+    let is_answered = async || tokio::time::timeout(ms(500), store.apply(&name, &acquire(2))).await.is_ok();
+    until("a new connection answers", is_answered).await;
+    assert!(within(unanswered).await.unwrap().unwrap_err().is_ambiguous());
+    until("the other connections are closed", async || link.connections() == 1).await;
+}
+
+#[tokio::test]
+async fn paused_writes_leave_few_connections_and_none_after_close() {
+    let server = testkit::Redis::start();
+    let store = connect_hastily(&format!("{}?response_timeout=100ms&connect_timeout=60s", server.url())).await;
+    let client = tenure::Client::builder(Arc::new(store)).op_timeout(ms(50)).ttl(secs(1)).build().unwrap();
+    if !server.command(&["CLIENT", "PAUSE", "600000", "WRITE"]).contains("OK") {
+        return eprintln!("this server cannot pause only its writes");
+    }
+    // The connection that asks is left out.
+    let clients = || server.command(&["CLIENT", "LIST"]).matches(" addr=").count() - 1;
+    for _ in 0..40 {
+        assert!(client.lock("a").try_lock().await.is_err());
+        // One more may have been closed just now.
+        assert!(clients() <= 4, "{}", server.command(&["CLIENT", "LIST"]));
+    }
+    server.command(&["CLIENT", "UNPAUSE"]);
+    client.close().await;
+    until("all connections are closed", async || clients() == 0).await;
+}
+
+#[tokio::test]
+async fn a_client_waits_for_its_own_limit_and_not_for_the_response_timeout() {
+    let server = testkit::Redis::start();
+    let proxy = Proxy::to(server.port());
+    let client = patient_client(connect_hastily(&format!("{}?response_timeout=100ms", proxy.url())).await);
+    proxy.delay(ms(400));
+    assert!(within(client.lock("a").try_lock()).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_release_whose_reply_was_lost_reports_no_loss() {
+    let server = testkit::Redis::start();
+    let link = testkit::Link::to(server.port());
+    let client = patient_client(connect(&format!("redis://127.0.0.1:{}", link.port())).await);
+    client.lock("a").await.unwrap().release().await.unwrap();
+    let guard = client.lock("a").await.unwrap();
+    link.lose(1);
+    let error = within(guard.release()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoReply, "{error}");
+}
+
+#[tokio::test]
 async fn broken_connections_are_replaced() {
     let server = testkit::Redis::start();
     let proxy = Proxy::to(server.port());

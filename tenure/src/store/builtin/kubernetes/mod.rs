@@ -21,9 +21,9 @@ use crate::base::duration::within;
 use crate::base::env::{Executor, unblock, with_result};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
-use crate::base::lateness::Lateness;
 use crate::base::process::Process;
 use crate::record::{Micros, Op, Outcome, Reply, RequestId, Role, micros};
+use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::{Capabilities, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
 mod api;
@@ -106,7 +106,7 @@ impl Kubernetes {
         store
             .run(|inner| async move {
                 let ping = Box::pin(async move { inner.api.ping().await });
-                Lateness::connect(&server, CONNECT_TIMEOUT, ping).await.ok_or(silent)?
+                KnownServer::named(&server).connect(CONNECT_TIMEOUT, ping).await.ok_or(silent)?
             })
             .await?;
         Ok(store)

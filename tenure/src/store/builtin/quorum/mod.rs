@@ -233,11 +233,11 @@ impl Inner {
     /// many `permits`.
     fn limit_at(&self, node: usize, permits: impl Fn() -> u32) -> Duration {
         let (usual, now) = (self.node_timeout, self.env.now());
-        let limit = self.node(node).lateness.limit(usual, now);
+        let limit = self.node(node).health.limit(usual, now);
         let votes = |members: usize| {
             if self.is_ring { members } else { votes_needed(members, permits()).max(self.votes.min(members)) }
         };
-        let is_quick = |node| self.node(node).is_well() && self.node(node).lateness.slowest(now) <= usual;
+        let is_quick = |node| self.node(node).is_well() && self.node(node).health.slowest(now) <= usual;
         if limit == usual || self.view().voters(votes).agree(is_quick) { usual } else { limit }
     }
 
@@ -345,6 +345,9 @@ impl Store for Quorum {
     }
 
     async fn flush(&self) {
+        for node in 0..self.0.node_count() {
+            self.0.node(node).straggler.give_up();
+        }
         self.0.flush().await;
     }
 

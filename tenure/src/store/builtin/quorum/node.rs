@@ -16,7 +16,7 @@ use super::voters::Voters;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
-use crate::base::lateness::Lateness;
+use crate::base::time_limit::{self, Straggler, Timed};
 use crate::record::micros;
 use crate::store::shared::{Hub, Store};
 
@@ -41,8 +41,8 @@ pub(super) struct Node {
     rests_until: AtomicU64,
     /// When it failed last, and why.
     last_failure: Mutex<Option<(Moment, Error)>>,
-    health: Health,
-    pub(super) lateness: Arc<Lateness>,
+    pub(super) health: Arc<Health>,
+    pub(super) straggler: Straggler,
 }
 
 /// How far an answer of a node is to be trusted, by how long the node has kept all its data.
@@ -74,8 +74,8 @@ impl Node {
             failures: AtomicU32::new(0),
             rests_until: AtomicU64::new(0),
             last_failure: Mutex::default(),
-            health: Health::default(),
-            lateness: Lateness::lasting(),
+            health: Arc::new(Health::of_member()),
+            straggler: Straggler::default(),
         }
     }
 
@@ -142,7 +142,14 @@ impl Node {
     ) -> Result<T> {
         let Some(store) = self.store() else { return Box::pin(self.query(env, limit(), query)).await };
         let sent = self.admit(env, limit())?;
-        let answer = self.lateness.within((env, self.executor), &limit, query(store.clone())).await;
+        let answer = self.executor.bind(query(store.clone()));
+        let answer = match time_limit::wait(env, Some(&self.health), || sent + limit(), answer).await {
+            Timed::InTime(answer) => Some(answer),
+            Timed::Overdue(late) => {
+                self.straggler.await_answer(env, self.executor, late);
+                None
+            }
+        };
         self.ended(env, sent, limit(), answer)
     }
 

@@ -14,7 +14,7 @@ use super::topologies::server::{Ready, ServerConnection};
 use super::{Inner, Redis, errors, locks};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::base::lateness::{is_patient, patiently};
+use crate::base::time_limit::under_same_timer;
 use crate::record::{Op, Outcome, Reply};
 
 impl Redis {
@@ -116,11 +116,7 @@ impl Redis {
                 let (store, all) = (self.clone(), ops.to_vec());
                 let replies =
                     async move { Ok(join_all(all.iter().map(|(key, op)| store.apply_one(key, op, false))).await) };
-                self.0
-                    .executor
-                    .run(patiently(is_patient(), replies))
-                    .await
-                    .unwrap_or_else(|error| vec![Err(error); ops.len()])
+                self.0.executor.run(under_same_timer(replies)).await.unwrap_or_else(|error| vec![Err(error); ops.len()])
             }
             _ => self.apply_in_one_write(ops).await,
         }

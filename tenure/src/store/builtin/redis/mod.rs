@@ -83,7 +83,7 @@ use self::url::Config;
 /// | `prefix` | the start of all keys: 1 to 64 of `A-Z a-z 0-9 - _ . : /` | `tenure` |
 /// | `names` | `plain`: the key of a lock is its name; see below | `prefixed` |
 /// | `connect_timeout` | the time limit for one attempt to connect, such as `500ms` or `2s`; with Sentinels, for each of them and for the server | `2s` |
-/// | `response_timeout` | the time limit for a reply; a connection that is silent for as long is replaced | `1500ms` |
+/// | `response_timeout` | the time limit for a reply to a direct call of this store; a client uses its `op_timeout`. A connection that is silent for as long, or for 1.5 s, is replaced | `1500ms` |
 /// | `replicas` | the number of replicas that must acknowledge a grant, 0 to 32 | `0` |
 /// | `read` | `replica`: [`read`](Store::read) and [`scan`](Store::scan) ask a replica; only with Sentinels or a cluster | `master` |
 /// | `sentinel_user`, `sentinel_password` | the login at the Sentinels; `user` and `password` are for the data | none |

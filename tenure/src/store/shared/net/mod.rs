@@ -17,6 +17,7 @@ pub(crate) mod dial;
 pub(crate) mod listener;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub(crate) mod password;
+pub(crate) mod server;
 pub(crate) mod tls;
 mod verifier;
 

@@ -21,11 +21,11 @@ use tonic::transport::{Endpoint, Uri};
 
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
-use crate::base::lateness::Lateness;
 use crate::base::system;
 use crate::store::builtin::etcd::errors::{explain, needs_connection, needs_login, says};
 use crate::store::builtin::etcd::url::Config;
 use crate::store::shared::net::dial::{HEAD_START, tcp};
+use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::url::Address;
 
 /// A member that has answered a request for which it needs a majority.
@@ -83,7 +83,7 @@ pub(crate) fn connect<'a>(
             let (name, config, address, login) = (name(address), config.clone(), address.clone(), login.clone());
             let attempt = Box::pin(async move { member(&config, &address, login).await });
             attempts.push(async move {
-                Lateness::connect(&name, limit, attempt).await.unwrap_or_else(|| Err(silent(&name, limit)))
+                KnownServer::named(&name).connect(limit, attempt).await.unwrap_or_else(|| Err(silent(&name, limit)))
             });
         }
         // The members that have answered, by cluster.
@@ -167,7 +167,7 @@ fn none_may_grant(config: &Config, groups: &[Vec<Member>], failures: Vec<Error>)
 
 /// Adds a member to the group of its cluster.
 async fn add(config: &Config, groups: &mut Vec<Vec<Member>>, member: Member) -> Result<()> {
-    let limit = Lateness::of(&member.name).limit(config.connect_timeout, Env::system().now());
+    let limit = KnownServer::named(&member.name).limit(config.connect_timeout);
     for group in groups.iter_mut() {
         let is_same = Env::system().timeout(limit, is_one_cluster(config, &group[0], &member)).await;
         if is_same.ok_or_else(|| silent(&format!("{} or {}", group[0].name, member.name), limit))?? {

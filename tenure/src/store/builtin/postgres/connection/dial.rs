@@ -21,12 +21,12 @@ use super::standby::is_cancelled_wait;
 use super::user_connection::{first_column, typed};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
-use crate::base::lateness::Lateness;
 use crate::base::system::{self, libpq};
 use crate::store::builtin::postgres::errors::explain;
 use crate::store::builtin::postgres::schema;
 use crate::store::builtin::postgres::url::{self, Host, Options, SILENCE, Target, parameters};
 use crate::store::shared::net::dial;
+use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::net::tls::{Tls, Verify};
 
 /// How long an attempt runs alone. It includes TLS and the login.
@@ -190,7 +190,7 @@ impl Connector {
         };
         let (ours, place, has_other_kind) = (self.clone(), location.clone(), has_other_kind.clone());
         let attempt = async move { ours.reach(&ours.options.hosts[number], &place, target, &has_other_kind).await };
-        let session = Lateness::connect(&location, limit, Box::pin(attempt)).await.ok_or_else(|| {
+        let session = KnownServer::named(&location).connect(limit, Box::pin(attempt)).await.ok_or_else(|| {
             let advice = "Check the host and port, or raise connect_timeout";
             Error::new(
                 ErrorKind::Unavailable,

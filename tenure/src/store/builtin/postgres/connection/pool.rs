@@ -25,7 +25,7 @@ use super::standby::unconfirmed;
 use super::user_connection::{PostgresError, first_column, typed};
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::lateness::Lateness;
+use crate::base::health::Health;
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::{explain, is_away};
 use crate::store::builtin::postgres::url::{Options, SILENCE};
@@ -68,7 +68,7 @@ pub(crate) struct Pool {
     open: Arc<Semaphore>,
     /// A connection is being opened in the background, or that has just failed.
     is_growing: AtomicBool,
-    lateness: Lateness,
+    health: Health,
     state: Mutex<State>,
     /// A connection has become idle, or shared.
     changed: Notify,
@@ -132,7 +132,7 @@ impl Pool {
             alone: Semaphore::new((size - 1).max(1)).into(),
             open: Semaphore::new(2 * size).into(),
             is_growing: false.into(),
-            lateness: Lateness::default(),
+            health: Health::default(),
             state: Mutex::default(),
             changed: Notify::new(),
         })
@@ -154,7 +154,7 @@ impl Pool {
     /// than waiting.
     pub(crate) async fn reserve(self: &Arc<Self>, class: Class) -> Result<Reserved> {
         // Slow commits on one connection would add up.
-        let is_slow = self.lateness.slowest(Env::system().now()) > 2 * SUSPECT;
+        let is_slow = self.health.slowest(Env::system().now()) > 2 * SUSPECT;
         let is_alone = class.may_wait || is_slow || !self.is_direct.load(Relaxed);
         let alone = if is_alone && !class.is_renewal { self.alone.clone().acquire_owned().await.ok() } else { None };
         let reserved = |connection: Arc<InUse>| {
@@ -396,7 +396,7 @@ impl InUse {
         let is_given_up = async {
             let since = self.until_silent().await;
             self.stop_sharing();
-            env.sleep_until(since + self.pool.lateness.limit(SUSPECT, env.now())).await;
+            env.sleep_until(since + self.pool.health.limit(SUSPECT, env.now())).await;
             // A NAT that has forgotten this connection has forgotten the idle ones too. A retry needs a new one.
             self.pool.state().idle.retain(|(_, replied)| *replied > since);
             // A caller that waits for a late reply also tries again, which needs room in the pool.
@@ -429,7 +429,7 @@ impl InUse {
             (false, _) => session.client.query_typed(statement, &typed(&parameters)).await,
         });
         *self.replied_at() = Env::system().now();
-        rows.iter().for_each(|_| self.pool.lateness.answered(sent, Env::system().now()));
+        rows.iter().for_each(|_| self.pool.health.took(Env::system().now() - sent, Env::system().now()));
         let is_usable = match &rows {
             // On a stricter level, a statement fails where it should wait for its turn.
             Err(PostgresError::Refused { code, .. }) if code == "40001" && is_direct => {

@@ -11,11 +11,11 @@ use super::role::Identity;
 use super::socket::{OnPush, Socket, Stream};
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::lateness::{Lateness, patiently};
 use crate::base::system;
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::url::Config;
 use crate::store::shared::net;
+use crate::store::shared::net::server::KnownServer;
 
 /// Connects to the server of the configuration.
 ///
@@ -48,7 +48,7 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
             }
             Ok((socket, greeted?))
         };
-        Lateness::connect(&server, limit, Box::pin(patiently(true, connected))).await.unwrap_or(Err(silent))
+        KnownServer::named(&server).connect(limit, Box::pin(connected)).await.unwrap_or(Err(silent))
     }))
 }
 

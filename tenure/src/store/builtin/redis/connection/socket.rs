@@ -11,8 +11,9 @@
 //! if a server ends a subscription by itself, as a node of a cluster does.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -23,10 +24,12 @@ use tokio::sync::{Notify, oneshot, watch};
 use tracing::Level;
 
 use super::join::{Batch, Part, Replies, Tasks};
+use super::silence::{Silence, Standing};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
-use crate::base::lateness::{Lateness, is_patient};
 use crate::base::process::Process;
+use crate::base::time_limit::caller_has_timer;
+use crate::store::shared::net::server::KnownServer;
 
 /// Our side of a connection. Dropping it closes the connection.
 pub(crate) struct Socket {
@@ -41,12 +44,14 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the task that writes.
     wake: Notify,
-    lateness: Arc<Lateness>,
-    /// The server has owed a reply for too long. The socket takes no request until that reply comes.
-    is_silent: watch::Sender<bool>,
+    /// Wakes the timer for a silent server.
+    watch: Notify,
+    server: Arc<KnownServer>,
+    response_timeout: Duration,
+    /// The standing of `State::silence`, for those who wait for a change.
+    standing: watch::Sender<Standing>,
 }
 
-#[derive(Default)]
 struct State {
     unsent: Vec<u8>,
     /// Operations that come after `unsent`, and that are joined when they are written.
@@ -56,12 +61,10 @@ struct State {
     /// The socket's task has a timer for a silent server.
     is_watched: bool,
     waiting: VecDeque<Waiting>,
-    /// The number of tasks in `waiting` and `batch`.
-    under_way: usize,
-    /// Since when the server is silent although a reply is due.
-    silent_since: Moment,
-    /// One request at a time is timed: when it was sent, and how many tasks get their replies up to and including it.
-    timed: Option<(Moment, usize)>,
+    /// It counts the tasks in `waiting` and `batch`.
+    silence: Silence,
+    /// The connection ends when no reply is due any more.
+    is_retired: bool,
     /// No further request is accepted.
     is_closed: bool,
     /// Why the connection has ended.
@@ -105,14 +108,31 @@ pub(crate) type Push = (PushKind, Vec<Value>);
 pub(super) type OnPush = Box<dyn Fn(Option<Push>) + Send + Sync>;
 
 impl Socket {
-    /// Uses a connection from now on. Requests fail if the server owes a reply and is silent for `limit`, or for longer
-    /// if it is known to be slow.
-    pub(crate) fn new(env: Env, server: &str, stream: Box<dyn Stream>, limit: Duration, on_push: OnPush) -> Self {
-        let (lateness, is_silent) = (Lateness::of(server), watch::Sender::new(false));
-        let shared = Arc::new(Shared { env, state: Mutex::default(), wake: Notify::new(), lateness, is_silent });
+    /// Uses a connection from now on.
+    pub(crate) fn new(
+        env: Env,
+        server: &str,
+        stream: Box<dyn Stream>,
+        response_timeout: Duration,
+        on_push: OnPush,
+    ) -> Self {
+        let shared = Arc::new(Shared {
+            env,
+            state: Mutex::new(State::new(response_timeout)),
+            wake: Notify::new(),
+            watch: Notify::new(),
+            server: KnownServer::named(server),
+            response_timeout,
+            standing: watch::Sender::default(),
+        });
         let task = Task { shared: shared.clone(), on_push };
         Executor::Thread.spawn(async move {
-            if let Err(error) = task.shared.exchange(stream, limit, &task.on_push).await {
+            let ended = tokio::select! {
+                biased;
+                ended = task.shared.exchange(stream, &task.on_push) => ended,
+                never = task.shared.watch_for_silence() => match never {},
+            };
+            if let Err(error) = ended {
                 let mut state = task.shared.state();
                 state.alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
                 state.ended.get_or_insert(error.kind());
@@ -128,7 +148,7 @@ impl Socket {
     /// # Errors
     ///
     /// If the connection ends before the last reply. `NotConnected`: it had ended before, and nothing was sent. `InvalidData`: the
-    /// server does not answer like Redis.
+    /// server does not answer like Redis. `TimedOut`: the reply is [overdue](Standing::Overdue), and the caller has no timer of its own.
     pub(crate) async fn send(&self, commands: &[Cmd]) -> io::Result<Vec<Value>> {
         if commands.is_empty() {
             return Ok(Vec::new());
@@ -165,7 +185,7 @@ impl Socket {
 
     /// Whether so little is under way that a further operation would be written alone.
     pub(crate) fn is_quiet(&self) -> bool {
-        self.shared.state().under_way < FEW
+        self.shared.state().silence.under_way() < FEW
     }
 
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
@@ -173,27 +193,30 @@ impl Socket {
     }
 
     async fn request(&self, add: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
-        let ((task, replies), mut silence) = (oneshot::channel(), self.silence());
+        let (task, replies) = oneshot::channel();
         {
             let mut state = self.shared.state();
-            if state.is_closed || *silence.borrow_and_update() {
+            if state.is_closed || state.silence.standing() == Standing::Overdue {
                 return Err(io::ErrorKind::NotConnected.into());
             }
-            state.under_way += 1;
-            if state.timed.is_none() {
-                let now = self.shared.env.now();
-                state.timed = Some((now, state.under_way));
-                state.silent_since = if state.under_way == 1 { now } else { state.silent_since };
+            state.silence.sent(|| self.shared.env.now());
+            if !state.is_watched {
+                state.is_watched = true;
+                self.shared.watch.notify_one();
             }
             add(&mut state, task);
             if !state.write_now() {
                 self.shared.wake.notify_one();
             }
         }
-        let replies = tokio::select! {
-            biased;
-            replies = replies => replies,
-            _ = silence.changed(), if !is_patient() => return Err(io::ErrorKind::TimedOut.into()),
+        let replies = if caller_has_timer() {
+            replies.await
+        } else {
+            tokio::select! {
+                biased;
+                replies = replies => replies,
+                () = Box::pin(self.until_overdue()) => return Err(io::ErrorKind::TimedOut.into()),
+            }
         };
         replies.map_err(|_| {
             let ended = self.shared.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
@@ -201,13 +224,26 @@ impl Socket {
         })
     }
 
-    pub(crate) fn is_silent(&self) -> bool {
-        *self.shared.is_silent.borrow()
+    async fn until_overdue(&self) {
+        let _ = self.standings().wait_for(|standing| *standing == Standing::Overdue).await;
     }
 
-    /// Changes when the server falls silent, and when it answers again.
-    pub(crate) fn silence(&self) -> watch::Receiver<bool> {
-        self.shared.is_silent.subscribe()
+    pub(crate) fn standing(&self) -> Standing {
+        *self.shared.standing.borrow()
+    }
+
+    pub(crate) fn standings(&self) -> watch::Receiver<Standing> {
+        self.shared.standing.subscribe()
+    }
+
+    /// Ends the connection when it has given all the replies that it owes.
+    pub(crate) fn retire(&self) {
+        let mut state = self.shared.state();
+        state.is_retired = true;
+        if state.silence.under_way() == 0 {
+            drop(state);
+            self.close();
+        }
     }
 
     /// The error of TLS that ended the connection, if there was one.
@@ -250,6 +286,22 @@ impl Drop for Task {
 }
 
 impl State {
+    fn new(response_timeout: Duration) -> Self {
+        Self {
+            unsent: Vec::new(),
+            batch: Batch::default(),
+            writer: None,
+            is_watched: false,
+            waiting: VecDeque::new(),
+            silence: Silence::new(response_timeout),
+            is_retired: false,
+            is_closed: false,
+            ended: None,
+            alert: None,
+            last_words: None,
+        }
+    }
+
     /// Adds commands after all that came before.
     fn push(&mut self, commands: &[Cmd], until: Until, task: ReplyTo) {
         self.close_batch();
@@ -274,7 +326,7 @@ impl State {
     }
 
     fn may_write_now(&self) -> bool {
-        self.writer.is_some() && self.is_watched && self.under_way <= FEW
+        self.writer.is_some() && self.silence.under_way() <= FEW
     }
 
     /// Writes from the calling task if little else is under way: waking the socket's task takes longer. False if that task has
@@ -308,13 +360,34 @@ impl Shared {
         self.wake.notify_one();
     }
 
+    /// One timer serves all replies, because a timer for each would cost more than the command.
+    async fn watch_for_silence(&self) -> Infallible {
+        loop {
+            match self.check_silence() {
+                Some(next_check) => self.env.sleep_until(next_check).await,
+                None => self.watch.notified().await,
+            }
+        }
+    }
+
+    fn check_silence(&self) -> Option<Moment> {
+        let overdue_after = self.server.limit(self.response_timeout);
+        let mut state = self.state();
+        let next_check = state.silence.time_passed(overdue_after, self.env.now());
+        state.is_watched = next_check.is_some();
+        self.publish(state.silence.standing());
+        next_check
+    }
+
+    fn publish(&self, standing: Standing) {
+        self.standing.send_if_modified(|known| std::mem::replace(known, standing) != standing);
+    }
+
     /// Writes and reads until the connection ends.
-    async fn exchange(&self, stream: Box<dyn Stream>, limit: Duration, on_push: &OnPush) -> io::Result<()> {
+    async fn exchange(&self, stream: Box<dyn Stream>, on_push: &OnPush) -> io::Result<()> {
         let (mut reader, writer) = tokio::io::split(stream);
         self.state().writer = Some(writer);
         let (mut received, mut unsent) = (Vec::with_capacity(16 * 1024), Vec::new());
-        // One timer for all replies: a timer for each would cost more than the command.
-        let (mut silence, mut is_watching) = (pin!(self.env.sleep(limit)), false);
         loop {
             tokio::select! {
                 biased;
@@ -327,7 +400,7 @@ impl Shared {
                 }
                 () = self.wake.notified() => {
                     // While replies are due, other tasks may soon have commands for the same write.
-                    if self.state().under_way > 1 {
+                    if self.state().silence.under_way() > 1 {
                         tokio::task::yield_now().await;
                     }
                     let mut writer = {
@@ -343,33 +416,19 @@ impl Shared {
                         // TLS may keep the end of it.
                         writer.flush().await
                     };
-                    if let Err(error) = self.env.timeout(self.lateness.limit(limit, self.env.now()), written).await.ok_or(io::ErrorKind::TimedOut)? {
+                    let limit = self.server.limit(self.response_timeout);
+                    if let Err(error) = self.env.timeout(limit, written).await.ok_or(io::ErrorKind::TimedOut)? {
                         // The server may have said why it hung up.
                         self.env.timeout(limit, reader.read_buf(&mut received)).await.transpose()?;
                         self.deliver(&received, on_push)?;
                         return Err(error);
                     }
                     unsent.clear();
-                    if !is_watching {
-                        silence.set(self.env.sleep(limit));
-                        is_watching = true;
-                    }
                     let mut state = self.state();
                     if state.is_closed {
                         return Ok(());
                     }
-                    (state.writer, state.is_watched) = (Some(writer), true);
-                }
-                () = &mut silence, if is_watching => {
-                    let (mut state, now) = (self.state(), self.env.now());
-                    let left = (state.silent_since + self.lateness.limit(limit, now)) - now;
-                    is_watching = state.under_way > 0;
-                    state.is_watched = is_watching;
-                    if is_watching && left.is_zero() {
-                        self.is_silent.send_if_modified(|is_silent| !std::mem::replace(is_silent, true));
-                    }
-                    drop(state);
-                    silence.set(self.env.sleep(if left.is_zero() { limit } else { left.min(limit) }));
+                    state.writer = Some(writer);
                 }
             }
         }
@@ -379,9 +438,7 @@ impl Shared {
     fn deliver(&self, received: &[u8], on_push: &OnPush) -> io::Result<usize> {
         let (mut length, mut pushes) = (0, Vec::new());
         let mut state = self.state();
-        let (now, before) = (self.env.now(), state.under_way);
-        state.silent_since = now;
-        self.is_silent.send_if_modified(std::mem::take);
+        let mut answered = 0;
         while let Some((value, next)) = parse(&received[length..])? {
             length += next;
             if let Value::Push { kind, data } = value {
@@ -399,18 +456,25 @@ impl Shared {
             waiting.replies.push(value);
             if is_last && let Some(Waiting { replies, tasks, .. }) = state.waiting.pop_front() {
                 tasks.answer(replies, |task, replies| {
-                    state.under_way -= 1;
+                    answered += 1;
                     // It fails if the task has given up.
                     let _ = task.send(replies);
                 });
             }
         }
-        match (state.timed.take(), before - state.under_way) {
-            (Some((sent, ahead)), answered) if ahead > answered => state.timed = Some((sent, ahead - answered)),
-            (Some((sent, _)), _) => self.lateness.answered(sent, now),
-            (None, _) => {}
+        let now = self.env.now();
+        let was_silent = state.silence.standing() != Standing::Answering;
+        if let Some(took) = state.silence.heard(answered, now) {
+            self.server.health.took(took, now);
         }
+        if was_silent {
+            self.publish(Standing::Answering);
+        }
+        let has_ended = state.is_retired && state.silence.under_way() == 0;
         drop(state);
+        if has_ended {
+            self.close();
+        }
         pushes.into_iter().for_each(|push| on_push(Some(push)));
         Ok(length)
     }

@@ -137,6 +137,10 @@ impl Cluster {
         let mut next = self.owner(key).map(|owner| (owner, false));
         for _ in 0..HOPS {
             let Some((master, is_asking)) = next else { break };
+            // A silent master may have been replaced.
+            if master.connection.is_silent() {
+                self.refresh();
+            }
             let answers = match is_asking {
                 true => scripts::run(&Asking(&master.connection), script, commands, last).await,
                 false => scripts::run(&master.connection, script, commands, last).await,

@@ -1,8 +1,8 @@
 //! The servers of a store: one, the master behind Sentinels, or a cluster.
 //!
-//! `server.rs` stays connected to one server. `sentinel.rs` tells it where the master is, and `cluster.rs` has one such
-//! connection for each node, which `belonging.rs` checks. This file gives all three the same methods. `replica.rs` finds the
-//! replica of a single server for a quorum.
+//! `server.rs` stays connected to one server, as `sessions.rs` decides. `sentinel.rs` tells it where the master is, and `cluster.rs`
+//! has one such connection for each node, which `belonging.rs` checks. This file gives all three the same methods.
+//! `replica.rs` finds the replica of a single server for a quorum.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -26,6 +26,7 @@ mod cluster;
 pub(super) mod replica;
 mod sentinel;
 pub(super) mod server;
+mod sessions;
 
 pub(super) enum Servers {
     One {

@@ -1,19 +1,11 @@
-//! The connection to one server. It reconnects by itself.
-//!
-//! ```text
-//!               connected                  lost
-//!   connecting ───────────▶ a session ──────────────▶ connecting: again and again, with a growing pause,
-//!                                                     while a command or a waiter needs the connection
-//! ```
+//! The connection to one server. It reconnects by itself, as `sessions.rs` decides.
 //!
 //! Commands and notifications share one connection, so a notification keeps its place among the replies. Nothing is sent
 //! twice. A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 //! Then it fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the session ends before the reply,
 //! the command fails as [`NoReply`](ErrorKind::NoReply).
-//!
-//! A session whose server is silent may be dead or slow. It takes no commands, but stays open while a new one connects. The first
-//! of the two that answers is used.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -26,15 +18,17 @@ use tracing::Level;
 
 use super::belonging::KnownCluster;
 use super::sentinel::Sentinels;
+use super::sessions::{Action, Id, Sessions};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::process::Process;
 use crate::record::{Inbox, Micros, Notification, NotificationKind, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
 use crate::store::builtin::redis::connection::delete::Delete;
 use crate::store::builtin::redis::connection::join::{Part, Replies};
 use crate::store::builtin::redis::connection::role::{Identity, Role};
+use crate::store::builtin::redis::connection::silence::Standing;
 use crate::store::builtin::redis::connection::socket::{Push, Socket};
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::connection::user_connection::RedisConnection;
@@ -44,15 +38,12 @@ use crate::store::builtin::redis::keys::Keys;
 use crate::store::builtin::redis::url::{Address, Config};
 use crate::store::shared::Hub;
 use crate::store::shared::net::listener::keep_listening;
+use crate::store::shared::net::server::KnownServer;
 
 /// How long a command waits for a session that is not the first one, unless half of `response_timeout` is longer.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
-/// For how long the replies of a session are still awaited after it was replaced.
-const LINGER: Duration = Duration::from_secs(20);
 /// How long a replica may take before the master is asked.
 const REPLICA_LIMIT: Duration = Duration::from_millis(500);
-/// The shortest and the longest pause between two attempts to connect.
-const CONNECT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
 
 /// The server to connect to.
 pub(crate) enum Target {
@@ -79,7 +70,7 @@ struct Inner {
     user: Option<Arc<dyn RedisConnection>>,
     role_of_user: Mutex<Role>,
     /// What the server of the first session said about itself.
-    first: OnceLock<Identity>,
+    first: Arc<OnceLock<Identity>>,
     hub: Hub,
     /// Where this store's notifications are published.
     channel: Arc<str>,
@@ -92,32 +83,40 @@ struct Inner {
 }
 
 struct State {
-    session: Option<Arc<Session>>,
+    sessions: Sessions,
+    /// The present session, and the one that it has replaced.
+    open: BTreeMap<Id, Arc<Session>>,
+    /// The tasks of the attempts to connect.
+    connecting: BTreeMap<Id, JoinHandle<()>>,
+    /// The task that wakes `sessions`.
+    timer: Option<JoinHandle<()>>,
     /// The server's run at the last session.
     run: Run,
     /// Why there is no session.
     error: Error,
     /// The number of finished attempts to connect.
     attempts: u64,
-    /// The background task that connects.
-    connector: Option<JoinHandle<()>>,
-    /// The pause before the next attempt.
-    pause: Duration,
 }
 
 impl State {
+    fn present(&self) -> Option<&Arc<Session>> {
+        self.open.get(&self.sessions.present()?)
+    }
+
     fn usable(&self) -> Option<&Arc<Session>> {
-        self.session.as_ref().filter(|session| !session.socket.is_silent())
+        self.present().filter(|session| session.socket.standing() != Standing::Overdue)
     }
 }
 
 struct Session {
+    id: Id,
     socket: Socket,
     identity: Identity,
     role: Mutex<Role>,
-    opened: Moment,
     run: Run,
     delete: Delete,
+    /// The server has answered a write.
+    has_written: AtomicBool,
     /// The user lacked a right.
     has_refused: AtomicBool,
     ended: Arc<watch::Sender<bool>>,
@@ -170,7 +169,7 @@ impl ServerConnection {
     /// Writes, and asks for the server's role; see `connection/role.rs`.
     async fn write_checked(&self, session: Option<&Session>, commands: &[Cmd]) -> Result<Vec<Value>> {
         // The next attempt to connect may find the new master.
-        let leave = || session.iter().for_each(|session| self.0.lost(&session.ended));
+        let leave = || session.iter().for_each(|session| self.0.lost(session.id));
         let was_replica = matches!(*self.role(session), Role::Replica);
         if was_replica && self.ask_role(session).await?.is_replica {
             leave();
@@ -216,7 +215,7 @@ impl ServerConnection {
             // The next attempt to connect finds the new master, or logs in with the new password.
             if matches!(reply, Value::ServerError(error) if matches!(error.code(), "READONLY" | "UNBLOCKED" | "NOAUTH"))
             {
-                self.0.lost(&session.ended);
+                self.0.lost(session.id);
             }
         }
         Ok(replies)
@@ -232,7 +231,8 @@ impl ServerConnection {
             if self.0.user.is_some() {
                 return Ok(());
             }
-            match (self.0.connect().await, &*self.0.target) {
+            let id = self.0.update(|state, now| state.sessions.begin_attempt(now));
+            match (self.0.attempt(id).connect().await, &*self.0.target) {
                 (Err(error), Target::Server) => Err(dial::explain(&self.0.config, &self.0.env, error).await),
                 (session, _) => session.map(|session| self.0.connected(session)),
             }
@@ -245,7 +245,7 @@ impl ServerConnection {
         if self.0.subscribes.load(Ordering::Relaxed) || self.0.subscribes.swap(true, Ordering::AcqRel) {
             return;
         }
-        let session = self.0.state.borrow().session.clone();
+        let session = self.0.state.borrow().present().cloned();
         match session {
             Some(session) => self.0.subscribe(&session),
             None => self.0.reconnect(),
@@ -255,7 +255,20 @@ impl ServerConnection {
     /// Closes the connections when their commands have been answered. The next command connects again.
     pub(super) fn disconnect(&self) {
         self.0.subscribes.store(false, Ordering::Release);
-        self.0.state.send_modify(|state| _ = state.session.take().map(|session| session.ended.send_replace(true)));
+        let has_waiting_commands = self.0.state.receiver_count() > 0;
+        self.0.update(|state, _| {
+            state.sessions.clear();
+            for session in std::mem::take(&mut state.open).into_values() {
+                session.ended.send_replace(true);
+            }
+            for attempt in std::mem::take(&mut state.connecting).into_values() {
+                attempt.abort();
+            }
+            if has_waiting_commands {
+                state.sessions.wanted();
+            }
+        });
+        KnownServer::named(self.server()).straggler.give_up();
         if let Target::Master(sentinels) = &*self.0.target {
             sentinels.disconnect();
         }
@@ -299,11 +312,19 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// The present session, if commands would be sent on it at once and in their order.
+    /// Whether the present session has owed a reply for so long that another one is being sought.
+    pub(super) fn is_silent(&self) -> bool {
+        self.0.state.borrow().present().is_some_and(|session| session.socket.standing() != Standing::Answering)
+    }
+
+    /// The present session, if it answers, and commands would be sent on it at once and in their order.
     pub(crate) fn ready(&self) -> Option<Ready<'_>> {
         let is_ours = self.0.user.is_none() && !self.0.process.is_inherited();
-        let session = is_ours.then(|| self.0.state.borrow().usable().cloned())??;
-        Some(Ready { connection: self, session })
+        if !is_ours {
+            return None;
+        }
+        let session = self.0.state.borrow().present()?.clone();
+        (session.socket.standing() == Standing::Answering).then_some(Ready { connection: self, session })
     }
 
     /// Whether the question for the server's role has to follow the next write.
@@ -360,16 +381,10 @@ impl Transport for ServerConnection {
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         let session = self.own_session().await?;
         let replies = self.write_on(session.as_deref(), commands).await?;
-        session.iter().for_each(|session| session.notice_refusal(&replies));
-        Ok(replies)
-    }
-}
-
-impl Session {
-    fn notice_refusal(&self, replies: &[Value]) {
-        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
-            self.has_refused.store(true, Ordering::Relaxed);
+        if let Some(session) = &session {
+            self.0.has_written(session, &replies);
         }
+        Ok(replies)
     }
 }
 
@@ -407,7 +422,7 @@ impl Ready<'_> {
             }
             _ => Box::pin(connection.write_on(Some(session), part.commands())).await?.into(),
         };
-        session.notice_refusal(&replies);
+        connection.0.has_written(session, &replies);
         Ok(replies)
     }
 
@@ -419,6 +434,8 @@ impl Ready<'_> {
     pub(crate) async fn release(&self, lock: &str, id: RequestId) -> Result<bool> {
         let Some(command) = self.delete().command(lock, id) else { return Ok(false) };
         let replies = self.connection.write_on(Some(&self.session), &[command]).await?;
+        // A user who may not delete in this way can still use the other commands, so the reply is no refusal.
+        self.connection.0.has_written(&self.session, &[]);
         Ok(self.delete().has_deleted(&replies[0]))
     }
 }
@@ -435,12 +452,13 @@ fn who(session: Option<&Session>) -> Cmd {
 impl Inner {
     fn new(config: Config, target: Target, env: Env) -> Self {
         let state = State {
-            session: None,
+            sessions: Sessions::new(),
+            open: BTreeMap::new(),
+            connecting: BTreeMap::new(),
+            timer: None,
             run: Run::default(),
             error: unavailable(&config, "not connected yet"),
             attempts: 0,
-            connector: None,
-            pause: Duration::ZERO,
         };
         Self {
             env,
@@ -449,7 +467,7 @@ impl Inner {
             target: target.into(),
             user: None,
             role_of_user: Mutex::new(Role::Unchecked),
-            first: OnceLock::new(),
+            first: Arc::default(),
             hub: Hub::new(),
             channel: "".into(),
             subscribes: AtomicBool::new(false),
@@ -459,57 +477,23 @@ impl Inner {
         }
     }
 
-    async fn connect(self: &Arc<Self>) -> Result<Session> {
-        let ended = Arc::new(watch::Sender::new(false));
-        let (inner, its_end) = (Arc::downgrade(self), ended.clone());
-        let on_push = move |push: Option<Push>| match (inner.upgrade(), push) {
-            (Some(inner), Some(push)) => inner.received(&push),
-            (Some(inner), None) => inner.lost(&its_end),
-            (None, _) => {}
-        };
-        let address = self.target.address().await?;
-        let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
-        let asked = self.env.now();
-        let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
-        identity.check(&config.server)?;
-        let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
-        let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
-        let run = Run::of(&config.server, &answers[1..])?;
-        match &*self.target {
-            Target::Node(cluster) => Box::pin(cluster.check(&config, &socket)).await?,
-            _ => identity.check_against(self.first.get_or_init(|| identity.clone()), &config.server)?,
+    fn attempt(self: &Arc<Self>, id: Id) -> Attempt {
+        Attempt {
+            id,
+            connection: Arc::downgrade(self),
+            env: self.env.clone(),
+            config: self.config.clone(),
+            target: self.target.clone(),
+            marker: self.marker.clone(),
+            first: self.first.clone(),
         }
-        let role = Mutex::new(Role::new(&identity, &answers[0], asked));
-        if let Some(address) = address {
-            self.target.check_role(&self.config, &address, &identity)?;
-            self.watch_for_failover(address, &ended);
-        }
-        let delete = Delete::of(&identity);
-        Ok(Session { socket, identity, role, opened: self.env.now(), run, delete, has_refused: false.into(), ended })
-    }
-
-    /// Ends the session when the Sentinels name another server.
-    fn watch_for_failover(self: &Arc<Self>, address: Address, ended: &Arc<watch::Sender<bool>>) {
-        let (target, mut has_ended) = (self.target.clone(), ended.subscribe());
-        let (inner, ended) = (Arc::downgrade(self), Arc::downgrade(ended));
-        Executor::Thread.spawn(async move {
-            tokio::select! {
-                () = target.moved(&address) => {}
-                _ = has_ended.wait_for(|ended| *ended) => return,
-            }
-            if let Some((inner, ended)) = inner.upgrade().zip(ended.upgrade()) {
-                let server = inner.config.server.clone();
-                env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
-                inner.lost(&ended);
-            }
-        });
     }
 
     fn received(&self, push: &Push) {
         if let (PushKind::Message, [_channel, Value::BulkString(text)]) = (&push.0, &push.1[..])
             && let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from(""))
         {
-            if let Some(session) = &self.state.borrow().session {
+            if let Some(session) = self.state.borrow().present() {
                 session.delete.forget(notification.id);
             }
             match notification.kind {
@@ -520,66 +504,139 @@ impl Inner {
         }
     }
 
+    /// Reports an event to the state, and carries out what `sessions.rs` then decides. Commands that wait for a session look again.
+    fn update<T>(self: &Arc<Self>, event: impl FnOnce(&mut State, Moment) -> T) -> T {
+        let mut result = None;
+        self.state.send_modify(|state| {
+            let now = self.env.now();
+            result = Some(event(state, now));
+            for action in state.sessions.actions(self.is_awaited(), now) {
+                self.carry_out(action, state);
+            }
+            if let Some(timer) = state.timer.take() {
+                timer.abort();
+            }
+            state.timer = state.sessions.wakes_at().and_then(|moment| self.update_at(moment));
+        });
+        result.expect("`send_modify` calls its function")
+    }
+
+    fn update_at(self: &Arc<Self>, moment: Moment) -> Option<JoinHandle<()>> {
+        let env = self.env.clone();
+        let inner = Arc::downgrade(self);
+        Executor::Thread.spawn(async move {
+            env.sleep_until(moment).await;
+            if let Some(inner) = inner.upgrade() {
+                inner.update(|_, _| {});
+            }
+        })
+    }
+
+    /// Whether a command or a waiter needs a session.
+    fn is_awaited(&self) -> bool {
+        // If commands go to the program's connection, no later command would connect again for the notifications.
+        let is_for_notifications = self.user.is_some() && self.subscribes.load(Ordering::Relaxed);
+        // Each waiting command has a receiver of the state.
+        self.state.receiver_count() > 0 || !self.hub.is_empty() || is_for_notifications
+    }
+
+    fn carry_out(self: &Arc<Self>, action: Action, state: &mut State) {
+        match action {
+            Action::Connect(id) => {
+                if let Some(task) = Executor::Thread.spawn(self.attempt(id).run()) {
+                    state.connecting.insert(id, task);
+                }
+            }
+            Action::Retire(id) => {
+                if let Some(session) = state.open.get(&id) {
+                    session.socket.retire();
+                }
+            }
+            Action::End(id) => {
+                if let Some(task) = state.connecting.remove(&id) {
+                    task.abort();
+                }
+                if let Some(session) = state.open.remove(&id) {
+                    session.ended.send_replace(true);
+                    session.socket.close();
+                }
+            }
+        }
+    }
+
     fn connected(self: &Arc<Self>, session: Session) {
         let session = Arc::new(session);
-        let is_needed = self.state.send_if_modified(|state| {
-            state.connector = None;
-            if state.usable().is_some() {
-                return false;
+        let id = session.id;
+        let is_present = self.update(|state, now| {
+            state.connecting.remove(&id);
+            state.open.insert(id, session.clone());
+            state.sessions.connected(id, now);
+            let is_present = state.sessions.present() == Some(id);
+            if is_present {
+                state.run = session.run.clone().after(&state.run);
+                self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
+                state.attempts += 1;
             }
-            state.run = session.run.clone().after(&state.run);
-            self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
-            state.session.replace(session.clone()).map(|silent| Executor::Thread.spawn(linger(silent)));
-            state.attempts += 1;
-            true
+            is_present
         });
-        if !is_needed {
+        if !is_present {
             return;
         }
-        let (inner, mut silence) = (Arc::downgrade(self), session.socket.silence());
-        Executor::Thread.spawn(async move {
-            while let (Ok(()), Some(inner)) = (silence.changed().await, inner.upgrade()) {
-                // This also wakes the commands that wait for a session.
-                inner.state.send_modify(|state| state.error = unavailable(&inner.config, "it sent no reply in time"));
-                inner.reconnect();
-            }
-        });
+        self.watch_standing(&session);
         if self.subscribes.load(Ordering::Acquire) {
             self.subscribe(&session);
         }
         // It may have ended before it was the present one.
         if *session.ended.borrow() {
-            self.lost(&session.ended);
+            self.lost(id);
         }
     }
 
-    /// Ends a session. If it is the present one, starts to connect again.
-    fn lost(self: &Arc<Self>, ended: &Arc<watch::Sender<bool>>) {
-        ended.send_replace(true);
-        let was_present = self.state.send_if_modified(|state| {
-            let Some(session) = state.session.take_if(|session| Arc::ptr_eq(&session.ended, ended)) else {
-                return false;
-            };
-            session.socket.close();
-            // The next attempt follows at once, unless the session was lost at once, too.
-            let was_short = self.env.now() - session.opened < Duration::from_secs(1);
-            state.pause = if was_short { longer(state.pause) } else { Duration::ZERO };
-            state.error = unavailable(&self.config, "the connection was lost");
-            true
-        });
-        if was_present {
-            self.reconnect();
-        }
-    }
-
-    /// Connects in the background, unless that is under way.
-    fn reconnect(self: &Arc<Self>) {
-        self.state.send_if_modified(|state| {
-            if state.usable().is_none() && state.connector.as_ref().is_none_or(JoinHandle::is_finished) {
-                state.connector = Executor::Thread.spawn(connect_while_needed(Arc::downgrade(self)));
+    fn watch_standing(self: &Arc<Self>, session: &Session) {
+        let inner = Arc::downgrade(self);
+        let id = session.id;
+        let mut standings = session.socket.standings();
+        standings.mark_changed();
+        Executor::Thread.spawn(async move {
+            while let (Ok(()), Some(inner)) = (standings.changed().await, inner.upgrade()) {
+                let standing = *standings.borrow_and_update();
+                inner.update(|state, _| {
+                    if standing == Standing::Overdue && state.sessions.present() == Some(id) {
+                        state.error = unavailable(&inner.config, "it sent no reply in time").because(Cause::Silent);
+                    }
+                    state.sessions.standing_changed(id, standing);
+                });
             }
-            false
         });
+    }
+
+    /// The server has answered a write of that session.
+    fn has_written(self: &Arc<Self>, session: &Session, replies: &[Value]) {
+        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
+            session.has_refused.store(true, Ordering::Relaxed);
+        }
+        if !session.has_written.load(Ordering::Relaxed) {
+            session.has_written.store(true, Ordering::Relaxed);
+            self.update(|state, _| state.sessions.has_written(session.id));
+        }
+    }
+
+    /// Ends a session. If it is the present one, this starts to connect again.
+    fn lost(self: &Arc<Self>, id: Id) {
+        self.update(|state, now| {
+            if state.sessions.present() == Some(id) {
+                state.error = unavailable(&self.config, "the connection was lost");
+            }
+            state.sessions.lost(id, &self.env, now);
+        });
+    }
+
+    /// Connects in the background, unless that is under way or not needed.
+    fn reconnect(self: &Arc<Self>) {
+        // An update wakes all waiting commands, so a crowd of them must not cause one each.
+        if !self.state.borrow().sessions.is_searching() {
+            self.update(|state, _| state.sessions.wanted());
+        }
     }
 
     /// Subscribes a session to the store's channel. If the server refuses, waiters poll, and the subscription is tried again
@@ -627,42 +684,94 @@ impl Inner {
     }
 }
 
-/// Keeps a session open that was replaced. A server may greet at once, and still be slow for locks.
-async fn linger(session: Arc<Session>) {
-    let mut ended = session.ended.subscribe();
-    Env::system().timeout(LINGER, async { ended.wait_for(|ended| *ended).await.is_ok() }).await;
-    session.socket.close();
+/// One attempt to connect. It does not keep the connection alive, whose attempts would otherwise never end on a server that hangs.
+struct Attempt {
+    id: Id,
+    connection: Weak<Inner>,
+    env: Env,
+    config: Config,
+    target: Arc<Target>,
+    marker: Option<String>,
+    first: Arc<OnceLock<Identity>>,
 }
 
-async fn connect_while_needed(connection: Weak<Inner>) {
-    let mut is_first = true;
-    while let Some(inner) = connection.upgrade() {
-        let (env, pause) = (inner.env.clone(), inner.state.borrow().pause);
-        drop(inner);
-        env.sleep(env.jitter(pause)).await;
-        let Some(inner) = connection.upgrade() else { return };
-        let is_unneeded = inner.state.send_if_modified(|state| {
-            // Each waiting command has a receiver of the state. Waiters in the hub need notifications. If commands go to the program's
-            // connection, no later command would connect again.
-            let is_for_notifications = inner.user.is_some() && inner.subscribes.load(Ordering::Relaxed);
-            let is_awaited = inner.state.receiver_count() > 0 || !inner.hub.is_empty() || is_for_notifications;
-            let is_unneeded = (!is_first && !is_awaited) || state.usable().is_some();
-            if is_unneeded {
-                state.connector = None;
+impl Attempt {
+    /// Connects, and reports the result to the connection.
+    fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let result = self.connect().await;
+            let Some(connection) = self.connection.upgrade() else { return };
+            match result {
+                Ok(session) => connection.connected(session),
+                Err(error) => connection.update(|state, now| {
+                    state.error = error;
+                    state.attempts += 1;
+                    state.sessions.failed(self.id, &self.env, now);
+                }),
             }
-            is_unneeded
+        })
+    }
+
+    async fn connect(&self) -> Result<Session> {
+        let id = self.id;
+        let ended = Arc::new(watch::Sender::new(false));
+        let (inner, its_end) = (self.connection.clone(), ended.clone());
+        let on_push = move |push: Option<Push>| match (inner.upgrade(), push) {
+            (Some(inner), Some(push)) => inner.received(&push),
+            (Some(inner), None) => {
+                its_end.send_replace(true);
+                inner.lost(id);
+            }
+            (None, _) => {}
+        };
+        let address = self.target.address().await?;
+        let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
+        let asked = self.env.now();
+        let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
+        identity.check(&config.server)?;
+        let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
+        let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
+        let run = Run::of(&config.server, &answers[1..])?;
+        match &*self.target {
+            Target::Node(cluster) => Box::pin(cluster.check(&config, &socket)).await?,
+            _ => identity.check_against(self.first.get_or_init(|| identity.clone()), &config.server)?,
+        }
+        let role = Mutex::new(Role::new(&identity, &answers[0], asked));
+        if let Some(address) = address {
+            self.target.check_role(&self.config, &address, &identity)?;
+            self.watch_for_failover(address, &ended);
+        }
+        let delete = Delete::of(&identity);
+        Ok(Session {
+            id,
+            socket,
+            identity,
+            role,
+            run,
+            delete,
+            has_written: false.into(),
+            has_refused: false.into(),
+            ended,
+        })
+    }
+
+    /// Ends the session when the Sentinels name another server.
+    fn watch_for_failover(&self, address: Address, ended: &Arc<watch::Sender<bool>>) {
+        let id = self.id;
+        let (target, mut has_ended) = (self.target.clone(), ended.subscribe());
+        let (inner, ended) = (self.connection.clone(), Arc::downgrade(ended));
+        Executor::Thread.spawn(async move {
+            tokio::select! {
+                () = target.moved(&address) => {}
+                _ = has_ended.wait_for(|ended| *ended) => return,
+            }
+            if let Some((inner, ended)) = inner.upgrade().zip(ended.upgrade()) {
+                let server = inner.config.server.clone();
+                env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
+                ended.send_replace(true);
+                inner.lost(id);
+            }
         });
-        if is_unneeded {
-            return;
-        }
-        is_first = false;
-        match inner.connect().await {
-            Ok(session) => return inner.connected(session),
-            Err(error) => inner.state.send_modify(|state| {
-                (state.error, state.pause) = (error, longer(state.pause));
-                state.attempts += 1;
-            }),
-        }
     }
 }
 
@@ -698,8 +807,4 @@ impl Target {
 
 fn unavailable(config: &Config, why: &str) -> Error {
     Error::new(ErrorKind::Unavailable, format!("Redis at {}: {why}", config.server))
-}
-
-fn longer(pause: Duration) -> Duration {
-    (2 * pause).clamp(CONNECT_PAUSE.0, CONNECT_PAUSE.1)
 }

@@ -1,0 +1,150 @@
+//! The timer for one answer of a node. It tells a slow node from a dead one: both miss a time limit, but only a slow one answers
+//! afterwards.
+//!
+//! An attempt of a client, a question to a node of a quorum and an attempt to connect all use this timer.
+//! `docs/design/time-limits.md` lists their limits.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::task::JoinHandle;
+
+use crate::base::env::{Env, Executor, Moment};
+use crate::base::error::{Error, Result};
+use crate::base::health::{Health, LONGEST_ANSWER};
+
+tokio::task_local! {
+    /// A store cannot see in another way whether its caller has a timer, because a wrapper of the program may be in between.
+    static CALLER_HAS_TIMER: bool;
+}
+
+/// Whether the caller limits the time of the present operation. A store then adds no limit of its own for the answer.
+#[cfg(feature = "redis")]
+pub(crate) fn caller_has_timer() -> bool {
+    CALLER_HAS_TIMER.try_with(|has_timer| *has_timer).unwrap_or(false)
+}
+
+/// Leaves the time limits of `work` to the store. A listing needs that, because only the store sees each of its many answers.
+pub(crate) fn under_limits_of_store<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLER_HAS_TIMER.scope(false, work)
+}
+
+/// Lets `work` stay under the timer of the present operation, if that has one, although another task runs it.
+#[cfg(feature = "redis")]
+pub(crate) fn under_same_timer<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLER_HAS_TIMER.scope(caller_has_timer(), work)
+}
+
+pub(crate) enum Timed<T> {
+    InTime(Result<T>),
+    /// The limit has passed. The operation goes on while this future is polled, and ends when it is dropped.
+    Overdue(BoxFuture<'static, Result<T>>),
+}
+
+/// Waits for an answer until the time that `due` returns, which may become later meanwhile. `health` learns how long the answer
+/// takes, also if it is late.
+pub(crate) fn wait<'a, T: Send + 'static>(
+    env: &'a Env,
+    health: Option<&'a Arc<Health>>,
+    due: impl Fn() -> Moment + 'a,
+    answer: impl Future<Output = Result<T>> + Send + 'static,
+) -> impl Future<Output = Timed<T>> + 'a {
+    // The box comes first, so that the caller's future need not have room for the operation.
+    let mut answer: BoxFuture<'static, Result<T>> = Box::pin(CALLER_HAS_TIMER.scope(true, answer));
+    async move {
+        let sent = env.now();
+        let mut now = sent;
+        let mut until = due();
+        loop {
+            let result = env.timeout(until - now, &mut answer).await;
+            now = env.now();
+            // If this process was frozen beyond the limit, that time says nothing about the node.
+            let waited = now.min(until) - sent;
+            if let Some(result) = result {
+                note_time(health, result.as_ref().err(), waited, now);
+                return Timed::InTime(result);
+            }
+            until = due();
+            if until <= now {
+                return Timed::Overdue(Box::pin(late(env.clone(), health.cloned(), waited, now, answer)));
+            }
+        }
+    }
+}
+
+async fn late<T>(
+    env: Env,
+    health: Option<Arc<Health>>,
+    waited: Duration,
+    overdue_at: Moment,
+    answer: BoxFuture<'static, Result<T>>,
+) -> Result<T> {
+    let result = answer.await;
+    let now = env.now();
+    note_time(health.as_ref(), result.as_ref().err(), waited + (now - overdue_at), now);
+    result
+}
+
+fn note_time(health: Option<&Arc<Health>>, error: Option<&Error>, took: Duration, now: Moment) {
+    let is_answer = !error.is_some_and(Error::is_transient);
+    if is_answer && let Some(health) = health {
+        health.took(took, now);
+    }
+}
+
+/// Waits for an overdue answer that nobody needs any more, so that the next limit can allow for a slow node. One answer at a time is
+/// enough for that.
+#[derive(Debug, Default)]
+pub(crate) struct Straggler(Mutex<Option<JoinHandle<()>>>);
+
+impl Straggler {
+    /// Drops `answer` if an earlier one is still awaited.
+    pub(crate) fn await_answer(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
+        let mut task = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if task.as_ref().is_none_or(JoinHandle::is_finished) {
+            let env = env.clone();
+            *task = executor.spawn(async move { _ = env.timeout(LONGEST_ANSWER, answer).await });
+        }
+    }
+
+    /// Stops waiting, so that the connection of the answer can close.
+    pub(crate) fn give_up(&self) {
+        if let Some(task) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            task.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// The slowest answer that a node is known for, after one that comes after `takes` and has a limit of 2 s.
+    async fn slowest_after(takes: Duration, frozen: Duration) -> Duration {
+        let env = Env::steady(1);
+        let health = Arc::new(Health::default());
+        let due = env.now() + 2 * SECOND;
+        let answer = crate::base::env::spawn({
+            let env = env.clone();
+            async move { env.sleep(takes).await }
+        });
+        let answer = async { Ok(answer.unwrap().await.is_ok()) };
+        let mut waiting = Box::pin(wait(&env, Some(&health), || due, answer));
+        assert!(futures_util::poll!(&mut waiting).is_pending());
+        tokio::time::advance(frozen).await;
+        if let Timed::Overdue(late) = waiting.await {
+            late.await.unwrap();
+        }
+        health.slowest(env.now())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_answer_counts_as_slowness_and_a_freeze_does_not() {
+        assert_eq!(slowest_after(SECOND, Duration::ZERO).await, SECOND);
+        assert_eq!(slowest_after(8 * SECOND, Duration::ZERO).await, 8 * SECOND);
+        assert!(slowest_after(SECOND, 20 * SECOND).await <= 3 * SECOND);
+    }
+}

@@ -1,0 +1,171 @@
+//! When a connection counts as silent. This has no mutex, and reads no clock.
+//!
+//! ```text
+//!   a reply is due ├─── SILENT ───┤ look for another connection
+//!                  ├─── response_timeout, or longer on a slow server ───┤ overdue
+//! ```
+
+use std::time::Duration;
+
+use crate::base::env::Moment;
+
+/// After this time, or after a shorter `response_timeout`, the connection may be dead. No option and no slowness lengthens it.
+const SILENT: Duration = Duration::from_millis(1_500);
+
+/// Whether a connection gives the replies that it owes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Standing {
+    #[default]
+    Answering,
+    /// It may be dead, or slow. It takes commands until another connection replaces it.
+    Silent,
+    /// It takes no commands until it answers. Callers without a timer of their own get an error.
+    Overdue,
+}
+
+#[derive(Debug)]
+pub(super) struct Silence {
+    silent_after: Duration,
+    standing: Standing,
+    /// How many tasks wait for their replies.
+    under_way: usize,
+    /// Since when the server has sent nothing although a reply is due.
+    since: Moment,
+    timed: Option<TimedRequest>,
+}
+
+/// One request at a time is timed.
+#[derive(Clone, Copy, Debug)]
+struct TimedRequest {
+    sent: Moment,
+    /// How many tasks get their replies up to and including this one.
+    position: usize,
+}
+
+impl Silence {
+    pub(super) fn new(response_timeout: Duration) -> Self {
+        let silent_after = response_timeout.min(SILENT);
+        Self { silent_after, standing: Standing::Answering, under_way: 0, since: Moment::default(), timed: None }
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        self.standing
+    }
+
+    pub(super) fn under_way(&self) -> usize {
+        self.under_way
+    }
+
+    /// A task has sent its commands. Most calls do not need the time.
+    pub(super) fn sent(&mut self, now: impl FnOnce() -> Moment) {
+        self.under_way += 1;
+        if self.timed.is_none() {
+            let sent = now();
+            self.timed = Some(TimedRequest { sent, position: self.under_way });
+            if self.under_way == 1 {
+                self.since = sent;
+            }
+        }
+    }
+
+    /// The server has sent something, which has completed the replies of so many tasks. Returns how long the timed request took, if
+    /// it is one of them.
+    pub(super) fn heard(&mut self, tasks: usize, now: Moment) -> Option<Duration> {
+        // Nobody has noticed so long a silence, so it was this process that stood still.
+        let was_frozen = self.standing == Standing::Answering && now - self.since > 2 * self.silent_after;
+        self.standing = Standing::Answering;
+        self.since = now;
+        self.under_way -= tasks;
+        let timed = self.timed.take().filter(|_| !was_frozen)?;
+        if timed.position > tasks {
+            self.timed = Some(TimedRequest { position: timed.position - tasks, ..timed });
+            return None;
+        }
+        Some(now - timed.sent)
+    }
+
+    /// Updates the standing. Returns when to call this again, or `None` if no reply is due.
+    pub(super) fn time_passed(&mut self, overdue_after: Duration, now: Moment) -> Option<Moment> {
+        if self.under_way == 0 {
+            return None;
+        }
+        let silent_at = self.since + self.silent_after;
+        let overdue_at = self.since + overdue_after;
+        if now < silent_at {
+            return Some(silent_at);
+        }
+        // A reply may come, and the next silence begin, before that time.
+        let latest = now + self.silent_after;
+        if now < overdue_at && self.standing != Standing::Overdue {
+            self.standing = Standing::Silent;
+            return Some(overdue_at.min(latest));
+        }
+        self.standing = Standing::Overdue;
+        Some(latest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+    use crate::base::env::Env;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn a_freeze_is_not_taken_for_a_slow_answer() {
+        for (is_noticed, expected) in [(true, Some(20_000 * MS)), (false, None)] {
+            let mut silence = Silence::new(SILENT);
+            silence.sent(Moment::default);
+            if is_noticed {
+                silence.time_passed(SILENT, Moment::default() + SILENT);
+            }
+            assert_eq!(silence.heard(1, Moment::default() + 20_000 * MS), expected);
+        }
+    }
+
+    /// Requests and replies come at random times, and the timer fires only when the machine has asked for it.
+    #[tokio::test(start_paused = true)]
+    async fn neither_an_option_nor_slowness_delays_the_notice_of_a_silence() {
+        for seed in 0..100 {
+            let env = Env::steady(seed);
+            let draw = |choices: &[u32]| choices[env.bits() as usize % choices.len()] * MS;
+            let response_timeout = draw(&[200, 1_500, 300_000]);
+            let overdue_after = response_timeout.max(draw(&[0, 4_000, 60_000]));
+            let mut silence = Silence::new(response_timeout);
+            let mut replies_at = VecDeque::<Moment>::new();
+            let mut owed_since = Moment::default();
+            let mut timer = None;
+            for step in 0..2_000 {
+                let now = Moment::default() + step * 50 * MS;
+                while replies_at.front().is_some_and(|at| *at <= now) {
+                    replies_at.pop_front();
+                    silence.heard(1, now);
+                    owed_since = now;
+                }
+                if env.bits().is_multiple_of(40) && silence.standing() != Standing::Overdue {
+                    if replies_at.is_empty() {
+                        owed_since = now;
+                    }
+                    replies_at.push_back(now + draw(&[50, 50, 1_000, 3_000, 20_000]));
+                    silence.sent(|| now);
+                    timer.get_or_insert(now);
+                }
+                if timer.is_some_and(|at| at <= now) {
+                    timer = silence.time_passed(overdue_after, now);
+                }
+                let owed_for = if replies_at.is_empty() { Duration::ZERO } else { now - owed_since };
+                let expected = if owed_for >= overdue_after {
+                    Standing::Overdue
+                } else if owed_for >= response_timeout.min(SILENT) {
+                    Standing::Silent
+                } else {
+                    Standing::Answering
+                };
+                assert_eq!(silence.standing(), expected, "seed {seed}, after {owed_for:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Drives [`Sessions`] through a network that fails at random, on a simulated clock.
+
+use std::collections::BTreeMap;
+
+use super::*;
+
+const MS: Duration = Duration::from_millis(1);
+const TICK: Duration = Duration::from_millis(10);
+
+/// What becomes of new attempts to connect.
+#[derive(Clone, Copy, Debug)]
+enum Network {
+    Connects { after: Duration },
+    Refuses,
+    Hangs,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Connection {
+    Attempt { network: Network, begun: Moment },
+    Open,
+    Retired { since: Moment },
+}
+
+/// Does what `server.rs` does. It only asks for actions after an event, and when the machine wants to be woken.
+struct World {
+    env: Env,
+    sessions: Sessions,
+    now: Moment,
+    network: Network,
+    is_awaited: bool,
+    connections: BTreeMap<Id, Connection>,
+    attempts: u32,
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut world = Self {
+            env: Env::steady(seed),
+            sessions: Sessions::new(),
+            now: Moment::default(),
+            network: Network::Connects { after: TICK },
+            is_awaited: false,
+            connections: BTreeMap::new(),
+            attempts: 0,
+        };
+        world.report(|sessions, _, _| sessions.wanted());
+        world.pass(2_000 * MS);
+        world
+    }
+
+    fn draw<T: Copy>(&self, choices: &[T]) -> T {
+        choices[self.env.bits() as usize % choices.len()]
+    }
+
+    fn report(&mut self, event: impl FnOnce(&mut Sessions, &Env, Moment)) {
+        event(&mut self.sessions, &self.env, self.now);
+        for action in self.sessions.actions(self.is_awaited, self.now) {
+            let known = match action {
+                Action::Connect(id) => {
+                    self.attempts += 1;
+                    self.connections.insert(id, Connection::Attempt { network: self.network, begun: self.now });
+                    continue;
+                }
+                Action::Retire(id) => self.connections.insert(id, Connection::Retired { since: self.now }),
+                Action::End(id) => self.connections.remove(&id),
+            };
+            assert!(known.is_some(), "{action:?} is about a connection that exists");
+        }
+        assert!(self.connections.len() <= 3 + MOST_REPLACED, "{:?}", self.connections);
+        assert!(self.sessions.wakes_at().is_none_or(|at| at > self.now), "the timer would fire for ever");
+        let open = self.connections.iter().filter(|(_, connection)| matches!(connection, Connection::Open));
+        assert_eq!(open.map(|(id, _)| *id).collect::<Vec<_>>(), Vec::from_iter(self.sessions.present()));
+    }
+
+    fn pass(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now = self.now + TICK;
+            if self.sessions.wakes_at().is_some_and(|at| at <= self.now) {
+                self.report(|_, _, _| {});
+            }
+            for id in self.connections.keys().copied().collect::<Vec<_>>() {
+                self.advance(id);
+            }
+        }
+    }
+
+    fn advance(&mut self, id: Id) {
+        match self.connections.get(&id).copied() {
+            Some(Connection::Attempt { network: Network::Connects { after }, begun }) if self.now >= begun + after => {
+                self.connections.insert(id, Connection::Open);
+                self.report(|sessions, _, now| sessions.connected(id, now));
+            }
+            Some(Connection::Attempt { network: Network::Refuses, .. }) => {
+                self.report(|sessions, env, now| sessions.failed(id, env, now));
+            }
+            Some(Connection::Retired { since }) => assert!(self.now - since <= LATE_REPLIES),
+            _ => {}
+        }
+    }
+
+    fn set_standing(&mut self, standing: Standing) {
+        if let Some(id) = self.sessions.present() {
+            self.report(|sessions, _, _| sessions.standing_changed(id, standing));
+        }
+    }
+
+    fn retired(&self) -> Option<Id> {
+        let is_retired = |connection: &Connection| matches!(connection, Connection::Retired { .. });
+        self.connections.iter().find(|(_, connection)| is_retired(connection)).map(|(id, _)| *id)
+    }
+
+    fn one_random_event(&mut self) {
+        let any_session = self.draw(&[self.sessions.present(), self.sessions.present(), self.retired()]);
+        match (self.env.bits() % 7, any_session) {
+            (0, _) => {
+                let after = self.draw(&[TICK, 300 * MS, 5_000 * MS]);
+                self.network = self.draw(&[Network::Connects { after }, Network::Refuses, Network::Hangs]);
+            }
+            (1, _) => self.is_awaited = !self.is_awaited,
+            (2, Some(id)) => self.report(|sessions, env, now| sessions.lost(id, env, now)),
+            (3, Some(id)) => self.report(|sessions, _, _| sessions.has_written(id)),
+            (4, _) => self.report(|sessions, _, _| sessions.wanted()),
+            _ => self.set_standing(self.draw(&[Standing::Answering, Standing::Silent, Standing::Overdue])),
+        }
+        self.pass(self.draw(&[Duration::ZERO, 50 * MS, 1_500 * MS, 8_000 * MS]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_any_faults_a_silent_session_is_replaced_within_the_head_start() {
+    for seed in 0..200 {
+        let mut world = World::new(seed);
+        for _ in 0..40 {
+            world.one_random_event();
+        }
+        let silent = world.sessions.present();
+        world.network = Network::Connects { after: TICK };
+        let has_room = world.sessions.replaced.len() < MOST_REPLACED;
+        world.set_standing(if has_room { Standing::Silent } else { Standing::Overdue });
+        world.is_awaited = true;
+        world.report(|sessions, _, _| sessions.wanted());
+        world.pass(HEAD_START + 2 * TICK);
+        let present = world.sessions.present().filter(|id| Some(*id) != silent);
+        let present = present.unwrap_or_else(|| panic!("seed {seed}: {:?}", world.sessions));
+        world.report(|sessions, _, _| sessions.has_written(present));
+        assert_eq!(world.connections.len(), 1, "seed {seed}: the others have ended");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_server_is_reached_although_further_attempts_begin() {
+    let mut world = World::new(1);
+    world.network = Network::Connects { after: 15_000 * MS };
+    let silent = world.sessions.present();
+    world.set_standing(Standing::Silent);
+    world.pass(15_000 * MS);
+    assert_ne!(world.sessions.present(), silent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_writes_are_paused_the_oldest_session_keeps_its_replies() {
+    let mut world = World::new(1);
+    let oldest = world.sessions.present();
+    for _ in 0..10 {
+        world.set_standing(Standing::Overdue);
+        world.pass(1_500 * MS);
+        assert_eq!((world.retired(), world.connections.len()), (oldest, 2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_writes_are_paused_no_session_ends_whose_replies_are_not_overdue() {
+    let mut world = World::new(1);
+    for _ in 0..10 {
+        world.set_standing(Standing::Silent);
+        world.pass(1_500 * MS);
+    }
+    assert_eq!((world.attempts, world.connections.len()), (3, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_ends_the_search_and_a_server_that_nobody_needs_is_left_alone() {
+    let mut world = World::new(1);
+    world.network = Network::Hangs;
+    world.set_standing(Standing::Silent);
+    world.set_standing(Standing::Answering);
+    assert_eq!(world.connections.len(), 1);
+
+    world.network = Network::Refuses;
+    world.attempts = 0;
+    let present = world.sessions.present().unwrap();
+    world.report(|sessions, env, now| sessions.lost(present, env, now));
+    world.pass(60_000 * MS);
+    assert_eq!((world.attempts, world.sessions.wakes_at()), (1, None));
+}

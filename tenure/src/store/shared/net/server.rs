@@ -1,0 +1,56 @@
+//! What the process knows about a server, and the time limit for connecting to it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::base::env::{Env, Executor};
+use crate::base::error::Result;
+use crate::base::health::Health;
+use crate::base::process::PerProcess;
+use crate::base::time_limit::{self, Straggler, Timed};
+
+/// All stores of the process share it. So the next attempt to open a store learns from the last one.
+#[derive(Debug, Default)]
+pub(crate) struct KnownServer {
+    pub(crate) health: Arc<Health>,
+    /// An attempt to connect that has passed its limit.
+    pub(crate) straggler: Straggler,
+}
+
+impl KnownServer {
+    pub(crate) fn named(name: &str) -> Arc<Self> {
+        static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
+        let mut servers = SERVERS.get().lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Env::system().now();
+        servers.retain(|_, server| {
+            // An attempt that is still awaited has a reference to the health.
+            let is_used = Arc::strong_count(server) > 1 || Arc::strong_count(&server.health) > 1;
+            is_used || !server.health.slowest(now).is_zero()
+        });
+        servers.entry(name.to_owned()).or_default().clone()
+    }
+
+    /// The time limit to use in place of `usual`.
+    pub(crate) fn limit(&self, usual: Duration) -> Duration {
+        self.health.limit(usual, Env::system().now())
+    }
+
+    /// The result of an attempt to connect; `None` if its [limit](Self::limit) passes first.
+    pub(crate) async fn connect<T: Send + 'static>(
+        &self,
+        usual: Duration,
+        attempt: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Option<Result<T>> {
+        let env = Env::system();
+        let begun = env.now();
+        let due = || begun + self.limit(usual);
+        match time_limit::wait(&env, Some(&self.health), due, Executor::Thread.bind(attempt)).await {
+            Timed::InTime(result) => Some(result),
+            Timed::Overdue(late) => {
+                self.straggler.await_answer(&env, Executor::Thread, late);
+                None
+            }
+        }
+    }
+}
