@@ -9,17 +9,30 @@ use tokio::runtime;
 use crate::acquire::own_releases::apply_behind;
 use crate::acquire::request::Request;
 use crate::base::env::{self, Moment, NEVER, Started};
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::hold::holds::Holds;
 use crate::record::{Op, Reply};
-use crate::store::attempt::{self, Ending, Plan, Purpose};
+use crate::store::ClientStore;
+use crate::store::attempt::{self, Answer, Ending, Plan, Purpose};
+
+/// The limit of a queued request is never shorter because of its `queue_ttl`. No connection is replaced much sooner.
+const SHORTEST_QUEUED_LIMIT: Duration = Duration::from_millis(1_500);
 
 pub(super) struct Exchange {
-    pub(super) ending: Started<Ending<Replied>>,
+    pub(super) progress: Started<Progress>,
     /// When the operation was sent; [`NEVER`] if it was cancelled before.
     sent: Arc<OnceLock<Moment>>,
     /// Over the program's connection, it only goes on while this runtime does.
     pub(super) runtime: Option<runtime::Id>,
+}
+
+pub(super) enum Progress {
+    Replied(Answer<Replied>),
+    /// The limit has passed. The operation goes on without a poll, for as long as its grant would be of use.
+    Overdue {
+        error: Error,
+        late: Started<Answer<Replied>>,
+    },
 }
 
 pub(super) struct Replied {
@@ -32,8 +45,8 @@ pub(super) struct Replied {
 impl Exchange {
     pub(super) fn begin(holds: &Arc<Holds>, request: &Arc<Request>, purpose: Purpose, op: Op) -> Self {
         let sent = Arc::<OnceLock<_>>::default();
-        let ending = holds.store.start(run(holds.clone(), request.clone(), purpose, op, sent.clone()));
-        Self { ending, sent, runtime: env::runtime_id() }
+        let progress = holds.store.start(run(holds.clone(), request.clone(), purpose, op, sent.clone()));
+        Self { progress, sent, runtime: env::runtime_id() }
     }
 
     /// `None` while the operation waits for room.
@@ -53,15 +66,37 @@ async fn run(
     purpose: Purpose,
     op: Op,
     first_sent: Arc<OnceLock<Moment>>,
-) -> Result<Ending<Replied>> {
-    let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit: request.terms.op_timeout };
+) -> Result<Progress> {
+    let store = &holds.store;
+    let limit = limit(store, &request, purpose);
+    let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
     let send = |_| {
-        let now = holds.store.env.now();
-        let is_cancelled = *first_sent.get_or_init(|| now) == NEVER;
+        let now = store.env.now();
+        let first_sent = *first_sent.get_or_init(|| now);
         let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
-        sending.reply(is_cancelled)
+        // The exchange may have been cancelled while it waited for room.
+        sending.reply(first_sent == NEVER)
     };
-    Ok(attempt::carry_out(&holds.store, plan, send).await)
+    match attempt::carry_out(store, plan, send).await {
+        Ending::Answered(answer) => Ok(Progress::Replied(answer)),
+        Ending::Failed(error) => Err(error),
+        Ending::Overdue { error, late } => {
+            let env = store.env.clone();
+            let left = request.terms.latest_answer().max(request.terms.op_timeout).saturating_sub(limit);
+            let too_late = Err(error.clone());
+            let late = store.start(async move { env.timeout(left, late).await.unwrap_or(too_late) });
+            Ok(Progress::Overdue { error, late })
+        }
+    }
+}
+
+/// A waiter whose connection has died has to ask again before its entry in the store's queue expires.
+fn limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Duration {
+    if purpose != Purpose::QueuedRequest {
+        return request.terms.op_timeout;
+    }
+    let in_time_for_entry = (request.queue_ttl / 2).max(SHORTEST_QUEUED_LIMIT);
+    store.health.limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
 }
 
 struct Sending {

@@ -14,7 +14,7 @@
 //! the next one of its process inherits the request, in any state. A request that is dropped is released in the
 //! background.
 //!
-//! An operation is repeated after the `op_timeout`, because its connection may be dead. But the store may only be slow, so a
+//! An operation is repeated when it is overdue, because its connection may be dead. But the store may only be slow, so a
 //! late reply counts too. If no reply comes at all, the operations may still arrive, and keep a lock that nobody uses. Then the
 //! request is *withdrawn*: it sends only releases, and begins again with a new id when one of them is answered.
 
@@ -26,7 +26,7 @@ use std::time::Duration;
 use futures_util::future::{MaybeDone, maybe_done};
 use tenure_fence::Fence;
 
-use crate::acquire::exchange::{Exchange, Replied};
+use crate::acquire::exchange::{Exchange, Progress, Replied};
 use crate::acquire::request::Request;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, NEVER, Started, Trace};
@@ -37,7 +37,7 @@ use crate::hold::holds::releasing::{self, PendingRelease};
 use crate::hold::state::{ClockReading, Granted};
 use crate::record::{Op, Outcome, Release, RequestId};
 use crate::store::Watch;
-use crate::store::attempt::{self, Ending, Late, Purpose};
+use crate::store::attempt::{self, Purpose};
 
 /// A waiter with so many ahead of it asks rarely.
 const FAR_BACK: u32 = 16;
@@ -143,22 +143,22 @@ impl StoreRequest {
                 (Some(Err(error)), _) if error.is_transient() => continue,
                 (Some(late), _) => late,
                 (None, State::Sent(exchange)) => {
-                    let ending = tokio::select! {
+                    let progress = tokio::select! {
                         biased;
                         () = &mut self.late, if is_overdue => continue,
-                        ending = &mut exchange.ending => ending,
+                        progress = &mut exchange.progress => progress,
                     };
                     self.sent = exchange.sent().unwrap_or(self.sent);
                     self.state = State::Due;
-                    match ending {
-                        Ok(Ending::Answered(answer)) => Ok(answer),
-                        Ok(Ending::Overdue { error, late }) => {
+                    match progress {
+                        Ok(Progress::Replied(answer)) => Ok(answer),
+                        Ok(Progress::Overdue { error, late }) => {
                             if !is_overdue {
-                                self.await_late(late, error.clone());
+                                self.late = maybe_done(late);
                             }
                             Err(error)
                         }
-                        Ok(Ending::Failed(error)) | Err(error) => Err(error),
+                        Err(error) => Err(error),
                     }
                 }
                 (None, _) => {
@@ -174,14 +174,6 @@ impl StoreRequest {
             (self.ahead, self.is_ambiguous) = (None, false);
             *self = Self::new(self.holds.clone(), self.request.clone(), self.begun, self.span.clone());
         }
-    }
-
-    /// Lets an overdue operation go on, for as long as its grant would be of use.
-    fn await_late(&mut self, late: Late<Replied>, overdue: Error) {
-        let store = &self.holds.store;
-        let env = store.env.clone();
-        let left = (self.sent + self.request.terms.latest_answer()) - env.now();
-        self.late = maybe_done(store.start(async move { env.timeout(left, late).await.unwrap_or(Err(overdue)) }));
     }
 
     fn send(&mut self, if_busy: IfBusy) {

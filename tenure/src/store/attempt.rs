@@ -162,7 +162,7 @@ impl<T: Send + 'static> Ending<T> {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // Other attempts only read, and teach nothing.
+                // The other attempts do not count for the health.
                 if error.is_ambiguous() {
                     store.straggler.await_answer(&store.env, store.executor(), late);
                 }

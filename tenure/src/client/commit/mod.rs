@@ -335,7 +335,10 @@ async fn ask(store: &Arc<ClientStore>, limit: Duration, question: Question) -> R
                 };
             }
             Err(error) if error.is_ambiguous() => error,
-            Err(error) => no_reply.ok_or(error)?,
+            Err(error) => match no_reply {
+                Some(earlier) => earlier,
+                None => return Err(error),
+            },
         };
         let delay = backoff.failed(&store.env);
         if store.env.now() + delay >= give_up_at {

@@ -89,7 +89,8 @@ async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
 
 /// The reply to each renewal of the batch.
 fn replies(holds: &Arc<Holds>, batch: &Batch, answer: attempt::Answer<Replies>) -> Replies {
-    // The renewals were sent twice, and the first ones may still arrive. So each hold keeps counting one as under way.
+    // The renewals were sent twice, and the first ones may still arrive. So each hold begins one more, which never ends. Its release
+    // then leaves a tombstone.
     if answer.unanswered.is_some() {
         for (_, hold) in batch {
             begin(holds, hold, false);

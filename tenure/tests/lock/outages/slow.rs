@@ -10,7 +10,7 @@ use tenure::store::{Capabilities, Memory, Note, NoteStore, Snapshot, Store, Watc
 use tenure::{Client, ErrorKind, EventKind, Guard, Key, Loss, Result};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::common::{Fault, client, ms};
+use crate::common::{Fault, client, ms, two_clients};
 use crate::{mutex, unread, waiter};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -61,11 +61,39 @@ async fn a_lost_attempt_is_repeated_after_the_op_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_that_is_polled_late_does_not_make_the_store_look_slow() {
+    let (ours, _, store) = slow_and_quick_client();
+    store.answer_after(OP_TIMEOUT + ms(100));
+    let mut wait = ours.lock("a").into_future();
+    assert!(timeout(ms(1), &mut wait).await.is_err());
+    sleep(5 * OP_TIMEOUT).await;
+    let _guard = wait.await.unwrap();
+    assert!(ours.health()[0].latency <= OP_TIMEOUT + ms(100), "{:?}", ours.health());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_whose_attempt_is_lost_keeps_its_place() {
+    let (ours, theirs, store) = two_clients();
+    let _guard = theirs.lock("a").await.unwrap();
+    let _wait = waiter(&mutex(&ours));
+    sleep(ms(10)).await;
+    let since = async || theirs.info("a").await.unwrap().waiters.iter().map(|waiter| waiter.since).collect::<Vec<_>>();
+    let before = since().await;
+    store.fault(Fault::Hang);
+    // The waiter asks again after a second.
+    sleep(ms(1_100)).await;
+    store.fault(Fault::None);
+    sleep(2 * OP_TIMEOUT).await;
+    assert_eq!(before.len(), 1);
+    assert_eq!(since().await, before);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_renewals_of_leases_wait_for_room() {
     let (locks, store) = client();
     let mut leases = Vec::new();
     for n in 0..200 {
-        leases.push(locks.lock(format!("lease {n}")).lease(TTL).await.unwrap());
+        leases.push(locks.lock(format!("lease {n}")).build().unwrap().lease(TTL).await.unwrap());
     }
     store.take_sends();
     store.fault(Fault::Hang);

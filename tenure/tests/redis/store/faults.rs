@@ -216,7 +216,7 @@ async fn paused_writes_leave_few_connections_and_none_after_close() {
     }
     // The connection that asks is left out.
     let clients = || server.command(&["CLIENT", "LIST"]).matches(" addr=").count() - 1;
-    for _ in 0..40 {
+    for _ in 0..60 {
         assert!(client.lock("a").try_lock().await.is_err());
         // One more may have been closed just now.
         assert!(clients() <= 4, "{}", server.command(&["CLIENT", "LIST"]));

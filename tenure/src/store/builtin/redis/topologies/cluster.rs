@@ -92,7 +92,9 @@ impl Cluster {
         let known = KnownCluster::new(env.clone(), seeds.iter().map(|seed| config.at(seed)).collect()).into();
         let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
-        Ok(Arc::new(cluster))
+        let cluster = Arc::new(cluster);
+        let _ = cluster.known.cluster.set(Arc::downgrade(&cluster));
+        Ok(cluster)
     }
 
     pub(crate) fn masters(&self) -> Vec<Arc<Master>> {
@@ -137,10 +139,6 @@ impl Cluster {
         let mut next = self.owner(key).map(|owner| (owner, false));
         for _ in 0..HOPS {
             let Some((master, is_asking)) = next else { break };
-            // A silent master may have been replaced.
-            if master.connection.is_silent() {
-                self.refresh();
-            }
             let answers = match is_asking {
                 true => scripts::run(&Asking(&master.connection), script, commands, last).await,
                 false => scripts::run(&master.connection, script, commands, last).await,

@@ -84,7 +84,7 @@ struct Inner {
 
 struct State {
     sessions: Sessions,
-    /// The present session, and the one that it has replaced.
+    /// The present session, and those that were replaced.
     open: BTreeMap<Id, Arc<Session>>,
     /// The tasks of the attempts to connect.
     connecting: BTreeMap<Id, JoinHandle<()>>,
@@ -312,19 +312,14 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Whether the present session has owed a reply for so long that another one is being sought.
-    pub(super) fn is_silent(&self) -> bool {
-        self.0.state.borrow().present().is_some_and(|session| session.socket.standing() != Standing::Answering)
-    }
-
-    /// The present session, if it answers, and commands would be sent on it at once and in their order.
+    /// The present session, if commands would be sent on it at once and in their order.
     pub(crate) fn ready(&self) -> Option<Ready<'_>> {
         let is_ours = self.0.user.is_none() && !self.0.process.is_inherited();
         if !is_ours {
             return None;
         }
-        let session = self.0.state.borrow().present()?.clone();
-        (session.socket.standing() == Standing::Answering).then_some(Ready { connection: self, session })
+        let session = self.0.state.borrow().usable()?.clone();
+        Some(Ready { connection: self, session })
     }
 
     /// Whether the question for the server's role has to follow the next write.
@@ -382,9 +377,18 @@ impl Transport for ServerConnection {
         let session = self.own_session().await?;
         let replies = self.write_on(session.as_deref(), commands).await?;
         if let Some(session) = &session {
-            self.0.has_written(session, &replies);
+            session.notice_refusal(&replies);
+            self.0.has_written(session);
         }
         Ok(replies)
+    }
+}
+
+impl Session {
+    fn notice_refusal(&self, replies: &[Value]) {
+        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
+            self.has_refused.store(true, Ordering::Relaxed);
+        }
     }
 }
 
@@ -422,7 +426,8 @@ impl Ready<'_> {
             }
             _ => Box::pin(connection.write_on(Some(session), part.commands())).await?.into(),
         };
-        connection.0.has_written(session, &replies);
+        session.notice_refusal(&replies);
+        connection.0.has_written(session);
         Ok(replies)
     }
 
@@ -434,8 +439,7 @@ impl Ready<'_> {
     pub(crate) async fn release(&self, lock: &str, id: RequestId) -> Result<bool> {
         let Some(command) = self.delete().command(lock, id) else { return Ok(false) };
         let replies = self.connection.write_on(Some(&self.session), &[command]).await?;
-        // A user who may not delete in this way can still use the other commands, so the reply is no refusal.
-        self.connection.0.has_written(&self.session, &[]);
+        self.connection.0.has_written(&self.session);
         Ok(self.delete().has_deleted(&replies[0]))
     }
 }
@@ -606,15 +610,17 @@ impl Inner {
                     }
                     state.sessions.standing_changed(id, standing);
                 });
+                if standing != Standing::Answering
+                    && let Target::Node(cluster) = &*inner.target
+                {
+                    cluster.node_is_silent();
+                }
             }
         });
     }
 
     /// The server has answered a write of that session.
-    fn has_written(self: &Arc<Self>, session: &Session, replies: &[Value]) {
-        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
-            session.has_refused.store(true, Ordering::Relaxed);
-        }
+    fn has_written(self: &Arc<Self>, session: &Session) {
         if !session.has_written.load(Ordering::Relaxed) {
             session.has_written.store(true, Ordering::Relaxed);
             self.update(|state, _| state.sessions.has_written(session.id));

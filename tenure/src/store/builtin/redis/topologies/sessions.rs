@@ -16,8 +16,10 @@ use crate::store::builtin::redis::connection::silence::Standing;
 
 /// For how long the replies of a session are still awaited after it was replaced.
 const LATE_REPLIES: Duration = Duration::from_secs(20);
-/// If so many sessions in a row were silent without answering a write, the server is slow for writes, and a further one would not help.
+/// How many replaced sessions stay open.
 const MOST_REPLACED: usize = 2;
+/// If that many are open, the server has probably paused its writes. The younger one then only makes room after this time.
+const MAKE_ROOM_AFTER: Duration = Duration::from_secs(5);
 /// An attempt to connect may hang, however long its limit is. After this time, another one begins beside it.
 const HEAD_START: Duration = Duration::from_secs(2);
 /// The delays between attempts that fail.
@@ -126,15 +128,10 @@ impl Sessions {
             return self.actions.push(Action::End(id));
         }
         self.end_search();
-        let standing = std::mem::replace(&mut self.standing, Standing::Answering);
-        let Some(silent) = self.present.replace(Begun { id, at: now }) else { return };
-        // If the server is only slow, the oldest session gets its replies first. So one overdue session is enough to keep.
-        let is_kept = self.replaced.is_empty() || (standing == Standing::Silent && self.replaced.len() < MOST_REPLACED);
-        if is_kept {
+        self.standing = Standing::Answering;
+        if let Some(silent) = self.present.replace(Begun { id, at: now }) {
             self.replaced.push(Begun { id: silent.id, at: now });
             self.actions.push(Action::Retire(silent.id));
-        } else {
-            self.actions.push(Action::End(silent.id));
         }
     }
 
@@ -178,7 +175,8 @@ impl Sessions {
         self.end_replaced(|session| now >= session.at + LATE_REPLIES);
         if self.attempt_is_due_at().is_some_and(|at| now >= at) {
             // Commands do not wait while the session is only silent: they are sent on it.
-            if self.search == Search::Due || is_awaited || self.is_only_silent() {
+            let is_in_use = self.present.is_some() && self.standing == Standing::Silent;
+            if self.search == Search::Due || is_awaited || is_in_use {
                 self.connect(now);
             } else {
                 self.search = Search::Off;
@@ -192,21 +190,26 @@ impl Sessions {
         replies_end_at.into_iter().chain(self.attempt_is_due_at()).min()
     }
 
-    fn is_only_silent(&self) -> bool {
-        self.present.is_some() && self.standing == Standing::Silent
+    /// The replaced session that has to end before the present one can be replaced. If the server is only slow, the oldest one gets
+    /// its replies first, so that one stays.
+    fn in_the_way(&self) -> Option<Begun> {
+        self.present?;
+        self.replaced.get(MOST_REPLACED - 1).copied()
     }
 
     fn attempt_is_due_at(&self) -> Option<Moment> {
-        // A further session would end this one, whose replies are not overdue yet.
-        let has_no_room = self.is_only_silent() && self.replaced.len() == MOST_REPLACED;
-        if self.search == Search::Off || has_no_room {
+        if self.search == Search::Off {
             return None;
         }
         let after_head_start = self.attempts.last().map(|attempt| attempt.at + HEAD_START);
-        Some(after_head_start.unwrap_or_default().max(self.next_attempt_at))
+        let has_room_at = self.in_the_way().map(|session| session.at + MAKE_ROOM_AFTER);
+        [Some(self.next_attempt_at), after_head_start, has_room_at].into_iter().flatten().max()
     }
 
     fn connect(&mut self, now: Moment) {
+        if let Some(younger) = self.in_the_way() {
+            self.end_replaced(|session| session.id == younger.id);
+        }
         // If the server is only slow, the oldest attempt succeeds first.
         if self.attempts.len() == 2 {
             let younger = self.attempts.remove(1);

@@ -67,7 +67,7 @@ impl World {
             };
             assert!(known.is_some(), "{action:?} is about a connection that exists");
         }
-        assert!(self.connections.len() <= 3 + MOST_REPLACED, "{:?}", self.connections);
+        assert!(self.connections.len() <= 4, "{:?}", self.connections);
         assert!(self.sessions.wakes_at().is_none_or(|at| at > self.now), "the timer would fire for ever");
         let open = self.connections.iter().filter(|(_, connection)| matches!(connection, Connection::Open));
         assert_eq!(open.map(|(id, _)| *id).collect::<Vec<_>>(), Vec::from_iter(self.sessions.present()));
@@ -129,7 +129,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_any_faults_a_silent_session_is_replaced_within_the_head_start() {
+async fn after_any_faults_a_silent_session_is_replaced_in_time() {
     for seed in 0..200 {
         let mut world = World::new(seed);
         for _ in 0..40 {
@@ -138,10 +138,10 @@ async fn after_any_faults_a_silent_session_is_replaced_within_the_head_start() {
         let silent = world.sessions.present();
         world.network = Network::Connects { after: TICK };
         let has_room = world.sessions.replaced.len() < MOST_REPLACED;
-        world.set_standing(if has_room { Standing::Silent } else { Standing::Overdue });
+        world.set_standing(Standing::Silent);
         world.is_awaited = true;
         world.report(|sessions, _, _| sessions.wanted());
-        world.pass(HEAD_START + 2 * TICK);
+        world.pass(if has_room { HEAD_START } else { MAKE_ROOM_AFTER } + 2 * TICK);
         let present = world.sessions.present().filter(|id| Some(*id) != silent);
         let present = present.unwrap_or_else(|| panic!("seed {seed}: {:?}", world.sessions));
         world.report(|sessions, _, _| sessions.has_written(present));
@@ -160,24 +160,22 @@ async fn a_slow_server_is_reached_although_further_attempts_begin() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_writes_are_paused_the_oldest_session_keeps_its_replies() {
+async fn while_writes_are_paused_three_sessions_stay_open_and_each_has_time_for_its_replies() {
     let mut world = World::new(1);
     let oldest = world.sessions.present();
-    for _ in 0..10 {
+    let mut owing_since = BTreeMap::new();
+    for _ in 0..12 {
+        owing_since.entry(world.sessions.present().unwrap()).or_insert(world.now);
+        world.pass(1_500 * MS);
         world.set_standing(Standing::Overdue);
-        world.pass(1_500 * MS);
-        assert_eq!((world.retired(), world.connections.len()), (oldest, 2));
+        world.pass(2 * TICK);
+        assert_eq!(world.retired(), oldest);
+        assert!(world.connections.len() <= 3, "{:?}", world.connections);
+        for (id, since) in &owing_since {
+            assert!(world.connections.contains_key(id) || world.now - *since > MAKE_ROOM_AFTER, "{id:?}");
+        }
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn while_writes_are_paused_no_session_ends_whose_replies_are_not_overdue() {
-    let mut world = World::new(1);
-    for _ in 0..10 {
-        world.set_standing(Standing::Silent);
-        world.pass(1_500 * MS);
-    }
-    assert_eq!((world.attempts, world.connections.len()), (3, 3));
+    assert!(owing_since.len() > 3, "the search goes on");
 }
 
 #[tokio::test(start_paused = true)]
