@@ -353,7 +353,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             outages::a_fallback_is_used_for_an_outage_and_not_for_a_busy_lock:
                 "The fallback handler is called for an outage, and not for a busy lock.", except NO_NETWORK;
             outages::a_request_is_sent_again_if_its_idle_connection_was_closed:
-                "`try_lock`, a read, `refresh` and `release` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
+                "`try_lock`, a read and `refresh` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
             slowness::a_slow_store_costs_no_hold_and_grants_a_free_lock:
                 "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock. `keep_for` and `retry` [narrow this](locks.md#a-slow-store).", except NO_NETWORK;
             slowness::a_dead_connection_costs_no_hold_whatever_the_limits_of_the_store:

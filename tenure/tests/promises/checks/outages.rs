@@ -79,7 +79,5 @@ pub(crate) async fn a_request_is_sent_again_if_its_idle_connection_was_closed(wo
     close().await;
     assert_eq!(far.client.info(&name).await?.holders.len(), 1);
     close().await;
-    guard.refresh().await?;
-    close().await;
-    guard.release().await
+    guard.refresh().await
 }

@@ -37,7 +37,7 @@ pub(crate) async fn a_slow_store_costs_no_hold_and_grants_a_free_lock(world: &Wo
 pub(crate) async fn a_dead_connection_costs_no_hold_whatever_the_limits_of_the_store(world: &World) -> Result<()> {
     let FarClient { client, links } = world.far_client_with(Limits::Long).await;
     let client = Client::builder(client.store().clone()).ttl(LONG).on_event(report_trouble).build()?;
-    let guard = client.lock(world.name()).watchdog_interval(ms(500)).await?;
+    let guard = client.lock(world.name()).watchdog_interval(ms(700)).await?;
     links.iter().for_each(|link| link.cut(false, true));
     sleep(ms(3_000)).await;
     links.iter().for_each(testkit::Link::heal);

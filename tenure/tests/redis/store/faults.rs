@@ -236,11 +236,14 @@ async fn a_client_waits_for_its_own_limit_and_not_for_the_response_timeout() {
 }
 
 #[tokio::test]
-async fn a_release_whose_reply_was_lost_reports_no_loss() {
+async fn a_release_is_sent_again_after_a_hang_up_and_reports_no_false_loss() {
     let server = testkit::Redis::start();
     let link = testkit::Link::to(server.port());
     let client = patient_client(connect(&format!("redis://127.0.0.1:{}", link.port())).await);
-    client.lock("a").await.unwrap().release().await.unwrap();
+    let guard = client.lock("a").await.unwrap();
+    link.close_at_next_use();
+    within(guard.release()).await.unwrap();
+
     let guard = client.lock("a").await.unwrap();
     link.lose(1);
     let error = within(guard.release()).await.unwrap_err();
