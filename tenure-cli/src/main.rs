@@ -31,7 +31,7 @@ fn main() -> std::process::ExitCode {
     use crate::args::Cli;
     use crate::shared::output::Output;
     use crate::shared::process::{exec, init};
-    use crate::shared::store::op_timeout;
+    use crate::shared::store::{Choice, op_timeout};
     use crate::shared::supervisor::watchdog;
     use crate::subcommands::completions;
 
@@ -53,9 +53,12 @@ fn main() -> std::process::ExitCode {
     let out = Output { json: cli.json };
     let run = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
     let code = op_timeout::choose(cli.op_timeout).and_then(|()| tenure::block_on(run)).unwrap_or_else(|failure| {
-        let message = if failure.is_transient { op_timeout::with_advice(&failure.message) } else { failure.message };
-        out.error(&message, Some(failure.code));
-        failure.code
+        let code = failure.code;
+        // A quorum or a ring has a limit of its own for each node.
+        let is_slow_group = failure.is_silent && Choice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
+        let advice = if is_slow_group { op_timeout::GROUP_ADVICE } else { op_timeout::ADVICE };
+        out.error(&op_timeout::with_advice(failure, advice), Some(code));
+        code
     });
     code.into()
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::internals::Env;
+use tenure::internals::{Cause, Env, because};
 use tenure::{Error, ErrorKind, Result};
 
 /// How long one call may take at least.
@@ -35,6 +35,6 @@ pub(crate) async fn limited<T>(env: &Env, call: impl Future<Output = Result<T>>)
 async fn limited_to<T>(env: &Env, limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
     env.timeout(limit, call).await.unwrap_or_else(|| {
         let message = format!("no answer within {limit:?}: the request may have been carried out");
-        Err(Error::new(ErrorKind::NoReply, message))
+        Err(because(Error::new(ErrorKind::NoReply, message), Cause::Silent))
     })
 }

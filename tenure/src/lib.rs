@@ -144,6 +144,16 @@ pub mod internals {
         error.cause()
     }
 
+    /// The same error with that cause.
+    pub fn because(error: crate::Error, cause: Cause) -> crate::Error {
+        error.because(cause)
+    }
+
+    /// Whether the node has not answered in time, so that it may only be slow.
+    pub fn is_silent(node: &crate::store::NodeStatus) -> bool {
+        node.is_silent
+    }
+
     /// The default `queue_ttl` of the store's locks.
     pub fn default_queue_ttl(store: &dyn crate::store::Store) -> std::time::Duration {
         crate::store::properties(store).waiting.queue_ttl

@@ -11,10 +11,8 @@ const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let duration = match text.parse().map(Duration::try_from_secs_f64) {
         Ok(Ok(seconds)) => seconds,
-        _ => parse_duration(text).map_err(|help| match help.contains("comma") {
-            true => help.to_owned(),
-            false => format!("{help}; a number alone is seconds"),
-        })?,
+        _ if text.contains(',') => parse_duration(text)?,
+        _ => parse_duration(text).map_err(|help| format!("{help}; a number alone is seconds"))?,
     };
     if duration > LONGEST { Err("give at most 36500d".to_owned()) } else { Ok(duration) }
 }

@@ -8,6 +8,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::ErrorKind;
 
+use crate::shared::store::op_timeout;
+
 /// `tenure break` asked, and the answer was no.
 pub(crate) const DECLINED: u8 = 1;
 /// No subcommand was given, so help was printed.
@@ -69,13 +71,15 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// The store failed, and may work a moment later.
     pub(crate) is_transient: bool,
+    /// The store has not answered in time.
+    pub(crate) is_silent: bool,
 }
 
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), is_transient: false }
+        Self { code, message: message.into(), is_transient: false, is_silent: false }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
@@ -95,6 +99,11 @@ impl From<tenure::Error> for Failure {
             ErrorKind::Lost => LOST,
             _ => STORE,
         };
-        Self { code, message: error.to_string(), is_transient: error.is_transient() }
+        Self {
+            code,
+            message: error.to_string(),
+            is_transient: error.is_transient(),
+            is_silent: op_timeout::is_silent(&error),
+        }
     }
 }

@@ -50,10 +50,39 @@ pub enum ErrorKind {
 pub enum Cause {
     /// A time limit has passed without an answer.
     Silent,
-    /// The connection has ended. A new connection may work at once.
+    /// The connection or its login has ended. A new connection may work at once.
     HungUp,
+    /// The server accepts no connection from this machine, whatever the login is.
+    Refused,
+    /// The server has as many connections as it allows.
+    Full,
+    /// The client does not accept the server's certificate, or the server does not accept that of the client.
+    NotTrusted,
+    /// A file with a certificate, a key, a password or a token is missing, or cannot be used.
+    BadFile,
+    /// The server refuses the user or the password.
+    WrongLogin,
+    /// The user lacks a right.
+    NoRight,
+    /// The server's version is too old.
+    TooOld,
+    /// A table or a function is missing or outdated, and a migration creates it.
+    NeedsMigration,
     /// Anything else.
     Other,
+}
+
+impl Cause {
+    /// The cause of an error that sums up those of several servers. The causes for which another attempt may help go first.
+    pub(crate) fn of_all<'a>(errors: impl IntoIterator<Item = &'a Error>) -> Self {
+        let rank = |cause: &Self| match cause {
+            Self::HungUp => 0,
+            Self::Silent => 1,
+            Self::Other => 3,
+            _ => 2,
+        };
+        errors.into_iter().map(Error::cause).min_by_key(rank).unwrap_or(Self::Other)
+    }
 }
 
 /// An error of kind [`ErrorKind::Invalid`].
@@ -69,7 +98,11 @@ pub struct Error(Arc<Inner>);
 struct Inner {
     kind: ErrorKind,
     cause: Cause,
+    /// The node of a quorum or a ring that has failed. Its name is shown before the message.
+    node: Option<Arc<str>>,
     message: String,
+    /// What the store may have done. It is shown after the message, as long as the error is ambiguous.
+    doubt: &'static str,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -79,7 +112,14 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 impl Error {
     /// An error of that kind. The message says what failed, why, and what to do.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self(Arc::new(Inner { kind, cause: Cause::Other, message: message.into(), source: None }))
+        Self(Arc::new(Inner {
+            kind,
+            cause: Cause::Other,
+            node: None,
+            message: message.into(),
+            doubt: "",
+            source: None,
+        }))
     }
 
     /// The same with its cause, which [`source`](std::error::Error::source) returns.
@@ -88,8 +128,17 @@ impl Error {
         message: impl Into<String>,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Self {
-        let source = Some(Arc::from(source.into()));
-        Self(Arc::new(Inner { kind, cause: Cause::Other, message: message.into(), source }))
+        let source = source.into();
+        // An error that wraps one of ours has arisen for the same reason.
+        let cause = source.downcast_ref::<Self>().map_or(Cause::Other, Self::cause);
+        Self(Arc::new(Inner {
+            kind,
+            cause,
+            node: None,
+            message: message.into(),
+            doubt: "",
+            source: Some(source.into()),
+        }))
     }
 
     /// The same error with that cause.
@@ -102,8 +151,33 @@ impl Error {
         self.0.cause
     }
 
-    pub(crate) fn hung_up(self, is_hang_up: bool) -> Self {
-        if is_hang_up { self.because(Cause::HungUp) } else { self }
+    /// The same error with that kind. It keeps its message, its cause and its source.
+    pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
+        Arc::make_mut(&mut self.0).kind = kind;
+        self
+    }
+
+    /// The same error with a last sentence about what the store may have done.
+    #[cfg(feature = "redis")]
+    pub(crate) fn with_doubt(mut self, doubt: &'static str) -> Self {
+        Arc::make_mut(&mut self.0).doubt = doubt;
+        self
+    }
+
+    /// The same error as that of a node.
+    pub(crate) fn at_node(mut self, name: &Arc<str>) -> Self {
+        Arc::make_mut(&mut self.0).node = Some(name.clone());
+        self
+    }
+
+    pub(crate) fn node(&self) -> Option<&str> {
+        self.0.node.as_deref()
+    }
+
+    /// The message without the name of the node.
+    pub(crate) fn reason(&self) -> String {
+        let doubt = if self.is_ambiguous() { self.0.doubt } else { "" };
+        format!("{}{doubt}", self.0.message)
     }
 
     pub(crate) fn is_hang_up(&self) -> bool {
@@ -139,14 +213,17 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.message)
+        if let Some(node) = self.node() {
+            write!(f, "{node}: ")?;
+        }
+        f.write_str(&self.reason())
     }
 }
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("Error");
-        debug.field("kind", &self.0.kind).field("message", &self.0.message);
+        debug.field("kind", &self.0.kind).field("message", &self.to_string());
         if let Some(source) = &self.0.source {
             debug.field("source", source);
         }

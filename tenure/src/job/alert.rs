@@ -46,6 +46,8 @@ pub struct Alert {
     /// A line for the log. A failed attempt has none, because its own machine has logged it.
     pub message: Option<String>,
     pub(super) id: Id,
+    /// Whether `cause` names a failure of the store.
+    pub(super) blames_store: bool,
 }
 
 impl Alert {
@@ -53,7 +55,7 @@ impl Alert {
     pub(super) fn all(key: &Key, attempts: u32, history: &History, blocked: Option<&RunInfo>) -> Vec<Self> {
         let overdue = |slot, id, cause: String| {
             let message = Some(format!("the job {key:?} is {cause}"));
-            Self { slot, attempt: 0, attempts, cause, run: None, message, id }
+            Self { slot, attempt: 0, attempts, cause, run: None, message, id, blames_store: false }
         };
         let missed = |gap: &Gap| {
             let more = if gap.last > gap.first {
@@ -63,14 +65,16 @@ impl Alert {
             };
             let cause =
                 format!("overdue: the slot {}{more} did not begin in time: {}", text(micros(gap.first)), gap.cause());
-            overdue(gap.first, (GAP, (micros(gap.first), 0)), cause)
+            let blames_store = gap.reason == GapReason::StoreFailed;
+            Self { blames_store, ..overdue(gap.first, (GAP, (micros(gap.first), 0)), cause) }
         };
         let failed = |run: &RunInfo| {
             let (RunInfo { slot, attempt, attempts, ref host, .. }, cause) = (run.clone(), run.cause()?.to_owned());
             let message =
                 format!("the job {key:?} was interrupted on {host:?}, in the slot {}: {cause}", text(micros(slot)));
             let message = (run.result == RunResult::Interrupted).then_some(message);
-            Some(Self { slot, attempt, attempts, cause, run: Some(run.clone()), message, id: (ATTEMPT, place(run)) })
+            let id = (ATTEMPT, place(run));
+            Some(Self { slot, attempt, attempts, cause, run: Some(run.clone()), message, id, blames_store: false })
         };
         let ahead = |run: &RunInfo| {
             overdue(run.slot, (BLOCKED, place(run)), "overdue: its last run had a clock that was far ahead".to_owned())

@@ -145,9 +145,7 @@ impl Alerts {
         }
         // This may be the real cause, as when a run cannot release the lock.
         if let Err(error) = &stored {
-            for alert in
-                alerts.iter_mut().filter(|alert| alert.run.is_none() && !alert.cause.contains("the store failed"))
-            {
+            for alert in alerts.iter_mut().filter(|alert| alert.run.is_none() && !alert.blames_store) {
                 alert.cause += &format!(". The store fails now: {error}");
             }
         }

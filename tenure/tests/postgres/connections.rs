@@ -268,3 +268,24 @@ async fn the_refusals_of_poolers_are_told_apart_by_their_text() {
         assert_refused(&pooler_that_says(code, text).await, kind, words).await;
     }
 }
+
+#[cfg(feature = "internals")]
+#[tokio::test]
+async fn an_error_keeps_its_cause_on_its_way_to_the_program() {
+    use tenure::internals::{Cause, cause};
+
+    let (server, stranger) = (testkit::TlsPostgres::start(), testkit::Certificates::new());
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = |options: &str| patient(&server.url("localhost", options));
+    for (url, expected) in [
+        (format!("postgres://app@{}/app?connect_timeout=1", hung.local_addr().unwrap()), Cause::Silent),
+        (url(&format!("sslmode=verify-full&sslrootcert={}", stranger.path("ca.pem"))), Cause::NotTrusted),
+        (url("sslrootcert=/no/such/file"), Cause::BadFile),
+        (url("user=nobody"), Cause::WrongLogin),
+        (url("sslmode=require"), Cause::NeedsMigration),
+    ] {
+        let client = patient_client(tenure::store::Lazy::new(&url).unwrap());
+        let error = within(client.lock("a").retry_every(1, ms(1))).await.unwrap_err();
+        assert_eq!(cause(&error), expected, "{error}");
+    }
+}

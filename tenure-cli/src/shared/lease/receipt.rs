@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use tenure::internals::{Cause, because};
 use tenure::record::{Acquire, Op, Outcome, Permits, Refusal, Release, RequestId};
 use tenure::{Client, Error, ErrorKind, Key, LockInfo, Result, Ticket};
 
@@ -44,6 +45,6 @@ pub(crate) fn is_probe(lock: &LockInfo) -> bool {
 
 async fn apply(client: &Client, ticket: &Ticket, op: Op) -> Result<Outcome> {
     let key = Key::new(format!("{PREFIX}{}:{:.32}", ticket.fence(), ticket.owner()))?;
-    let silent = || Error::new(ErrorKind::NoReply, "the store does not answer");
+    let silent = || because(Error::new(ErrorKind::NoReply, "the store does not answer"), Cause::Silent);
     Ok(clock::timeout(op_timeout::or(SLOW_REPLY), client.store().apply(&key, &op)).await.ok_or_else(silent)??.outcome)
 }

@@ -127,6 +127,11 @@ impl Choice {
         matches!(self.source, Source::Default { .. })
     }
 
+    /// Whether it is a quorum or a ring.
+    pub(crate) fn is_group(&self) -> bool {
+        matches!(&*scheme(&self.url).to_ascii_lowercase(), "redlock" | "redlocks" | "ring" | "rings")
+    }
+
     /// The default pause of a subcommand that reads the store again and again. A whole cluster shares its API server.
     pub(crate) fn read_interval(&self, usual: Duration) -> Duration {
         if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }

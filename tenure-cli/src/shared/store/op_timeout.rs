@@ -3,8 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tenure::internals::{Cause, cause};
 use tenure::store::Store;
-use tenure::{Client, ClientBuilder};
+use tenure::{Client, ClientBuilder, Error};
 
 use crate::shared::exit::{Failure, Result};
 use crate::shared::{clock, duration};
@@ -14,6 +15,8 @@ const VARIABLE: &str = "TENURE_OP_TIMEOUT";
 pub(crate) const DEFAULT: Duration = Duration::from_secs(2);
 /// An attempt to connect that fails after this time was not refused, so its server may only be slow.
 pub(crate) const SILENCE: Duration = Duration::from_secs(1);
+/// The advice for a user whose store is slow.
+pub(crate) const ADVICE: &str = "raise --op-timeout";
 /// The advice for a user whose quorum or ring is slow.
 pub(crate) const GROUP_ADVICE: &str = "raise --op-timeout, and also node_timeout in the URL, as in ?node_timeout=10s";
 
@@ -73,17 +76,13 @@ pub(crate) async fn while_silent<T, F: Future<Output = tenure::Result<T>>>(
     }
 }
 
-/// Whether this is the message of a timeout. The kind of an error does not tell a timeout from a closed connection.
-pub(crate) fn is_timeout(message: &str) -> bool {
-    let timeouts = ["did not answer within", "did not accept a connection within", "no answer within", " silent"];
-    timeouts.iter().any(|words| message.contains(words))
+/// Whether a time limit has passed without an answer, so that the store may only be slow.
+pub(crate) fn is_silent(error: &Error) -> bool {
+    error.is_transient() && cause(error) == Cause::Silent
 }
 
-/// Adds the way out to the message of a timeout. A quorum or a ring has a limit of its own for each node.
-pub(crate) fn with_advice(message: &str) -> String {
-    if !is_timeout(message) {
-        return message.to_owned();
-    }
-    let is_group = ["too few nodes", "all nodes"].iter().any(|words| message.contains(words));
-    format!("{message}. For a slow store, {}", if is_group { GROUP_ADVICE } else { "raise --op-timeout" })
+/// The message of a failure, with `advice` if the store was silent.
+pub(crate) fn with_advice(failure: impl Into<Failure>, advice: &str) -> String {
+    let Failure { message, is_silent, .. } = failure.into();
+    if is_silent { format!("{message}. For a slow store, {advice}") } else { message }
 }

@@ -4,7 +4,7 @@ use tenure::internals::EtcdHealth;
 
 use super::finding::Findings;
 use super::server;
-use crate::shared::exit::Failure;
+
 use crate::shared::store::op_timeout;
 
 /// Returns whether the cluster answers.
@@ -16,7 +16,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         Ok(health) => health,
         Err(error) => {
             let is_up = !error.is_transient();
-            findings.error("open", op_timeout::with_advice(&Failure::from(error).message), server::CANNOT_OPEN, &[]);
+            findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), server::CANNOT_OPEN, &[]);
             return is_up;
         }
     };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::ErrorKind;
-use tenure::internals::{Node, RedisValue, Server, Session};
+use tenure::internals::{Node, RedisValue, Server, Session, is_silent};
 use tenure::store::{Members, NodeStatus, Quorum, Store};
 
 use super::Seen;
@@ -91,15 +91,11 @@ pub(super) async fn open(url: &str) -> tenure::Result<Arc<dyn Store>> {
 
 /// The way out of an error: `usual`, unless it is a timeout.
 fn fix_for(error: &tenure::Error, usual: &str) -> String {
-    if op_timeout::is_timeout(&error.to_string()) { fix_for_silence() } else { usual.to_owned() }
+    if op_timeout::is_silent(error) { fix_for_silence() } else { usual.to_owned() }
 }
 
 fn fix_for_silence() -> String {
     format!("nodes that do not answer are down or slow; if they run, {}", op_timeout::GROUP_ADVICE)
-}
-
-fn is_silent(node: &NodeStatus) -> bool {
-    node.error.as_deref().is_some_and(op_timeout::is_timeout)
 }
 
 fn check_size(nodes: usize, votes: usize, findings: &mut Findings) {

@@ -1,11 +1,11 @@
 //! Checks a Postgres database: whether it can be reached and has the table, and how it keeps and reports locks.
 
-use tenure::internals::PostgresServer;
+use tenure::internals::{Cause, PostgresServer, cause};
 use tenure::store::PostgresClient;
 
 use super::finding::Findings;
 use super::server::CANNOT_OPEN;
-use crate::shared::exit::Failure;
+
 use crate::shared::schema;
 use crate::shared::store::op_timeout;
 
@@ -18,8 +18,8 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         Ok(client) => client,
         Err(error) => {
             let is_up = !error.is_transient();
-            let fix: &[&str] = if error.to_string().contains("`tenure migrate`") { &["tenure migrate"] } else { &[] };
-            findings.error("open", op_timeout::with_advice(&Failure::from(error).message), CANNOT_OPEN, fix);
+            let fix: &[&str] = if cause(&error) == Cause::NeedsMigration { &["tenure migrate"] } else { &[] };
+            findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), CANNOT_OPEN, fix);
             return is_up;
         }
     };
@@ -69,7 +69,7 @@ async fn tables(server: &PostgresServer, findings: &mut Findings) {
     let (table, others) = match server.lock_tables().await {
         Ok(tables) => tables,
         Err(error) => {
-            return findings.error("open", op_timeout::with_advice(&Failure::from(error).message), CANNOT_OPEN, &[]);
+            return findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), CANNOT_OPEN, &[]);
         }
     };
     if table.may_lock {

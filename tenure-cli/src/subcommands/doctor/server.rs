@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tenure::internals::{RedisValue, Server, Session};
-use tenure::{Error, ErrorKind};
+use tenure::Error;
+use tenure::internals::{Cause, RedisValue, Server, Session, cause};
 
 use super::finding::{Findings, Level};
 use crate::shared::store::op_timeout;
@@ -112,14 +112,16 @@ pub(super) fn skipped(
 }
 
 pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
-    let fix = match op_timeout::is_timeout(&error.to_string()) {
-        true => "the server is down or slow; try `redis-cli -h HOST PING` from this machine, or --op-timeout 10s",
-        false => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
+    let fix = match cause(error) {
+        Cause::Silent => {
+            "the server is down or slow; try `redis-cli -h HOST PING` from this machine, or --op-timeout 10s"
+        }
+        _ => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
     };
     // Other errors have their own way out.
-    let fix = (error.is_transient() && !error.to_string().contains("has too many clients. ")).then_some(fix);
+    let fix = (error.is_transient() && cause(error) != Cause::Full).then_some(fix);
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
-    findings.error("connection", op_timeout::with_advice(&error.to_string()), why, fix.as_slice());
+    findings.error("connection", op_timeout::with_advice(error.clone(), op_timeout::ADVICE), why, fix.as_slice());
 }
 
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
@@ -254,8 +256,8 @@ pub(super) async fn permissions(server: &Server, findings: &mut Findings) {
         }
     };
     let further = [&["+getrange +setrange"], &server.further_rights()[..]].concat().join(" ");
-    match error.kind() {
-        ErrorKind::Denied if error.to_string().contains("does not let this user") => {
+    match cause(&error) {
+        Cause::NoRight => {
             let why = "Locks and their listings need these permissions, and no others.";
             let fix = format!(
                 "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \
@@ -265,7 +267,7 @@ pub(super) async fn permissions(server: &Server, findings: &mut Findings) {
             findings.error("permissions", error.to_string(), why, &[&fix, &for_6_0]);
         }
         // The check of the version has reported it.
-        ErrorKind::Unsupported if error.to_string().contains("6.0") => {}
+        Cause::TooOld => {}
         _ => findings.error("open", error.to_string(), CANNOT_OPEN, &[]),
     }
 }

@@ -43,10 +43,10 @@ pub(crate) enum Action {
 }
 
 pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Result<u8> {
-    let quorum = match store.url().split(':').next().map(str::to_ascii_lowercase).as_deref() {
-        Some("redlock" | "redlocks" | "ring" | "rings") => op_timeout::connect(|| Quorum::connect(store.url())).await?,
-        _ => return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store")),
-    };
+    if !store.is_group() {
+        return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store"));
+    }
+    let quorum = op_timeout::connect(|| Quorum::connect(store.url())).await?;
     let report = |step: ChangeStep| out.report(&step, &text(&step));
     if let Action::Init = action {
         quorum.init().await?;

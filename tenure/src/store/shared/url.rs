@@ -250,6 +250,11 @@ impl<'a> Options<'a> {
 
     /// Refuses an option that was not taken, and names the one that was probably meant.
     pub(crate) fn finish(&self) -> Result<()> {
+        self.finish_with(&self.known.join(", "))
+    }
+
+    /// The same with other words for the `known` options.
+    pub(crate) fn finish_with(&self, known: &str) -> Result<()> {
         let Some(Pair { name, is_doubtful, .. }) = self.left.first() else { return Ok(()) };
         let nearest = self.known.iter().map(|known| (distance(&short(name).to_lowercase(), known), known)).min();
         let meant = nearest.filter(|(distance, known)| *distance <= (known.len() / 3).min(2));
@@ -258,7 +263,7 @@ impl<'a> Options<'a> {
             None if *is_doubtful => "of that name (not shown: percent-encode ? and & in passwords).".to_owned(),
             None => format!("{:?}.", short(name)),
         };
-        let (scheme, known) = (self.scheme.name, self.known.join(", "));
+        let scheme = self.scheme.name;
         Err(invalid(format!("{scheme} URLs have no option {option} The options are {known}")))
     }
 }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::base::env::Env;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Reply, RequestId, Txid};
@@ -94,11 +94,13 @@ impl Lazy {
     }
 
     async fn open(&self) -> Result<()> {
-        let unavailable = |message| Error::new(ErrorKind::Unavailable, message);
         let store = match Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await {
-            None => return Err(unavailable(format!("the store did not open within {OPEN_TIMEOUT:?}"))),
+            None => {
+                let message = format!("the store did not open within {OPEN_TIMEOUT:?}");
+                return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
+            }
             // The caller's operation was not sent.
-            Some(Err(error)) if error.is_ambiguous() => return Err(unavailable(error.to_string())),
+            Some(Err(error)) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
             Some(opened) => opened?,
         };
         store.listen(self.0.hub.relay());

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use hyper::{Request, Response, StatusCode};
 use kube::client::{AuthError, Body};
 use kube::config::ExecConfig;
-use tenure::internals::KubernetesUrl;
+use tenure::internals::{Cause, KubernetesUrl, because};
 use tenure::store::{Kubernetes, Store};
 use tenure::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
@@ -57,12 +57,12 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
                 () = given_up(&mut reply, first.has_plugin) => {}
             }
         });
-        async { replied.await.ok().flatten().unwrap_or_else(|| Err(unreachable("of the kubeconfig", "it is silent"))) }
+        async { replied.await.ok().flatten().unwrap_or_else(|| Err(silent("of the kubeconfig"))) }
     })?;
     let limit = if WAS_SILENT.load(Relaxed) { REQUEST / 2 } else { CONNECT };
     let answer = clock::timeout(limit, store.ping()).await;
     WAS_SILENT.fetch_or(answer.is_none(), Relaxed);
-    answer.ok_or_else(|| unreachable(&first.server, "it is silent"))??;
+    answer.ok_or_else(|| silent(&first.server))??;
     Ok(store)
 }
 
@@ -152,6 +152,10 @@ fn explain(server: &str, plugin: Option<&ExecConfig>, error: &kube::Error) -> Er
     };
     let why = why.trim_end_matches([' ', '.']);
     Error::new(kind, format!("cannot log in at {server} with the kubeconfig: {why}. {ADVICE}"))
+}
+
+fn silent(server: &str) -> Error {
+    because(unreachable(server, "it is silent"), Cause::Silent)
 }
 
 fn unreachable(server: &str, why: &str) -> Error {

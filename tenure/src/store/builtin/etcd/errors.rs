@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use crate::base::error::{Error, ErrorKind};
+use crate::base::error::{Cause, Error, ErrorKind};
 
 /// What to do about the alarm NOSPACE.
 pub(super) const MAKE_ROOM: &str = "It has reached its quota, so it grants no lock and may refuse renewals until you run `etcdctl compact REVISION`, \
@@ -64,5 +64,11 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unc
         _ if says(&error, "etcdserver:") => (unclear, "Check that a majority of its members is up and not overloaded"),
         _ => (unclear, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
     };
-    Error::with_source(kind, format!("{server}: {}. {advice}", status.message()), error)
+    let cause = match status.code() {
+        _ if says(&error, "authentication failed") => Cause::WrongLogin,
+        _ if says(&error, "request timed out") => Cause::Silent,
+        Code::PermissionDenied => Cause::NoRight,
+        _ => Cause::Other,
+    };
+    Error::with_source(kind, format!("{server}: {}. {advice}", status.message()), error).because(cause)
 }

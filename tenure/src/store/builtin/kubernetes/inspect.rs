@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::Kubernetes;
 use super::api::GROUP;
-use super::connection::{Cause, Connection, request};
+use super::connection::{BoxError, Connection, request};
 use super::lease::Kind;
 use super::url::{self, Config, Pod};
 use crate::base::env::{Env, Executor};
@@ -55,8 +55,8 @@ impl KubernetesUrl {
     ) -> Result<Kubernetes>
     where
         F: Future<Output = Result<Response<B>, E>> + Send + 'static,
-        B: Body<Data: Send, Error: Into<Cause>> + Send + 'static,
-        E: Into<Cause>,
+        B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+        E: Into<BoxError>,
     {
         let namespace = url::namespace(self.0.namespace.as_deref().unwrap_or(default_namespace))?;
         Ok(Kubernetes::new(Connection::over(send), namespace, self.0.skew, Executor::Thread))

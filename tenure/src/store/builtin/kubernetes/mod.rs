@@ -14,12 +14,12 @@ use http::{Request, Response};
 use hyper::body::Body;
 
 use self::api::{Api, Decision};
-use self::connection::{Cause, Connection, direct};
+use self::connection::{BoxError, Connection, direct};
 use self::lease::{KIND, Kind, Lease};
 use self::upkeep::Upkeep;
 use crate::base::duration::within;
 use crate::base::env::{Executor, unblock, with_result};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Cause, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
 use crate::record::{Micros, Op, Outcome, Reply, RequestId, Role, micros};
@@ -100,7 +100,8 @@ impl Kubernetes {
     pub async fn connect(url: &str) -> Result<Self> {
         let config = url::parse(url)?;
         let (skew, (namespace, endpoint)) = (config.skew, unblock(move || config.complete(url::Pod::here)).await?);
-        let silent = errors::unanswered(format!("{} was silent for {CONNECT_TIMEOUT:?}", endpoint.address));
+        let silent = errors::unanswered(format!("{} was silent for {CONNECT_TIMEOUT:?}", endpoint.address))
+            .because(Cause::Silent);
         let server = endpoint.address.to_string();
         let store = Self::new(direct::to(endpoint), namespace, skew, Executor::Thread);
         store
@@ -129,8 +130,8 @@ impl Kubernetes {
     ) -> Result<Self>
     where
         F: Future<Output = Result<Response<B>, E>> + Send + 'static,
-        B: Body<Data: Send, Error: Into<Cause>> + Send + 'static,
-        E: Into<Cause>,
+        B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+        E: Into<BoxError>,
     {
         Ok(Self::new(Connection::over(send), url::namespace(namespace.as_ref())?, url::DEFAULT_SKEW, Executor::Caller))
     }

@@ -1,10 +1,11 @@
 //! What the errors of Postgres mean, and what to do about each.
 
 use std::error::Error as _;
+use std::io;
 
 use tokio_postgres::Error as Failure;
 
-use crate::base::error::{Error, ErrorKind};
+use crate::base::error::{Cause, Error, ErrorKind};
 use crate::base::key::Key;
 use crate::store::shared::url::short;
 
@@ -12,14 +13,17 @@ use crate::store::shared::url::short;
 pub(super) fn explain(location: &str, failure: Failure) -> Error {
     if let Some(answer) = failure.as_db_error() {
         let error = refused(location, answer.code().code(), answer.message());
-        return Error::with_source(error.kind(), error.to_string(), failure);
+        return Error::with_source(error.kind(), error.to_string(), failure).because(error.cause());
     }
     // The source says more than the crate's own words.
-    let cause = failure.source().map_or_else(|| failure.to_string(), ToString::to_string);
+    let why = failure.source().map_or_else(|| failure.to_string(), ToString::to_string);
     let message = format!(
-        "{location} cannot be reached, or the connection was lost: {cause}. Start it, or correct the host and port"
+        "{location} cannot be reached, or the connection was lost: {why}. Start it, or correct the host and port"
     );
-    Error::with_source(ErrorKind::Unavailable, message, failure)
+    let of_socket = failure.source().and_then(|source| source.downcast_ref::<io::Error>());
+    let is_silent = of_socket.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
+    let cause = if is_silent { Cause::Silent } else { Cause::Other };
+    Error::with_source(ErrorKind::Unavailable, message, failure).because(cause)
 }
 
 /// An error that the server answered: it has changed nothing.
@@ -28,7 +32,8 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         "28P01" => (ErrorKind::Denied, "refuses this user and password: correct them"),
         "28000" => (ErrorKind::Denied, "does not accept this user from here: correct the user, or its pg_hba.conf"),
         "42501" => {
-            return Error::new(ErrorKind::Denied, format!("{location} denies it ({code} {text}). {}", right(text)));
+            let message = format!("{location} denies it ({code} {text}). {}", right(text));
+            return Error::new(ErrorKind::Denied, message).because(Cause::NoRight);
         }
         "3D000" => (ErrorKind::Missing, "has no such database: create it, or correct the URL or PGDATABASE"),
         "3F000" => (
@@ -75,7 +80,20 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         }
         _ => (ErrorKind::Unsupported, "refused the statement"),
     };
-    Error::new(kind, format!("{location} {what} ({code} {text})"))
+    Error::new(kind, format!("{location} {what} ({code} {text})")).because(cause(code, text))
+}
+
+/// The cause of an error that the server answered.
+pub(super) fn cause(code: &str, text: &str) -> Cause {
+    match code {
+        "28P01" => Cause::WrongLogin,
+        "28000" => Cause::Refused,
+        "53300" => Cause::Full,
+        // The transaction looks in the wrong place.
+        "42883" if text.contains("tenure_verify") => Cause::Other,
+        "42P01" | "42883" | "42704" => Cause::NeedsMigration,
+        _ => Cause::Other,
+    }
 }
 
 /// The remedy for a missing right. All of them have one SQLSTATE.
@@ -111,9 +129,10 @@ pub(super) fn damaged(key: &Key) -> Error {
 pub(super) fn holders_elsewhere(key: &Key) -> Error {
     let what = "its holders are in the table tenure_request, and this user lacks the rights or the functions to read them. \
                 Run `tenure migrate` of this version as the owner of the tables";
-    Error::new(ErrorKind::Missing, format!("lock {key:?}: {what}"))
+    Error::new(ErrorKind::Missing, format!("lock {key:?}: {what}")).because(Cause::NeedsMigration)
 }
 
 pub(super) fn unexpected(answer: &str) -> Error {
     Error::new(ErrorKind::Corrupt, format!("unexpected answer of Postgres: {:?}. Run `tenure migrate`", short(answer)))
+        .because(Cause::NeedsMigration)
 }

@@ -12,7 +12,7 @@ use super::connection::user_connection::PostgresClient;
 use super::errors::{explain, unexpected};
 use super::url::Options;
 use crate::base::env::{Env, Executor};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::record::{Inbox, RequestId};
 use crate::store::shared::Hub;
 use crate::store::shared::net::listener::keep_listening;
@@ -107,7 +107,9 @@ fn backend(rows: Vec<String>) -> Result<[f64; 3]> {
 async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Result<()> {
     let (location, statement) = (&connector.options.location, format!("LISTEN {inbox}"));
     let reply = Env::system().timeout(connector.limit(), session.client.batch_execute(&statement)).await;
-    let reply = reply.ok_or_else(|| Error::new(ErrorKind::Unavailable, format!("{location} did not answer LISTEN")))?;
+    let reply = reply.ok_or_else(|| {
+        Error::new(ErrorKind::Unavailable, format!("{location} did not answer LISTEN")).because(Cause::Silent)
+    })?;
     reply.map_err(|error| explain(location, error))
 }
 

@@ -5,7 +5,7 @@
 use serde::Deserialize;
 
 use super::errors::{refused, unexpected};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 
 /// A table `tenure_lock`, as this user sees it.
 #[derive(Debug, Deserialize)]
@@ -95,7 +95,7 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
     if others.is_empty() {
         let what =
             "lacks the table for locks. If a restore is running, wait for its end. Otherwise run `tenure migrate`";
-        return fail(ErrorKind::Missing, what.into());
+        return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).because(Cause::NeedsMigration));
     }
     let table = others.remove(0);
     let name = &table.schema;

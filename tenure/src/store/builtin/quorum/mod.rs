@@ -43,7 +43,7 @@ use self::node::{Node, Opener, Trust};
 use self::replica::Replicas;
 use self::voters::{Group, Voters, preference, votes_needed, weighted};
 use crate::base::env::{Env, Executor};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::record::{Notification, Op, Permits, Reply, RequestId};
@@ -247,9 +247,9 @@ impl Inner {
     }
 
     /// The error of a node whose answer does not count.
-    fn has_no_vote(&self, node: usize) -> String {
-        let (name, ttl) = (&self.node(node).name, self.longest_ttl);
-        format!("{name}: has no vote until {ttl:?} after it was started or lost its data")
+    fn has_no_vote(&self, node: usize) -> Error {
+        let ttl = self.longest_ttl;
+        self.node(node).objection(format!("has no vote until {ttl:?} after it was started or lost its data"))
     }
 
     /// The nodes that decide about a request for that lock.
@@ -325,7 +325,7 @@ impl Store for Quorum {
             Op::Release(op) => self.0.release(key, op).await,
         };
         let has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
-        reply.map_err(|error| if error.is_transient() { error.hung_up(has_hung_up()) } else { error })
+        reply.map_err(|error| if error.is_transient() && has_hung_up() { error.because(Cause::HungUp) } else { error })
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {

@@ -14,7 +14,7 @@ use tokio::sync::{OnceCell, oneshot};
 
 use super::voters::Voters;
 use crate::base::env::{Env, Executor, Moment};
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
 use crate::base::time_limit::{self, Straggler, Timed};
 use crate::record::micros;
@@ -105,7 +105,7 @@ impl Node {
         };
         self.store.get_or_try_init(open).await.cloned().map_err(|error: Error| match error.kind() {
             // No operation was sent.
-            ErrorKind::NoReply => Error::with_source(ErrorKind::Unavailable, error.to_string(), error),
+            ErrorKind::NoReply => error.with_kind(ErrorKind::Unavailable),
             _ => error,
         })
     }
@@ -187,15 +187,15 @@ impl Node {
 
     /// Records an error, or without one that no answer came within `limit`. Returns the error with the node's name.
     fn failed(&self, env: &Env, sent: Moment, limit: Duration, error: Option<Error>) -> Error {
-        let error = error.unwrap_or_else(|| Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")));
+        let silent = || Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")).because(Cause::Silent);
+        let error = error.unwrap_or_else(silent);
         if error.is_transient() {
             self.health.failed(sent, env.now(), error.is_ambiguous());
             self.rest(env, sent, &error);
         } else {
             self.health.answered(sent, env.now());
         }
-        let is_hang_up = error.is_hang_up();
-        Error::with_source(error.kind(), named(&self.name, &error), error).hung_up(is_hang_up)
+        named(&self.name, error)
     }
 
     /// Leaves it alone after a request failed that was sent at `sent`.
@@ -217,14 +217,16 @@ impl Node {
 
     /// The error for a request that is not sent. It may be the only one that the caller sees, so it has the cause.
     fn left_alone(&self) -> Error {
-        match self.last_failure().clone() {
-            Some((_, error)) => Error::with_source(
-                ErrorKind::Unavailable,
-                format!("{} (a moment ago)", named(&self.name, &error)),
-                error,
-            ),
-            None => Error::new(ErrorKind::Unavailable, format!("{}: failed a moment ago", self.name)),
-        }
+        let Some((_, last)) = self.last_failure().clone() else { return self.objection("failed a moment ago") };
+        // A hang-up would have the caller send the request again at once.
+        let cause = if last.is_hang_up() { Cause::Other } else { last.cause() };
+        let message = format!("{} (a moment ago)", without_address(&self.name, &last));
+        Error::with_source(ErrorKind::Unavailable, message, last).because(cause).at_node(&self.name)
+    }
+
+    /// Why this node does not count, as a part of an error [with reasons](with_reasons).
+    pub(super) fn objection(&self, why: impl Into<String>) -> Error {
+        Error::new(ErrorKind::Unavailable, why).at_node(&self.name)
     }
 
     fn last_failure(&self) -> MutexGuard<'_, Option<(Moment, Error)>> {
@@ -273,40 +275,47 @@ pub(super) fn no_opener(name: &str) -> Error {
     Error::new(ErrorKind::Unsupported, message)
 }
 
-/// `name: why`. It does not repeat the name where the error has it.
-pub(super) fn named(name: &str, error: &Error) -> String {
-    let (text, address) = (error.to_string(), format!("Redis at {name}"));
-    let why = text.strip_prefix(&address).map(|why| why.trim_start_matches([':', ' ']).to_owned());
-    format!("{name}: {}", why.unwrap_or_else(|| text.replace(&address, "it")))
+/// The error as that of a node: `name: why`.
+pub(super) fn named(name: &Arc<str>, error: Error) -> Error {
+    Error::with_source(error.kind(), without_address(name, &error), error).at_node(name)
 }
 
-/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind of
-/// their errors.
+/// Shortens a message that would repeat the node's name. Equal failures of several nodes then have equal words.
+fn without_address(name: &str, error: &Error) -> String {
+    let (text, address) = (error.to_string(), format!("Redis at {name}"));
+    let why = text.strip_prefix(&address).map(|why| why.trim_start_matches([':', ' ']).to_owned());
+    why.unwrap_or_else(|| text.replace(&address, "it"))
+}
+
+/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind and
+/// the cause of their errors.
 pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
     let lasting = || errors.iter().filter(|(_, error)| !error.is_transient());
     let may_pass = voters.agree(|node| lasting().all(|(other, _)| *other != node));
-    let kind = lasting().next().filter(|_| !may_pass).map_or(ErrorKind::Unavailable, |(_, error)| error.kind());
-    let reasons: Vec<String> = errors.iter().map(|(_, error)| error.to_string()).collect();
-    Error::new(kind, with_reasons(&format!("too few nodes of the quorum {did}"), &reasons))
-        .hung_up(errors.iter().any(|(_, error)| error.is_hang_up()))
+    let all = with_reasons(&format!("too few nodes of the quorum {did}"), errors.iter().map(|(_, error)| error));
+    match lasting().next() {
+        Some((_, error)) if !may_pass => all.with_kind(error.kind()).because(error.cause()),
+        _ => all,
+    }
 }
 
-/// What failed, and why at each node: `what: a, b: why; c: why`.
-pub(super) fn with_reasons(what: &str, errors: &[String]) -> String {
-    let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
-    for error in errors {
-        let (name, why) = error.split_once(": ").unwrap_or(("", error));
+/// An error of kind `Unavailable` that says what failed, and why at each node: `what: a, b: why; c: why`.
+pub(super) fn with_reasons<'a>(what: &str, errors: impl IntoIterator<Item = &'a Error> + Clone) -> Error {
+    let mut reasons: Vec<(String, Vec<&str>)> = Vec::new();
+    for error in errors.clone() {
+        let why = error.reason();
         match reasons.iter_mut().find(|(other, _)| *other == why) {
-            Some((_, names)) => names.push(name),
-            None => reasons.push((why, vec![name])),
+            Some((_, names)) => names.extend(error.node()),
+            None => reasons.push((why, error.node().into_iter().collect())),
         }
     }
     let reasons = reasons.iter().map(|(why, names)| match names.join(", ").as_str() {
-        "" => (*why).to_owned(),
+        "" => why.clone(),
         names => format!("{names}: {why}"),
     });
-    match reasons.collect::<Vec<_>>().join("; ").as_str() {
+    let message = match reasons.collect::<Vec<_>>().join("; ").as_str() {
         "" => what.to_owned(),
         reasons => format!("{what}: {reasons}"),
-    }
+    };
+    Error::new(ErrorKind::Unavailable, message).because(Cause::of_all(errors))
 }

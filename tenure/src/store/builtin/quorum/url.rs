@@ -18,7 +18,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::node::{Node, named, with_reasons};
-use super::{Inner, Quorum, QuorumBuilder, unavailable};
+use super::{Inner, Quorum, QuorumBuilder};
 use crate::base::duration;
 use crate::base::error::{ErrorKind, Result, invalid};
 use crate::store::builtin::redis::find_replica;
@@ -65,12 +65,12 @@ impl Inner {
                 // The URL is wrong.
                 Err((_, error)) if !error.is_transient() && error.kind() != ErrorKind::Denied => return Err(error),
                 Err((name, error)) => {
-                    errors.push(named(&name, &error));
+                    errors.push(named(&name, error.clone()));
                     denied = denied.or(Some(error).filter(|error| !error.is_transient()));
                 }
             }
             if nodes.len() - errors.len() < least {
-                return Err(denied.unwrap_or_else(|| unavailable(with_reasons("too few nodes answer", &errors))));
+                return Err(denied.unwrap_or_else(|| with_reasons("too few nodes answer", &errors)));
             }
         }
         self.executor.spawn(async move { while pending.next().await.is_some() {} });

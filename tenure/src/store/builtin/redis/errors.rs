@@ -13,7 +13,7 @@ use std::io;
 use redis::{RedisError, ServerError, Value};
 
 use super::url::Config;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
 
 /// The reply, unless it is an error. `what` says what the command was for, such as a lock.
@@ -41,14 +41,32 @@ pub(super) fn reveal(reply: &mut Value) {
 
 /// An error that the server sent.
 pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
-    let ((kind, problem), detail) = (judge(error), error.details().unwrap_or_default());
-    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code()))
+    let (kind, problem) = judge(error);
+    let detail = error.details().unwrap_or_default();
+    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code())).because(cause(error))
 }
 
-/// The kind of an error, and its cause with the way out.
+fn cause(error: &ServerError) -> Cause {
+    let detail = error.details().unwrap_or_default();
+    match error.code() {
+        "WRONGPASS" => Cause::WrongLogin,
+        "NOPERM" => Cause::NoRight,
+        "DENIED" => Cause::Refused,
+        // Redis up to 7.0, and later versions.
+        _ if detail.contains("The user executing the script can't") || detail.contains("ACL failure in script") => {
+            Cause::NoRight
+        }
+        _ if detail.starts_with("invalid password") => Cause::WrongLogin,
+        _ if detail.starts_with("max number of clients") => Cause::Full,
+        _ => Cause::Other,
+    }
+}
+
+/// The kind of an error, and its problem with the way out.
 fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
     use ErrorKind::{Corrupt, Denied, Foreign, NoReply, Unavailable, Unsupported};
     let detail = error.details().unwrap_or_default();
+    let cause = cause(error);
     match error.code() {
         "READONLY" => {
             (Unavailable, "is a replica and cannot write. After a failover, try again. Otherwise connect to its master")
@@ -66,19 +84,14 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         "NOSCRIPT" => (Unavailable, "forgets its scripts at once. Find the client that calls SCRIPT FLUSH in a loop"),
         "MOVED" | "ASK" | "CROSSSLOT" => (Unsupported, "belongs to a cluster. Use redis-cluster://"),
         "NOAUTH" => (Denied, "wants a password. Use redis://:password@host"),
-        "WRONGPASS" => (Denied, WRONG_LOGIN),
         "NOPERM" if detail.contains("'select'") => (Denied, "does not let this user choose a database. Grant +select"),
         "NOPERM" if detail.contains("'scan'") => (Denied, SCAN_DENIED),
         "NOPERM" if detail.contains("to access") && detail.contains("key") => (Denied, NO_KEYS),
         "NOPERM" if detail.starts_with("PUBLISH") || detail.starts_with("SUBSCRIBE") => (Denied, NO_CHANNELS),
-        "NOPERM" => (Denied, NO_RIGHTS),
         "DENIED" => (Denied, "is in protected mode. Set a password, or bind the server to this host's address"),
         "WRONGTYPE" => (Foreign, NO_RECORD),
-        // Redis up to 7.0, and later versions.
-        _ if detail.contains("The user executing the script can't") || detail.contains("ACL failure in script") => {
-            (Denied, NO_RIGHTS)
-        }
-        _ if detail.starts_with("invalid password") => (Denied, WRONG_LOGIN),
+        _ if cause == Cause::NoRight => (Denied, NO_RIGHTS),
+        _ if cause == Cause::WrongLogin => (Denied, WRONG_LOGIN),
         _ if detail.starts_with("DB index") || detail.starts_with("SELECT is not allowed") => {
             (Unsupported, "has no database with that number. Remove it from the URL")
         }
@@ -86,7 +99,7 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
             (Unsupported, NO_SCAN)
         }
         _ if detail.contains("cluster support disabled") => (Unsupported, "is not a cluster. Use redis://"),
-        _ if detail.starts_with("max number of clients") => (Unavailable, "has too many clients. Raise maxclients"),
+        _ if cause == Cause::Full => (Unavailable, "has too many clients. Raise maxclients"),
         _ if detail.contains("SCRIPT KILL") => {
             (Unavailable, "ended the script before it wrote anything, as somebody called SCRIPT KILL. Try again")
         }
@@ -124,7 +137,8 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
     if error.kind() == io::ErrorKind::TimedOut {
         let limit = config.connect_timeout;
         let hint = if config.tls.is_some() { ". If it has no TLS, use redis:// instead of rediss://" } else { "" };
-        return Error::new(ErrorKind::Unavailable, format!("Redis at {server} did not answer within {limit:?}{hint}"));
+        let message = format!("Redis at {server} did not answer within {limit:?}{hint}");
+        return Error::new(ErrorKind::Unavailable, message).because(Cause::Silent);
     }
     if error.kind() == io::ErrorKind::InvalidData && error.get_ref().is_none() {
         let message =
@@ -172,7 +186,7 @@ pub(super) fn greeted(config: &Config, password: Option<&str>, answer: &Value) -
         true => (ErrorKind::Unsupported, "lacks AUTH or SELECT. Remove the password or the database from the URL"),
         false => judge(error),
     };
-    Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")))
+    Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")).because(cause(error)))
 }
 
 /// Whether the answer to `HELLO 3` says that the server only speaks RESP2. Some proxies want `AUTH` before all else.
@@ -191,10 +205,6 @@ pub(super) fn refuses_connection(answer: &Value) -> bool {
         || has_code(answer, "DENIED")
 }
 
-pub(super) fn is_wrong_login(error: &Error) -> bool {
-    error.to_string().contains(WRONG_LOGIN)
-}
-
 /// Whether the reply is an error with that code. Redis Enterprise puts `ERR` before some codes.
 pub(super) fn has_code(reply: &Value, code: &str) -> bool {
     matches!(reply, Value::ServerError(error) if error.code() == code || error.details().is_some_and(|rest| rest.starts_with(code)))
@@ -204,28 +214,31 @@ pub(super) fn has_code(reply: &Value, code: &str) -> bool {
 pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
     if error.kind() == io::ErrorKind::NotConnected {
         return Error::new(ErrorKind::Unavailable, format!("the connection to Redis at {server} was lost. Try again"))
-            .hung_up(true);
+            .because(Cause::HungUp);
     }
-    let problem = match error.kind() {
-        io::ErrorKind::TimedOut => format!("Redis at {server} sent no reply in time"),
-        _ => format!("the connection to Redis at {server} was lost before the reply"),
+    let (cause, problem) = match error.kind() {
+        io::ErrorKind::TimedOut => (Cause::Silent, format!("Redis at {server} sent no reply in time")),
+        _ => (Cause::HungUp, format!("the connection to Redis at {server} was lost before the reply")),
     };
-    Error::new(ErrorKind::NoReply, format!("{problem}{PERHAPS}")).hung_up(error.kind() != io::ErrorKind::TimedOut)
+    Error::new(ErrorKind::NoReply, problem).with_doubt(PERHAPS).because(cause)
 }
 
 /// A command on a connection of the program got no reply.
 pub(super) fn no_reply_to_user(server: &str, error: RedisError) -> Error {
-    let is_hang_up = error.is_connection_dropped();
-    Error::with_source(ErrorKind::NoReply, format!("Redis at {server} sent no reply: {error}{PERHAPS}"), error)
-        .hung_up(is_hang_up)
+    let cause = if error.is_connection_dropped() {
+        Cause::HungUp
+    } else if error.is_timeout() {
+        Cause::Silent
+    } else {
+        Cause::Other
+    };
+    let message = format!("Redis at {server} sent no reply: {error}");
+    Error::with_source(ErrorKind::NoReply, message, error).with_doubt(PERHAPS).because(cause)
 }
 
 const PERHAPS: &str = ". The command may have been carried out";
 
 /// Turns [`ErrorKind::NoReply`] into [`ErrorKind::Unavailable`] for a command that only reads: it has changed nothing.
 pub(super) fn of_reading(error: Error) -> Error {
-    match error.is_ambiguous() {
-        true => Error::new(ErrorKind::Unavailable, error.to_string().replace(PERHAPS, "")).hung_up(error.is_hang_up()),
-        false => error,
-    }
+    if error.is_ambiguous() { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use rusqlite::ErrorCode;
 
 use super::place::why_denied;
-use crate::base::error::{Error, ErrorKind};
+use crate::base::error::{Cause, Error, ErrorKind};
 
 /// SQLite returns `PROTOCOL` when very many processes open the file at once.
 pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
@@ -42,11 +42,12 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             (ErrorKind::Corrupt, "has lost some of its contents. If it has locks, `tenure migrate` repairs its tables")
         }
     };
-    Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error)
+    // SQLite has no code for this.
+    let cause = if error.to_string().starts_with("no such table") { Cause::NeedsMigration } else { Cause::Other };
+    Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error).because(cause)
 }
 
 /// A dump in SQL is loaded after its tables were dropped. That must end no wait, campaign or schedule.
 pub(super) fn of_open_file(error: Error) -> Error {
-    let is_gone = error.kind() == ErrorKind::Corrupt && error.to_string().contains(": no such table");
-    if is_gone { Error::with_source(ErrorKind::Unavailable, error.to_string(), error) } else { error }
+    if error.cause() == Cause::NeedsMigration { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

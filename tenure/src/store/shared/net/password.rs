@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use crate::base::env::call_program;
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::store::shared::url::{Options, short};
 
 /// Where a store gets its password. The store asks for each new connection, so the password may change at any time.
@@ -88,7 +88,9 @@ impl Password {
 }
 
 fn read(path: &Path) -> Result<String> {
-    let failed = |kind, why: &str| Error::new(kind, format!("password_file={}: {why}", short(&path.to_string_lossy())));
+    let failed = |kind, why: &str| {
+        Error::new(kind, format!("password_file={}: {why}", short(&path.to_string_lossy()))).because(Cause::BadFile)
+    };
     let bytes = super::read_file(path, MAX_FILE).map_err(|error| {
         failed(ErrorKind::Invalid, &format!("{error}. Name a file with the password that this user can read"))
     })?;

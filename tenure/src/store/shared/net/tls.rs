@@ -14,7 +14,7 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
 
 use super::verifier::{Trust, Verifier, public_key};
 use crate::base::env;
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::store::shared::url::{Options, short};
 
 /// What to verify of a server's certificate.
@@ -168,7 +168,7 @@ impl Tls {
         let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
             .with_crls(lists.unwrap_or_default())
             .build()
-            .map_err(|error| invalid(format!("the revocation list cannot be used: {error}")))?;
+            .map_err(|error| invalid(format!("the revocation list cannot be used: {error}")).because(Cause::BadFile))?;
         // Only `chains` knows what is revoked.
         Ok(Trust { chains, roots: if self.crl.is_some() { Vec::new() } else { certificates } })
     }
@@ -199,12 +199,12 @@ impl Tls {
         use AlertDescription as Alert;
         use CertificateError as Why;
         let [ca, cert, key] = self.conventions.file_options;
-        let cause = std::iter::successors(Some(error), |error| match error.downcast_ref::<io::Error>() {
+        let failure = std::iter::successors(Some(error), |error| match error.downcast_ref::<io::Error>() {
             Some(error) => error.get_ref().map(|inner| inner as _),
             None => error.source(),
         })
         .find_map(|error| error.downcast_ref::<rustls::Error>())?;
-        let (kind, what) = match cause {
+        let (kind, what) = match failure {
             rustls::Error::InvalidCertificate(why) => {
                 let advice = match why {
                     Why::NotValidForName | Why::NotValidForNameContext { .. } => {
@@ -246,13 +246,13 @@ impl Tls {
                     "refused the client certificate ({alert:?}). Give {cert} a valid one from an authority that it trusts"
                 ),
             ),
-            rustls::Error::InvalidMessage(_) => (
-                ErrorKind::Unsupported,
-                "does not answer with TLS. Correct the port, or connect without TLS".to_owned(),
-            ),
+            rustls::Error::InvalidMessage(_) => {
+                let message = format!("{server} does not answer with TLS. Correct the port, or connect without TLS");
+                return Some(Error::with_source(ErrorKind::Unsupported, message, failure.clone()));
+            }
             _ => return None,
         };
-        Some(Error::with_source(kind, format!("{server} {what}"), cause.clone()))
+        Some(Error::with_source(kind, format!("{server} {what}"), failure.clone()).because(Cause::NotTrusted))
     }
 }
 
@@ -276,5 +276,5 @@ fn wrong_file(option: &str, path: &Path, why: impl Display) -> Error {
     if path.contains("-----BEGIN") {
         return invalid(format!("option {option}: give the path of a file, and not its contents"));
     }
-    invalid(format!("option {option}={}: {why}", short(&path)))
+    invalid(format!("option {option}={}: {why}", short(&path))).because(Cause::BadFile)
 }

@@ -6,7 +6,7 @@ use tracing::Level;
 
 use super::BreakerState;
 use crate::base::env::{self, Env, Moment};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::Op;
 
@@ -99,7 +99,8 @@ impl Circuit {
             self.kind, self.failures
         );
         match &status.last_error {
-            Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()),
+            // The cause of the last failure is not that of this one: no new connection or longer wait would help.
+            Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).because(Cause::Other),
             None => Error::new(ErrorKind::Unavailable, message),
         }
     }

@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Endpoint, Uri};
 
 use crate::base::env::Env;
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::system;
 use crate::store::builtin::etcd::errors::{explain, needs_connection, needs_login, says};
 use crate::store::builtin::etcd::url::Config;
@@ -161,8 +161,9 @@ fn none_may_grant(config: &Config, groups: &[Vec<Member>], failures: Vec<Error>)
         )
     };
     let all = groups.iter().map(doubt).chain(failures.iter().map(Error::to_string)).collect::<Vec<_>>().join("; ");
+    let cause = Cause::of_all(&failures);
     let lasting = failures.into_iter().find(|error| !error.is_transient());
-    lasting.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, all))
+    lasting.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, all).because(cause))
 }
 
 /// Adds a member to the group of its cluster.
@@ -206,6 +207,7 @@ async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result
 
 pub(crate) fn silent(who: &str, limit: Duration) -> Error {
     Error::new(ErrorKind::Unavailable, format!("{who} did not answer within {limit:?} (connect_timeout)"))
+        .because(Cause::Silent)
 }
 
 async fn login(config: &Config) -> Result<Option<(String, String)>> {

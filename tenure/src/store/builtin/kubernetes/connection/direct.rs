@@ -18,7 +18,7 @@ use super::super::errors::{ambiguous, unanswered};
 use super::super::url::Endpoint;
 use super::{Connection, collect};
 use crate::base::env::{Env, Executor, Moment, call_program};
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::store::shared::net::{dial, read_file};
 
 /// How long a token is used before its file is read again, and how long a connection may rest.
@@ -163,6 +163,7 @@ fn read_token(file: &Path) -> Result<HeaderValue> {
             "the file with the Kubernetes token cannot be used: {why}. Correct token_file=FILE, or give the pod \
              `automountServiceAccountToken: true`"
         ))
+        .because(Cause::BadFile)
     };
     let bytes = read_file(file, 64 * 1024).map_err(|error| wrong(&error.to_string()))?;
     let token = bytes.trim_ascii();

@@ -14,12 +14,12 @@ use serde_json::Value;
 
 use super::errors::unanswered;
 use crate::base::env::{Env, Moment};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::record::Micros;
 
 pub(super) mod direct;
 
-pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 type Transport = dyn Fn(Request<Vec<u8>>) -> BoxFuture<'static, Result<Response<Bytes>>> + Send + Sync;
 
 /// The largest reply, in bytes.
@@ -65,14 +65,14 @@ impl Connection {
     pub(super) fn over<F, B, E>(send: impl Fn(Request<Vec<u8>>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Response<B>, E>> + Send + 'static,
-        B: Body<Data: Send, Error: Into<Cause>> + Send + 'static,
-        E: Into<Cause>,
+        B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+        E: Into<BoxError>,
     {
         Self::new(Box::new(move |request| {
             let response = send(request);
             Box::pin(async move {
                 let response = response.await.map_err(|error| {
-                    let cause: Cause = error.into();
+                    let cause: BoxError = error.into();
                     cause.downcast::<Error>().map_or_else(unanswered, |ours| *ours)
                 })?;
                 collect(response).await
@@ -115,7 +115,8 @@ impl Connection {
         }
         env.sleep(pause).await;
         let response = env.timeout(TIMEOUT, (self.transport)(request)).await;
-        let response = response.ok_or_else(|| unanswered(format!("{TIMEOUT:?} have passed")))??;
+        let response =
+            response.ok_or_else(|| unanswered(format!("{TIMEOUT:?} have passed")).because(Cause::Silent))??;
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
         let (code, date) = (response.status().as_u16(), header(DATE).and_then(time));
         let pause = header(RETRY_AFTER).and_then(|text| match text.parse() {
@@ -142,7 +143,7 @@ pub(super) fn request(method: Method, path: &str, body: Option<&Value>) -> Reque
         .expect("each part of a path was checked or encoded")
 }
 
-async fn collect<B: Body<Error: Into<Cause>>>(response: Response<B>) -> Result<Response<Bytes>> {
+async fn collect<B: Body<Error: Into<BoxError>>>(response: Response<B>) -> Result<Response<Bytes>> {
     let (head, body) = response.into_parts();
     Ok(Response::from_parts(head, Limited::new(body, MAX_REPLY).collect().await.map_err(unanswered)?.to_bytes()))
 }

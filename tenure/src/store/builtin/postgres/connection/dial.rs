@@ -20,9 +20,9 @@ use tracing::Level;
 use super::standby::is_cancelled_wait;
 use super::user_connection::{first_column, typed};
 use crate::base::env::{self, Env, Executor};
-use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::system::{self, libpq};
-use crate::store::builtin::postgres::errors::explain;
+use crate::store::builtin::postgres::errors::{cause, explain};
 use crate::store::builtin::postgres::schema;
 use crate::store::builtin::postgres::url::{self, Host, Options, SILENCE, Target, parameters};
 use crate::store::shared::net::dial;
@@ -196,6 +196,7 @@ impl Connector {
                 ErrorKind::Unavailable,
                 format!("{location} did not accept a connection within {limit:?}. {advice}"),
             )
+            .because(Cause::Silent)
         })??;
         self.first.store(number, Relaxed);
         Ok(session)
@@ -307,7 +308,8 @@ impl Connector {
             return Err(invalid(format!(
                 "option sslkey={}: other users can use this private key. {how}",
                 key.display()
-            )));
+            ))
+            .because(Cause::BadFile));
         }
         Ok(MakeRustlsConnect::new(config))
     }
@@ -375,6 +377,8 @@ impl Connector {
             ),
             _ => return explain(location, failure),
         };
-        Error::with_source(kind, format!("{location} {what} ({}). {advice}", format!("{code} {text}").trim()), failure)
+        let message = format!("{location} {what} ({}). {advice}", format!("{code} {text}").trim());
+        let cause = cause(code, &text);
+        Error::with_source(kind, message, failure).because(cause)
     }
 }

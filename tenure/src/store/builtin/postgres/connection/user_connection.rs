@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio_postgres::types::{ToSql, Type};
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::store::builtin::postgres::errors::{is_away, refused};
 
 /// A way to run statements on a Postgres server: a connection, a pool or a transaction that the program has.
@@ -64,7 +64,7 @@ impl PostgresError {
                 Some(ours) if ours.kind() == ErrorKind::NoReply => ours.clone(),
                 _ => {
                     let message = format!("{location} sent no reply: {error}. The statement may have been carried out");
-                    Error::with_source(ErrorKind::NoReply, message, error).hung_up(true)
+                    Error::with_source(ErrorKind::NoReply, message, error).because(Cause::HungUp)
                 }
             },
         }

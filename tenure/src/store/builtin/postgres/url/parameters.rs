@@ -118,14 +118,8 @@ impl Conninfo {
             return Err(invalid(format!("the option {name} is empty: give it a value, or remove it")));
         }
         IGNORED.split(' ').for_each(|name| drop(url.options.take_all(name)));
-        url.options.finish().map_err(|error| {
-            // There are too many to list.
-            let message = error.to_string();
-            let what = message.split(" The options are").next().unwrap_or_default();
-            invalid(format!(
-                "{what} The options are those of psql, and schema, listen_url, password_file, pool_size, idle_timeout"
-            ))
-        })?;
+        // There are too many to list.
+        url.options.finish_with("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")?;
 
         let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(host_and_port).unzip();
         for (name, value) in [

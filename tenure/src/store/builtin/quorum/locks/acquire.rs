@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use super::ask::Answer;
 use super::requests::State;
 use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit, is_remembered};
-use crate::base::error::{Result, invalid};
+use crate::base::error::{Error, Result, invalid};
 use crate::base::key::Key;
 use crate::record::{Acquire, Inbox, Op, Outcome, Refusal, Renew, Reply, micros};
 use crate::store::builtin::quorum::node::{Trust, with_reasons};
@@ -138,7 +138,7 @@ impl Inner {
                     continue;
                 }
                 Decision::Outbid(_) => {
-                    errors.push(format!("the nodes granted it under different fences {rounds} times"));
+                    errors.push(unavailable(format!("the nodes granted it under different fences {rounds} times")));
                     None
                 }
                 Decision::TooFew => None,
@@ -148,8 +148,7 @@ impl Inner {
             let waits = !ballot.op.queue_ttl.is_zero()
                 && refused.is_some_and(|reply| matches!(reply.outcome, Outcome::Busy { .. }));
             let (at_home, lost_rounds) = self.lose(ballot, waits).await;
-            let reply =
-                refused.ok_or_else(|| unavailable(with_reasons("too few nodes of the quorum could vote", &errors)))?;
+            let reply = refused.ok_or_else(|| with_reasons("too few nodes of the quorum could vote", &errors))?;
             let Outcome::Busy { ahead, .. } = reply.outcome else { return Ok(reply) };
             if !waits || at_home == Some(State::Waiter) {
                 return Ok(reply);
@@ -179,7 +178,7 @@ impl Inner {
     }
 
     /// Asks the nodes for the lock under that fence until there is a decision. Returns it with the errors of the nodes.
-    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64, bid: Bid) -> (Decision, Vec<String>) {
+    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64, bid: Bid) -> (Decision, Vec<Error>) {
         let renews = bid == Bid::Drawn;
         let (first, mut others) = self.first_and_others(ballot);
         let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
@@ -228,9 +227,9 @@ impl Inner {
                 Some(latest) if latest >= fence => break Decision::Outbid(latest),
                 Some(_) => round.is_latest = true,
                 None => {
-                    errors.push(
-                        "too few nodes remember the lock's last fence, because others restarted lately".to_owned(),
-                    );
+                    errors.push(unavailable(
+                        "too few nodes remember the lock's last fence, because others restarted lately",
+                    ));
                     break Decision::TooFew;
                 }
             }
@@ -255,8 +254,8 @@ impl Inner {
         (decision, errors)
     }
 
-    fn count(&self, round: &mut Round<'_>, (node, reply): &Answer, errors: &mut Vec<String>) {
-        errors.extend(reply.as_ref().err().map(ToString::to_string));
+    fn count(&self, round: &mut Round<'_>, (node, reply): &Answer, errors: &mut Vec<Error>) {
+        errors.extend(reply.as_ref().err().cloned());
         let mut vote = Vote::of(reply, |now| self.trust(*node, now, round.ballot.op.retention));
         // The node may be counting an earlier attempt of this very request, whose release is on its way.
         if let Vote::No(reply) = &mut vote

@@ -61,7 +61,7 @@ impl Inner {
             };
             let Some((node, reply)) = answer else { break };
             votes[node] = Vote::of(&reply, |now| self.trust(node, now, Duration::ZERO));
-            errors.extend(reply.err().map(|error| error.to_string()));
+            errors.extend(reply.err());
             renewed = majority_hold(&voters, &votes, granted, op.fence);
         }
         // Too few nodes hold the lock, unless those that lack it take it in. They must not bring back a hold that has ended.
@@ -113,8 +113,7 @@ impl Inner {
             return Ok(Reply { outcome: Outcome::NotHeld { was: waiter_or_none(&votes) }, ..reply });
         }
         errors.extend(votes.iter().enumerate().filter_map(|(node, vote)| self.why_not(node, vote, granted)));
-        let message = with_reasons("too few nodes of the quorum could renew the lock", &errors);
-        Err(Error::new(ErrorKind::NoReply, message))
+        Err(with_reasons("too few nodes of the quorum could renew the lock", &errors).with_kind(ErrorKind::NoReply))
     }
 
     pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
@@ -143,7 +142,7 @@ impl Inner {
         survey.update(&votes);
         if is_lease && survey.verdict() == Verdict::Unknown {
             let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
-            return Err(Error::new(ErrorKind::NoReply, with_reasons(what, &self.doubts(&survey))));
+            return Err(with_reasons(what, &self.doubts(&survey)).with_kind(ErrorKind::NoReply));
         }
         Ok(Reply { outcome: Outcome::NotHeld { was: survey.role() }, ..reply })
     }
@@ -212,12 +211,12 @@ impl Inner {
             votes[node] = Vote::of(&reply, |_| Trust::Full);
             match reply {
                 Ok(reply) => last = Some(reply),
-                Err(error) => errors.push(error.to_string()),
+                Err(error) => errors.push(error),
             }
         }
         let Some(reply) = last.filter(|_| is_free(&votes) || errors.is_empty()) else {
-            let message = with_reasons("too few nodes of the quorum answered to a release", &errors);
-            return Err(Error::new(ErrorKind::NoReply, message));
+            let what = "too few nodes of the quorum answered to a release";
+            return Err(with_reasons(what, &errors).with_kind(ErrorKind::NoReply));
         };
         self.requests().remove(op.id);
         let was_holder = |node: usize| match votes[node] {
@@ -230,14 +229,13 @@ impl Inner {
     }
 
     /// Why the answer of a node to a renewal does not count, if it gave one.
-    fn why_not(&self, node: usize, vote: &Vote, granted: u64) -> Option<String> {
-        let name = &self.node(node).name;
+    fn why_not(&self, node: usize, vote: &Vote, granted: u64) -> Option<Error> {
         match vote {
             Vote::Yes { trust: Trust::None, .. } => Some(self.has_no_vote(node)),
             Vote::Yes { fence, .. } if granted == 0 || *fence < granted => {
-                Some(format!("{name}: holds it under fence {fence}"))
+                Some(self.node(node).objection(format!("holds it under fence {fence}")))
             }
-            Vote::No(_) => Some(format!("{name}: does not hold it")),
+            Vote::No(_) => Some(self.node(node).objection("does not hold it")),
             _ => None,
         }
     }

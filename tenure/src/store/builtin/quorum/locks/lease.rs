@@ -28,10 +28,10 @@ use super::votes::Vote;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, Outcome, Permits, Renew, Reply, RequestId, Role};
+use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::View;
 use crate::store::builtin::quorum::node::{Trust, too_few, with_reasons};
 use crate::store::builtin::quorum::voters::Voters;
-use crate::store::builtin::quorum::{Inner, unavailable};
 use crate::store::shared::Snapshot;
 
 /// What the nodes have of one request.
@@ -178,19 +178,19 @@ impl Inner {
             }
             Verdict::Unknown => {
                 let what = "too few nodes of the quorum can say whether the lock is still held. Try again when more of them are up";
-                Err(unavailable(with_reasons(what, &self.doubts(&survey))))
+                Err(with_reasons(what, &self.doubts(&survey)))
             }
         }
     }
 
     /// Why each node does not vouch.
-    pub(super) fn doubts(&self, survey: &Survey) -> Vec<String> {
+    pub(super) fn doubts(&self, survey: &Survey) -> Vec<Error> {
         let doubt = |(node, seen): (&usize, &Seen)| match seen {
             Seen { has_vote: false, .. } => Some(self.has_no_vote(*node)),
-            Seen { left: None, .. } => Some(format!("{}: does not hold it", self.node(*node).name)),
+            Seen { left: None, .. } => Some(self.node(*node).objection("does not hold it")),
             _ => None,
         };
-        survey.errors.iter().map(|(_, error)| error.to_string()).chain(survey.seen.iter().filter_map(doubt)).collect()
+        survey.errors.iter().map(|(_, error)| error.clone()).chain(survey.seen.iter().filter_map(doubt)).collect()
     }
 
     /// For how long a majority vouches for a lease that those nodes lack; `None` also while none of them answers.

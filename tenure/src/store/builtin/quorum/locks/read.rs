@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
 
 use super::acquire::SLOW;
-use crate::base::error::Result;
+use crate::base::error::{Cause, Result};
 use crate::base::key::Key;
 use crate::record::{Entry, Permits, Record, RequestId};
 use crate::store::builtin::quorum::members::View;
@@ -32,6 +32,8 @@ pub struct NodeStatus {
     pub error: Option<String>,
     /// Whether it has a vote. A node that was started or lost its data less than `longest_ttl` ago has none.
     pub votes: bool,
+    #[serde(skip)]
+    pub(crate) is_silent: bool,
 }
 
 impl Quorum {
@@ -44,9 +46,10 @@ impl Quorum {
         let (inner, now) = (&self.0, self.0.env.wall());
         join_all(inner.view().nodes().into_iter().map(|node| async move {
             let error = inner.query(node, |store| async move { store.ping().await }).await.err();
+            let is_silent = error.as_ref().is_some_and(|error| error.cause() == Cause::Silent);
             let error = error.map(|error| error.to_string());
             let votes = inner.trust(node, now, Duration::ZERO) > Trust::None;
-            NodeStatus { name: inner.node(node).name.to_string(), up: error.is_none(), error, votes }
+            NodeStatus { name: inner.node(node).name.to_string(), up: error.is_none(), error, votes, is_silent }
         }))
         .await
     }

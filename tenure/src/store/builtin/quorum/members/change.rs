@@ -230,17 +230,17 @@ impl Inner {
         }
         let fault = async |node: usize| match self.record_at(node, &members_key()).await {
             Ok(seen) => (self.trust(node, seen.now, Duration::ZERO) == Trust::None).then(|| self.has_no_vote(node)),
-            Err(error) => Some(error.to_string()),
+            Err(error) => Some(error),
         };
         let faults = join_all(old.iter().copied().map(fault)).await;
         let (staying, leaving): (Vec<_>, Vec<_>) = old.iter().zip(faults).partition(|(node, _)| new.contains(node));
-        let faults: Vec<String> = staying.into_iter().filter_map(|(_, fault)| fault).collect();
+        let faults: Vec<Error> = staying.into_iter().filter_map(|(_, fault)| fault).collect();
         if faults.is_empty() || leaving.iter().all(|(_, fault)| fault.is_some()) {
             return Ok(());
         }
         let what = "the members were not changed, because locks would be lost to a member that does not work. Wait for that one, \
                     or replace it first";
-        Err(unavailable(with_reasons(what, &faults)))
+        Err(with_reasons(what, &faults))
     }
 
     /// Has a new member vote at once. It had no holds before, so it cannot have forgotten one.
@@ -270,9 +270,9 @@ impl Inner {
                 Ok(Reply { outcome: Outcome::Held { fence, .. }, .. }) if fence == entry.fence => written.push(node),
                 Ok(_) => {
                     outdated.push((node, remove(entry.id)));
-                    errors.push(format!("{}: somebody else changes the members", self.node(node).name));
+                    errors.push(self.node(node).objection("somebody else changes the members"));
                 }
-                Err(error) => errors.push(error.to_string()),
+                Err(error) => errors.push(error),
             }
         }
         let is_enough = enough.agree(|node| written.contains(&node));
@@ -282,7 +282,7 @@ impl Inner {
         self.release_later(key, outdated);
         match is_enough {
             true => Ok(()),
-            false => Err(unavailable(with_reasons("too few nodes took the new members", &errors))),
+            false => Err(with_reasons("too few nodes took the new members", &errors)),
         }
     }
 }

@@ -10,7 +10,7 @@ use tokio_rustls::TlsConnector;
 use super::role::Identity;
 use super::socket::{OnPush, Socket, Stream};
 use crate::base::env::{Env, Executor};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::url::Config;
@@ -30,7 +30,7 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
         let password = match &config.login.password {
             Some(password) => Some(env.timeout(limit, password.get()).await.ok_or_else(|| {
                 let message = format!("the password provider did not answer within {limit:?}. Raise connect_timeout");
-                Error::new(ErrorKind::Unavailable, message)
+                Error::new(ErrorKind::Unavailable, message).because(Cause::Silent)
             })??),
             None => None,
         };
@@ -43,7 +43,10 @@ pub(crate) fn connect(config: &Config, env: &Env, on_push: OnPush) -> BoxFuture<
             // The server expects a password with each user name, even if the user has none.
             let mut greeted = greet(&mut socket, config, user, password.as_deref().or(user.map(|_| ""))).await;
             // To redis-cli, the word in `redis://word@host` is the password.
-            if user.is_some() && password.is_none() && greeted.as_ref().is_err_and(errors::is_wrong_login) {
+            if user.is_some()
+                && password.is_none()
+                && greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin)
+            {
                 greeted = greet(&mut socket, config, None, user).await;
             }
             Ok((socket, greeted?))

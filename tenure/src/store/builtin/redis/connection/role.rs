@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 
 use crate::base::env::Moment;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 
 /// How long an answer counts if the server would refuse writes as a replica. Somebody may change that setting.
 const IF_READ_ONLY: Duration = Duration::from_secs(1);
@@ -48,14 +48,14 @@ impl Identity {
     /// Refuses a server that can store no locks. `name` is its address.
     pub(crate) fn check(&self, name: &str) -> Result<()> {
         let Self { version, mode, .. } = self;
-        let problem = match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
+        let (cause, problem) = match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
             _ if mode == "sentinel" => {
-                format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name")
+                (Cause::Other, format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name"))
             }
-            Some(..6) => format!("has version {version:?}. Use 6.0 or newer"),
+            Some(..6) => (Cause::TooOld, format!("has version {version:?}. Use 6.0 or newer")),
             _ => return Ok(()),
         };
-        Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")))
+        Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")).because(cause))
     }
 
     /// Refuses a server that has joined a cluster since it said `first`. The store has chosen its keys for one without slots.

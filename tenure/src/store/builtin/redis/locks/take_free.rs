@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicBool;
 use redis::{Arg, Cmd, RedisWrite, Value};
 
 use super::lock_script::{fence_of, millis, request_text};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Op, Outcome, Permits, Reply, micros};
 use crate::store::builtin::redis::connection::join::{self, Part};
@@ -94,7 +94,7 @@ impl TakeOutcome {
     /// the lock.
     pub(crate) fn and_then(self, reply: Result<Reply>) -> Result<Reply> {
         match self {
-            Self::WithoutFence => reply.map_err(|error| Error::new(ErrorKind::NoReply, error.to_string())),
+            Self::WithoutFence => reply.map_err(|error| error.with_kind(ErrorKind::NoReply)),
             Self::Granted(_) | Self::No => reply,
         }
     }

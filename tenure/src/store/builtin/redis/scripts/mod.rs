@@ -12,7 +12,7 @@ use redis::{Arg, Cmd, ServerErrorKind, Value};
 
 use super::connection::transport::Transport;
 use super::errors;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
 
 /// A Lua script.
 #[derive(Debug)]
@@ -100,8 +100,7 @@ pub(super) async fn run(
         // In a box, so that the futures of all operations are small.
         let repeated = Box::pin(repeat(transport, script, all, commands.len(), &mut values)).await;
         let has_run_some = !values[..commands.len()].iter().all(is_missing);
-        repeated
-            .map_err(|error| if has_run_some { Error::new(ErrorKind::NoReply, error.to_string()) } else { error })?;
+        repeated.map_err(|error| if has_run_some { error.with_kind(ErrorKind::NoReply) } else { error })?;
     }
     Ok(values)
 }

@@ -20,7 +20,7 @@ use redis::{Cmd, PushKind, Value};
 use tokio::sync::watch;
 
 use crate::base::env::Env;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::socket::{Push, Socket};
 use crate::store::builtin::redis::errors;
@@ -90,7 +90,9 @@ impl Sentinels {
             Err(error) => format!("{sentinel}: {error}"),
         });
         let answers = answers.collect::<Vec<_>>().join("; ");
-        Err(Error::new(kind, format!("Redis at {}: {problem} ({answers})", self.config.server)))
+        let errors = votes.iter().filter_map(|(_, vote)| vote.as_ref().err());
+        let cause = Cause::of_all(errors.filter(|error| error.kind() == kind));
+        Err(Error::new(kind, format!("Redis at {}: {problem} ({answers})", self.config.server)).because(cause))
     }
 
     /// Any server to read from.
@@ -166,7 +168,7 @@ impl Sentinels {
         let limit = self.config.connect_timeout;
         self.env.timeout(limit, self.exchange(sentinel, commands)).await.unwrap_or_else(|| {
             sentinel.keep(None);
-            Err(unavailable(format!("no answer within {limit:?}")))
+            Err(unavailable(format!("no answer within {limit:?}")).because(Cause::Silent))
         })
     }
 
@@ -207,9 +209,7 @@ impl Sentinel {
 
 /// A Sentinel has a login of its own.
 fn explain(error: Error) -> Error {
-    if error.kind() != ErrorKind::Denied
-        || ["certificate", "protected mode"].iter().any(|cause| error.to_string().contains(cause))
-    {
+    if error.kind() != ErrorKind::Denied || matches!(error.cause(), Cause::NotTrusted | Cause::Refused) {
         return error;
     }
     let message = "it refuses the login. Add sentinel_user and sentinel_password to the URL";
