@@ -16,6 +16,8 @@ mod repair;
 mod slow;
 mod standby;
 mod store;
+#[cfg(target_os = "linux")]
+mod thread_limit;
 mod twins;
 mod verify;
 

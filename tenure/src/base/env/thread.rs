@@ -8,6 +8,7 @@
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -15,7 +16,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use futures_util::FutureExt;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Span};
@@ -27,6 +28,8 @@ use crate::base::process::PerProcess;
 
 /// How many host names and files may be read at once. Each blocks a thread.
 const LOOKUPS: usize = 32;
+/// How many futures of the program may run at once. Each has a thread.
+const CALLS: usize = 512;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
 const LINES: usize = 4_096;
 
@@ -90,11 +93,35 @@ impl Executor {
 
 /// Calls `work`, which may block, as each use of a file may. It gets another thread if the caller is on tenure's thread.
 #[allow(dead_code, reason = "only stores with files or servers use it")]
-pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     if !IS_OWN.get() {
         return work();
     }
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+    in_thread(work).await.map_err(no_thread)?
+}
+
+/// Calls `work` on a new thread. Unlike tokio's `spawn_blocking`, it does not panic if that thread cannot start.
+#[allow(dead_code, reason = "only stores with files or servers use it")]
+pub(crate) async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+    let (done, result) = oneshot::channel();
+    let room = ROOM.get().get_or_init(|| Semaphore::new(LOOKUPS));
+    spawn_in(room, "tenure-lookup", move || _ = done.send(catch_unwind(AssertUnwindSafe(work)))).await?;
+    Ok(result.await.map_err(io::Error::other)?.unwrap_or_else(|panic| resume_unwind(panic)))
+}
+
+/// Waits for room, and starts a thread that keeps that room until it ends.
+async fn spawn_in(room: &'static Semaphore, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let permit = room.acquire().await;
+    let started = spawn_thread(name, move || {
+        run();
+        drop(permit);
+    });
+    started.map_err(|error| io::Error::other(format!("a thread cannot start: {error}. Raise the limit on threads")))
+}
+
+fn no_thread(error: io::Error) -> Error {
+    Error::with_source(ErrorKind::Unavailable, error.to_string(), error)
 }
 
 /// Makes each test fail that gets here on tenure's thread.
@@ -109,11 +136,13 @@ pub(crate) fn check_may_block() {
 pub(crate) async fn call_program<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
+    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN.get() {
         return work.await;
     }
     let (task, result) = with_result(Trace::carry(work));
-    super::blocking().spawn_blocking(|| Handle::current().block_on(task));
+    let room = ROOM.get().get_or_init(|| Semaphore::new(CALLS));
+    spawn_in(room, "tenure-call", || super::block_on(task)).await.map_err(no_thread)?;
     let panicked = |_| Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again"));
     AssertUnwindSafe(result).catch_unwind().await.unwrap_or_else(panicked)
 }
@@ -135,7 +164,7 @@ fn runtime() -> Result<&'static Handle> {
     Ok(handle.get_or_init(|| started))
 }
 
-fn start() -> std::io::Result<Handle> {
+fn start() -> io::Result<Handle> {
     let (started, handle) = sync_channel(1);
     // The thread builds its runtime itself, because tokio panics if async code drops one.
     spawn_thread("tenure", move || {
@@ -149,7 +178,7 @@ fn start() -> std::io::Result<Handle> {
             Err(error) => _ = started.send(Err(error)),
         }
     })?;
-    handle.recv().map_err(std::io::Error::other)?
+    handle.recv().map_err(io::Error::other)?
 }
 
 type Line = Box<dyn FnOnce() + Send>;

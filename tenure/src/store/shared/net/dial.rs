@@ -1,20 +1,30 @@
 //! Connects to the first of several addresses or servers that answers.
 
 use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 
-use crate::base::env::Env;
+use crate::base::env::{Env, in_thread};
 
 /// How long an attempt runs alone before the next one begins. RFC 8305 recommends this time.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
+/// The addresses of a host. Only a name needs a thread.
+pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = host.parse() {
+        return Ok(vec![SocketAddr::new(address, port)]);
+    }
+    let host = host.to_owned();
+    in_thread(move || Ok((host, port).to_socket_addrs()?.collect())).await?
+}
+
 /// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
 pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStream> {
-    let attempts = lookup_host((host, port)).await?.map(TcpStream::connect).collect();
+    let attempts = addresses(host, port).await?.into_iter().map(TcpStream::connect).collect();
     let stream = first(env, HEAD_START, attempts).await;
     let stream =
         stream.map_err(|mut errors| errors.pop().unwrap_or_else(|| io::Error::other("the name has no address")))?;

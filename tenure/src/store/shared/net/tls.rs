@@ -96,12 +96,15 @@ impl Tls {
 
     /// Reads the files. Call it for each connection.
     pub(crate) async fn config(&self) -> Result<ClientConfig> {
+        let has_files = self.verify != Verify::Nothing || self.cert.is_some();
+        if !has_files {
+            return self.read_config();
+        }
         let tls = self.clone();
         env::unblock(move || tls.read_config()).await
     }
 
     fn read_config(&self) -> Result<ClientConfig> {
-        env::check_may_block();
         // If the program has installed a provider of cryptography, that one is used.
         #[allow(deprecated, reason = "it lacks post-quantum algorithms; a program that wants them installs its own")]
         let ours = || Arc::new(rustls::crypto::ring::default_provider());
@@ -134,6 +137,7 @@ impl Tls {
     }
 
     fn trust(&self, provider: &Arc<CryptoProvider>) -> Result<Trust> {
+        env::check_may_block();
         let [ca, ..] = self.conventions.file_options;
         let certificates = match &self.ca {
             Some(path) => read_pem(ca, path, "certificate")?,

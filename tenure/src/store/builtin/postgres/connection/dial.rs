@@ -131,12 +131,14 @@ pub(crate) struct Connector {
     first: AtomicUsize,
     /// The schema of the store's table, if statements find it by the search path.
     schema: OnceLock<String>,
+    /// The name of this process's user, if the options have no user. Looking it up needs a thread.
+    user: OnceLock<String>,
 }
 
 impl Connector {
     pub(crate) fn new(options: Options) -> Arc<Self> {
         let first = if options.starts_at_random { Env::system().bits() as usize % options.hosts.len() } else { 0 };
-        Arc::new(Self { options, first: first.into(), schema: OnceLock::new() })
+        Arc::new(Self { options, first: first.into(), schema: OnceLock::new(), user: OnceLock::new() })
     }
 
     /// From now on, refuses a connection whose search path leads to another table for locks. It would grant the same locks.
@@ -205,9 +207,13 @@ impl Connector {
     async fn reach(&self, host: &Host, location: &str, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
         let unavailable = |why: String| Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
         let addresses: Vec<_> = match host.address {
-            None if !host.name.starts_with('/') => tokio::net::lookup_host((&*host.name, host.port))
+            None if !host.name.starts_with('/') => dial::addresses(&host.name, host.port)
                 .await
-                .map_err(|error| unavailable(format!("cannot be reached: {error}. Correct the host")))?
+                .map_err(|error| {
+                    let advice = if system::is_unknown_host(&error) { ". Correct the host" } else { "" };
+                    unavailable(format!("cannot be reached: {error}{advice}"))
+                })?
+                .into_iter()
                 .map(|address| Some(address.ip()))
                 .collect(),
             address => vec![address],
@@ -240,12 +246,32 @@ impl Connector {
             config.hostaddr(address);
         }
         if config.get_user().is_none() {
-            // The error is transient, because the lookup also fails while a directory service is down.
-            let why = "has no user, and this process's user name cannot be found. Give one in the URL, or by PGUSER";
-            let nameless = || Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
-            config.user(env::unblock(system::user_name).await.ok_or_else(nameless)?);
+            config.user(self.own_user(location).await?);
         }
-        let advice = self.add_password(&mut config, host).await?;
+        match self.add_password(&mut config, host).await {
+            Ok(advice) => self.open(config, address, location, &advice).await,
+            // No thread could look for a saved password, but the server may need none.
+            Err(unread) if self.options.password.is_none() => {
+                let opened = self.open(config, address, location, "").await;
+                opened.map_err(|error| if error.kind() == ErrorKind::Denied { unread } else { error })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn own_user(&self, location: &str) -> Result<&str> {
+        if let Some(user) = self.user.get() {
+            return Ok(user);
+        }
+        // The error is transient, because the lookup also fails while a directory service is down.
+        let why = "has no user, and this process's user name cannot be found. Give one in the URL, or by PGUSER";
+        let nameless = || Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
+        let user = env::unblock(|| Ok(system::user_name())).await?.ok_or_else(nameless)?;
+        Ok(self.user.get_or_init(|| user))
+    }
+
+    /// Tries each mode of TLS. `advice` says what to do if the server refuses the password.
+    async fn open(&self, mut config: Config, address: Option<IpAddr>, location: &str, advice: &str) -> Result<Session> {
         let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
         let mut errors = Vec::new();
         for mode in modes {
@@ -261,7 +287,7 @@ impl Connector {
                     .as_db_error()
                     .is_some_and(|answer| matches!(answer.message(), "SSL required" | "login rejected"));
             let is_final = !(is_refused || of_tls.is_some() || failure.to_string().contains("TLS handshake"));
-            let error = of_tls.unwrap_or_else(|| self.explain_login(location, failure, *mode, &advice));
+            let error = of_tls.unwrap_or_else(|| self.explain_login(location, failure, *mode, advice));
             if is_final {
                 return Err(error);
             }
@@ -286,7 +312,8 @@ impl Connector {
         let name = if host.name == libpq::default_host() { "localhost" } else { &host.name };
         let wanted = [name, &host.port.to_string(), config.get_dbname().unwrap_or(user), user].map(str::to_owned);
         let file = path.clone();
-        match env::unblock(move || parameters::saved_password(&file, wanted.each_ref().map(String::as_str))).await {
+        let find = move || Ok(parameters::saved_password(&file, wanted.each_ref().map(String::as_str)));
+        match env::unblock(find).await? {
             Ok(password) => {
                 config.password(password);
                 Ok(format!("Correct the user, or the password in {}", path.display()))
@@ -302,7 +329,7 @@ impl Connector {
         config.enable_sni = self.options.sends_name;
         if let Some(key) = tls.key.as_ref().or(tls.cert.as_ref())
             && let path = key.clone()
-            && env::unblock(move || path.metadata()).await.is_ok_and(|file| !system::is_private_key(&file))
+            && env::unblock(move || Ok(path.metadata())).await?.is_ok_and(|file| !system::is_private_key(&file))
         {
             let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";
             return Err(invalid(format!(
