@@ -6,6 +6,7 @@ use testkit::Certificates;
 
 use crate::client;
 use crate::common::requests::*;
+use crate::proxy::Proxy;
 
 async fn refused(url: &str, kind: ErrorKind, says: &str) {
     let error = within(Etcd::connect(&patient(url))).await.expect_err(url);
@@ -319,4 +320,32 @@ async fn a_lazy_store_starts_while_the_server_is_down() {
     guard.release().await.unwrap();
     within(watch.next()).await;
     assert!(is_held(done(&by_url, "a", acquire(2)).await));
+}
+
+#[tokio::test]
+async fn a_token_that_expires_before_a_write_fails_no_try_and_no_release() {
+    let server = testkit::Etcd::start();
+    server.add_users();
+    let login = |user| etcd_client::ConnectOptions::new().with_user(user, user).with_auto_token_refresh(false);
+    let admin = etcd_client::Client::connect([format!("127.0.0.1:{}", server.port())], Some(login("root"))).await;
+    let mut admin = admin.unwrap();
+    let proxy = Proxy::with_options(&server, Some(login("app"))).await;
+    let mut expire_before_write = async || {
+        let write = proxy.catch_write().await;
+        // This ends all tokens of the user.
+        admin.user_change_password("app", "app").await.unwrap();
+        write.pass();
+    };
+    let client = patient_client(proxy.store.clone());
+
+    let lock = client.lock("a").build().unwrap();
+    let ((), tried) = tokio::join!(expire_before_write(), lock.try_lock());
+    assert!(tried.unwrap().is_some());
+
+    let mut lease = client.lock("b").build().unwrap().lease(secs(60)).await.unwrap();
+    // A release within a second begins with a guess, whose failure the store hides.
+    tokio::time::sleep(secs(1)).await;
+    let ((), released) = tokio::join!(expire_before_write(), lease.release());
+    released.unwrap();
+    assert_eq!(holders(&proxy.store, "b").await, []);
 }

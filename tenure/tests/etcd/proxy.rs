@@ -43,12 +43,16 @@ pub(crate) struct CaughtWrite {
 
 impl Proxy {
     pub(crate) async fn to(server: &testkit::Etcd) -> Self {
+        Self::with_options(server, None).await
+    }
+
+    pub(crate) async fn with_options(server: &testkit::Etcd, options: Option<etcd_client::ConnectOptions>) -> Self {
         let etcd = Endpoint::from_shared(format!("http://127.0.0.1:{}", server.port())).unwrap().connect_lazy();
         let state = Arc::<Mutex<State>>::default();
         let shared = state.clone();
         let service = tower::service_fn(move |request| forward(etcd.clone(), shared.clone(), request));
         let channel = etcd_client::Channel::Custom(BoxCloneSyncService::new(service));
-        let client = etcd_client::Client::from_channel(channel, None).await.unwrap();
+        let client = etcd_client::Client::from_channel(channel, options).await.unwrap();
         Self { store: Etcd::over(client, "tenure"), state }
     }
 

@@ -65,6 +65,8 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unc
         _ => (unclear, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
     };
     let cause = match status.code() {
+        // The next request logs in again, so the client can send this one once more.
+        _ if needs_login(&error) => Cause::HungUp,
         _ if says(&error, "authentication failed") => Cause::WrongLogin,
         _ if says(&error, "request timed out") => Cause::Silent,
         Code::PermissionDenied => Cause::NoRight,

@@ -186,7 +186,7 @@ impl PostgresServer {
 
     /// Explains an error after which nothing has changed.
     pub fn explain(&self, error: Failure) -> Error {
-        explain(self.location(), error)
+        explain(self.0.connector.location(), error)
     }
 
     /// Explains an error of a write, which may have been carried out unless the server itself says otherwise.

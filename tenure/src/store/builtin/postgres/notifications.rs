@@ -96,7 +96,7 @@ async fn session_of_its_own(connector: &Arc<Connector>, database: &Database) -> 
 
 async fn backend_of(session: &mut Session, connector: &Connector) -> Result<[f64; 3]> {
     let rows = PostgresClient::query(&mut session.client, BACKEND, &[]).await;
-    backend(rows.map_err(|error| error.explain(&connector.options.location))?)
+    backend(rows.map_err(|error| error.explain(connector.location()))?)
 }
 
 fn backend(rows: Vec<String>) -> Result<[f64; 3]> {
@@ -105,7 +105,7 @@ fn backend(rows: Vec<String>) -> Result<[f64; 3]> {
 }
 
 async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Result<()> {
-    let (location, statement) = (&connector.options.location, format!("LISTEN {inbox}"));
+    let (location, statement) = (connector.location(), format!("LISTEN {inbox}"));
     let reply = Env::system().timeout(connector.limit(), session.client.batch_execute(&statement)).await;
     let reply = reply.ok_or_else(|| {
         Error::new(ErrorKind::Unavailable, format!("{location} did not answer LISTEN")).because(Cause::Silent)

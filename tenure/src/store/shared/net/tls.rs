@@ -178,7 +178,7 @@ impl Tls {
     }
 
     fn identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>> {
-        let [_, cert, key] = self.conventions.file_options;
+        let [ca, cert, key] = self.conventions.file_options;
         let (cert_path, key_path) = match (&self.cert, &self.key) {
             (None, None) => return Ok(None),
             (None, Some(_)) => return Err(invalid(format!("the option {key} needs a certificate: add {cert}=FILE"))),
@@ -186,7 +186,7 @@ impl Tls {
         };
         let chain: Vec<CertificateDer<'_>> = read_pem(cert, cert_path, "certificate")?;
         let private = read_key(key, key_path).map_err(|error| match self.key {
-            None => wrong_file(cert, cert_path, format!("the file contains no private key. Add {key}=FILE")),
+            None => wrong_file(cert, cert_path, format!("the file contains no private key. Add {key}=FILE. If it has the server's authority, give it as {ca}=FILE instead")),
             Some(_) => error,
         })?;
         let private = provider.key_provider.load_private_key(private).map_err(|why| wrong_file(key, key_path, why))?;

@@ -60,7 +60,7 @@ impl Database {
     /// The server, as messages name it.
     pub(crate) fn location(&self) -> &str {
         match &self.connections {
-            Connections::Own(pool) => pool.location(),
+            Connections::Own(pool) => pool.connector.location(),
             Connections::Borrowed(..) => "Postgres",
         }
     }

@@ -153,6 +153,11 @@ impl Connector {
         schema::find_again(location, &rows, &[], ours).map(drop)
     }
 
+    /// The server that has last suited, as messages name it.
+    pub(crate) fn location(&self) -> &str {
+        &self.options.hosts[self.first.load(Relaxed)].location
+    }
+
     /// The time limit for a host: `connect_timeout` to reach it, and the same to log in.
     pub(crate) fn limit(&self) -> Duration {
         2 * *self.options.config.get_connect_timeout().unwrap_or(&SILENCE)
@@ -186,13 +191,10 @@ impl Connector {
         has_other_kind: &Arc<AtomicBool>,
     ) -> Result<Session> {
         let (host, limit) = (&self.options.hosts[number], self.limit());
-        let location = match number {
-            0 => self.options.location.clone(),
-            _ => format!("postgres://{}:{}", host.name, host.port),
-        };
-        let (ours, place, has_other_kind) = (self.clone(), location.clone(), has_other_kind.clone());
-        let attempt = async move { ours.reach(&ours.options.hosts[number], &place, target, &has_other_kind).await };
-        let session = KnownServer::named(&location).connect(limit, Box::pin(attempt)).await.ok_or_else(|| {
+        let location = &host.location;
+        let (ours, has_other_kind) = (self.clone(), has_other_kind.clone());
+        let attempt = async move { ours.reach(&ours.options.hosts[number], target, &has_other_kind).await };
+        let session = KnownServer::named(location).connect(limit, Box::pin(attempt)).await.ok_or_else(|| {
             let advice = "Check the host and port, or raise connect_timeout";
             Error::new(
                 ErrorKind::Unavailable,
@@ -204,7 +206,8 @@ impl Connector {
         Ok(session)
     }
 
-    async fn reach(&self, host: &Host, location: &str, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
+    async fn reach(&self, host: &Host, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
+        let location = &host.location;
         let unavailable = |why: String| Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
         let addresses: Vec<_> = match host.address {
             None if !host.name.starts_with('/') => dial::addresses(&host.name, host.port)

@@ -66,6 +66,8 @@ pub(super) struct Host {
     pub(super) name: String,
     pub(super) address: Option<IpAddr>,
     pub(super) port: u16,
+    /// The database at this host, as messages name it.
+    pub(super) location: String,
 }
 
 /// A value of `target_session_attrs`.
@@ -175,7 +177,10 @@ fn hosts(info: &Conninfo) -> Result<Vec<Host>> {
         }
         let address = address.map(str::parse).transpose().map_err(|_| wrong("hostaddr", "an IP address"))?;
         let port = port.unwrap_or("5432").trim().parse().map_err(|_| wrong("port", "a number up to 65535"))?;
-        Ok(Host { name, address, port })
+        let shown = if info.get("host").is_some() || count > 1 { &name } else { "localhost" };
+        let database = info.get("dbname").or(info.get("user")).unwrap_or_default();
+        let location = format!("postgres://{shown}:{port}/{database}");
+        Ok(Host { name, address, port, location })
     };
     (0..count).map(host).collect()
 }
