@@ -184,6 +184,11 @@ impl Error {
         self.cause() == Cause::HungUp
     }
 
+    /// Whether a login, a right or a certificate has failed. While somebody replaces them, that may last only a moment.
+    pub(crate) fn is_denial(&self) -> bool {
+        self.kind() == ErrorKind::Denied || matches!(self.cause(), Cause::NotTrusted | Cause::BadFile)
+    }
+
     /// The kind of the error.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind

@@ -84,11 +84,8 @@ impl Attempt<'_> {
             // A repetition after a lost reply must not overwrite a retry that came in between.
             State { revision: 0, ..new }.raise(client, key).await.map(|_| Some(is_new))
         };
-        // The store accepted the attempt's beginning, so a denial may be a password in rotation.
-        let passing = |error: Error| match error.kind() {
-            ErrorKind::Denied => Error::with_source(ErrorKind::Unavailable, error.to_string(), error),
-            _ => error,
-        };
+        // The store accepted the attempt's beginning, so a denial may be a password or a certificate in rotation.
+        let passing = |error: Error| if error.is_denial() { error.with_kind(ErrorKind::Unavailable) } else { error };
         let Some(is_new) = repeat(client, RECORD, || record().map_err(passing)).await? else { return Ok(None) };
         if is_new {
             // The job was forgotten and scheduled again. Writing the pages that we read before would restore its history.

@@ -268,7 +268,7 @@ impl Job {
     ///
     /// Only lasting errors, which it also logs, such as [`ErrorKind::Invalid`], [`ErrorKind::Unsupported`] and [`ErrorKind::Closed`].
     /// [`ErrorKind::Denied`] at once if the store has never accepted this client, and otherwise after a minute: a new password may
-    /// be on its way.
+    /// be on its way. The same is true of the errors for a bad or missing certificate or password file.
     ///
     /// # Panics
     ///

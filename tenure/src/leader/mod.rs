@@ -156,7 +156,7 @@ impl Election {
     ///
     /// Only lasting errors, which it also logs, such as [`Invalid`](crate::ErrorKind::Invalid) and [`Closed`](crate::ErrorKind::Closed).
     /// [`Denied`](crate::ErrorKind::Denied) at once if the store has never accepted this client, and otherwise after a minute: a new
-    /// password may be on its way.
+    /// password may be on its way. The same is true of the errors for a bad or missing certificate or password file.
     ///
     /// # Panics
     ///

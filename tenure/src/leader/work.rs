@@ -95,10 +95,11 @@ pub(crate) async fn rest(client: &Client, pause: Duration) {
     }
 }
 
-/// How long a store may deny a client that it has accepted before. In a rotation, the server may have the new password first.
+/// How long a store may deny a client that it has accepted before. In a rotation, one side may have the new password or
+/// certificate first, and a file may be missing for a moment.
 const ROTATION: Duration = Duration::from_secs(60);
 
-/// The first and the last time of a series of refused logins or rights.
+/// The first and the last time of a series of [denials](Error::is_denial).
 #[derive(Debug, Default)]
 pub(crate) struct Denials(Option<(Moment, Moment)>);
 
@@ -111,7 +112,7 @@ impl Denials {
     /// Whether the error is a denial that is still worth waiting through.
     pub(crate) fn may_pass(&mut self, client: &Client, error: &Error) -> bool {
         let (store, now) = (&client.client.store, client.client.store.env.now());
-        if error.kind() != ErrorKind::Denied || store.health.usual().is_none() {
+        if !error.is_denial() || store.health.usual().is_none() {
             return false;
         }
         // No pause between two tries is as long.

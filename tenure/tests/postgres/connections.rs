@@ -1,7 +1,9 @@
 //! The store's own pool, poolers, and connections that fail.
 
 use futures_util::future::join_all;
+use tenure::WorkError;
 use tenure::store::{Password, Store};
+use tokio::sync::Notify;
 
 use super::*;
 
@@ -288,4 +290,81 @@ async fn an_error_keeps_its_cause_on_its_way_to_the_program() {
         let error = within(client.lock("a").retry_every(1, ms(1))).await.unwrap_err();
         assert_eq!(cause(&error), expected, "{error}");
     }
+}
+
+#[tokio::test]
+async fn jobs_and_campaigns_outlast_a_bad_certificate_or_password_file() {
+    let (server, stranger) = (testkit::TlsPostgres::start(), testkit::Certificates::new());
+    server.postgres().psql(Postgres::MIGRATION);
+    let folder = tempfile::tempdir().unwrap();
+    let [authority, password] = ["authority", "password"].map(|name| folder.path().join(name));
+    let write_files = || {
+        std::fs::copy(server.ca(), &authority).unwrap();
+        std::fs::write(&password, server.postgres().password()).unwrap();
+    };
+    let url = format!(
+        "postgres://postgres@127.0.0.1:{}/postgres?sslmode=verify-full&sslrootcert={}&password_file={}",
+        server.postgres().port(),
+        authority.display(),
+        password.display()
+    );
+    let faults: [(&str, &dyn Fn()); 3] = [
+        ("wrong-authority", &|| _ = std::fs::copy(stranger.ca(), &authority).unwrap()),
+        ("no-authority", &|| std::fs::remove_file(&authority).unwrap()),
+        ("no-password", &|| std::fs::remove_file(&password).unwrap()),
+    ];
+    for (name, cause_fault) in faults {
+        write_files();
+        let client = patient_client(store(&url).await);
+        within(client.lock(name)).await.unwrap().release().await.unwrap();
+        cause_fault();
+        until("new connections fail", async || {
+            server.postgres().psql(&format!("SELECT pg_terminate_backend(pid) {OURS}"));
+            client.store().ping().await.is_err_and(|error| !error.is_transient())
+        })
+        .await;
+
+        let (has_run, has_led) = (Notify::new(), Notify::new());
+        let job = client.job(format!("job-{name}")).every(secs(1));
+        let election = client.leader(format!("leader-{name}"));
+        let mend = async {
+            tokio::time::sleep(secs(2)).await;
+            write_files();
+            has_run.notified().await;
+            has_led.notified().await;
+        };
+        tokio::select! {
+            ended = job.run(|_| announce(&has_run)) => panic!("{name}: the job has ended: {ended:?}"),
+            ended = election.run(|_| async { announce(&has_led).await?; std::future::pending::<Result<(), WorkError>>().await }) => {
+                panic!("{name}: the campaign has ended: {ended:?}")
+            }
+            () = within(mend) => {}
+        }
+    }
+}
+
+async fn announce(news: &Notify) -> Result<(), WorkError> {
+    news.notify_one();
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_error_names_the_host_that_has_answered() {
+    let server = server();
+    server.psql("ALTER DATABASE postgres SET default_transaction_read_only = on");
+    let down = testkit::free_port();
+    let store = store(&server.url().replace('@', &format!("@127.0.0.1:{down},"))).await;
+    let error = store.apply(&key("a"), &acquire(1)).await.unwrap_err().to_string();
+    assert!(
+        error.starts_with(&format!("postgres://127.0.0.1:{}/postgres accepts no writes", server.port())),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn an_authority_in_sslcert_is_answered_with_the_right_option() {
+    let server = testkit::TlsPostgres::start();
+    // Prisma's URLs have this form.
+    let url = server.url("localhost", &format!("sslmode=require&sslcert={}", server.ca().display()));
+    assert_refused(&url, ErrorKind::Invalid, "sslrootcert=FILE").await;
 }
