@@ -2,28 +2,28 @@
 
 use std::time::Duration;
 
-use tenure::internals::{Cause, Env, because};
+use tenure::internals::{Backoff, Cause, Env, because};
 use tenure::{Error, ErrorKind, Result};
 
 /// How long one call may take at least.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pauses between attempts: the first, and the longest.
-pub(crate) const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+pub(crate) const PAUSE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// Repeats `call` until it succeeds, fails for good, or `within` is over.
 pub(crate) async fn retry<T, F>(env: &Env, within: Duration, mut call: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let (deadline, mut pause) = (env.now() + within, PAUSE.0);
+    let deadline = env.now() + within;
+    let mut backoff = PAUSE;
     loop {
         let answer = limited_to(env, CALL_TIMEOUT.max(within / 2), call()).await;
-        let wait = env.jitter(pause);
+        let wait = backoff.failed(env);
         match answer {
             Err(error) if error.is_transient() && env.now() + wait < deadline => env.sleep(wait).await,
             answer => return answer,
         }
-        pause = (2 * pause).min(PAUSE.1);
     }
 }
 

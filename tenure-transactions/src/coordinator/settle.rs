@@ -50,7 +50,8 @@ impl Coordinator {
         why_not: impl Fn() -> Option<Error>,
     ) -> Result<Option<Snapshot>> {
         let (id, deadline) = (seen.record.branch.id, self.env.now() + self.timeout);
-        let (mut pause, mut doubt) = (PAUSE.0, None);
+        let mut backoff = PAUSE;
+        let mut doubt = None;
         loop {
             let mut decided = seen.record.clone();
             decided.reason = why_not().map(|reason| reason.to_string());
@@ -80,12 +81,11 @@ impl Coordinator {
                     Err(error) => error,
                 },
             };
-            let wait = self.env.jitter(pause);
+            let wait = backoff.failed(&self.env);
             if !failure.is_transient() || self.env.now() + wait >= deadline {
                 return Err(doubt.unwrap_or(failure));
             }
             self.env.sleep(wait).await;
-            pause = (2 * pause).min(PAUSE.1);
         }
     }
 

@@ -4,6 +4,7 @@ use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind};
 use crate::client::client::Client;
@@ -83,7 +84,7 @@ pub(crate) fn exclusive(client: &Client, name: &Arc<str>, ttl: Duration, max_hol
 
 /// The pause after so many failures in a row: it doubles from a second to a minute.
 pub(crate) fn pause_after(failures: u32) -> Duration {
-    Duration::from_secs(2_u64.saturating_pow(failures.saturating_sub(1)).min(60))
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(60)).after(failures.saturating_sub(1)).next_delay()
 }
 
 /// Sleeps, unless the client is closed.

@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OnceCell, oneshot};
 
 use super::voters::Voters;
+use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
@@ -24,7 +25,7 @@ use crate::store::shared::{Hub, Store};
 pub(super) type Opener = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Arc<dyn Store>>> + Send + Sync>;
 
 /// For how long a node is left alone: after the first failure, and at most.
-const REST: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const REST: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// For how long one request tries a node for the others.
 const TRIAL: Duration = Duration::from_millis(500);
@@ -203,9 +204,10 @@ impl Node {
         let (mut last, now) = (self.last_failure(), env.now());
         // Requests that were under way together are one failure.
         if self.is_well() || last.as_ref().is_none_or(|(at, _)| sent >= *at) {
-            let rest = (REST.0 * 2_u32.pow(self.failures.fetch_add(1, Relaxed).min(8))).min(REST.1);
+            let earlier_failures = self.failures.fetch_add(1, Relaxed);
+            let rest = REST.after(earlier_failures).next_delay();
             // It may only have closed an idle connection.
-            let may_work = error.is_hang_up() && rest == REST.0;
+            let may_work = error.is_hang_up() && earlier_failures == 0;
             self.rests_until.store(if may_work { 0 } else { (now + env.jitter(rest)).0 }, Relaxed);
             *last = Some((now, error.clone()));
         }

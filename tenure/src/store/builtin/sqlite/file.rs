@@ -14,6 +14,7 @@ use super::fork::OpenFile;
 use super::format::{APPLICATION_ID, Format, SCHEMA};
 use super::place::{Files, check_only_path, create, create_folders, missing_beside, removed_in_use};
 use super::url::{Create, Options};
+use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -246,13 +247,15 @@ fn retry<T>(
     mut is_urgent: impl FnMut() -> bool,
     mut attempt: impl FnMut() -> rusqlite::Result<T>,
 ) -> rusqlite::Result<T> {
-    let (begun, mut pause) = (env.now(), Duration::from_micros(50));
+    let begun = env.now();
+    let mut backoff = Backoff::new(Duration::from_micros(50), Duration::MAX);
+    let mut pause = backoff.next_delay();
     loop {
         match attempt() {
             Err(error) if is_busy(&error) && env.now() - begun < limit => {
                 env.pause(env.jitter(pause).min(begun + limit - env.now()));
                 let (longest, share) = if is_urgent() { (PAUSES.0, SHARES.0) } else { (PAUSES.1, SHARES.1) };
-                pause = (pause * 2).min(longest.max((env.now() - begun) / share));
+                pause = backoff.next_delay().min(longest.max((env.now() - begun) / share));
             }
             done => return done,
         }

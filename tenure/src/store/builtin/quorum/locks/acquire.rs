@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use super::ask::Answer;
 use super::requests::State;
 use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit, is_remembered};
+use crate::base::backoff::Backoff;
 use crate::base::error::{Error, Result, invalid};
 use crate::base::key::Key;
 use crate::record::{Acquire, Inbox, Op, Outcome, Refusal, Renew, Reply, micros};
@@ -29,7 +30,7 @@ const ROUNDS_WITH_HOME: u32 = 12;
 /// After this time a node that has not answered is slow.
 pub(super) const SLOW: Duration = Duration::from_millis(5);
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
 
 /// For so long a request lets a holder go first whom only the home knows. After that it assumes that the home missed a release.
 const DEFERRAL: Duration = Duration::from_millis(100);
@@ -153,7 +154,7 @@ impl Inner {
             if !waits || at_home == Some(State::Waiter) {
                 return Ok(reply);
             }
-            let pause = self.env.jitter((PAUSE.0 * 2_u32.pow(lost_rounds.min(8))).min(PAUSE.1));
+            let pause = PAUSE.after(lost_rounds).failed(&self.env);
             // Nobody is ahead of a request that its home has granted.
             let ahead = if at_home.is_some() { 0 } else { ahead };
             let busy = Reply { outcome: Outcome::Busy { ahead, retry_in: pause }, ..reply };
@@ -172,7 +173,7 @@ impl Inner {
                 return Ok(busy);
             }
             if round > 1 {
-                self.env.sleep(self.env.jitter(PAUSE.0)).await;
+                self.env.sleep(self.env.jitter(PAUSE.after(0).next_delay())).await;
             }
         }
     }

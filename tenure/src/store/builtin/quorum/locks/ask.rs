@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::requests::{State, longest};
+use crate::base::backoff::Backoff;
 use crate::base::env::Executor;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -19,7 +20,7 @@ use crate::store::builtin::quorum::Inner;
 use crate::store::shared::{Snapshot, Store};
 
 /// The pauses before a node that failed is asked again to take a hold in: the first and the longest.
-const COMPLETE_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
+const COMPLETE_AGAIN: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 /// The answer of one node to one operation.
 pub(super) type Answer = (usize, Result<Reply>);
@@ -164,7 +165,8 @@ impl Inner {
             // The caller gets its grant first. If it releases the lock at once, no further node is asked.
             tokio::task::yield_now().await;
             while pending.next().await.is_some() {}
-            let (mut asked_once, mut pause) = (Some(asked_once), Duration::ZERO);
+            let mut asked_once = Some(asked_once);
+            let mut backoff = COMPLETE_AGAIN;
             loop {
                 let is_first = asked_once.is_some();
                 let (lacking, is_lease): (Vec<usize>, bool) = match inner.requests().get(id) {
@@ -191,8 +193,8 @@ impl Inner {
                 };
                 inner.send(&key, ops).collect().await;
                 asked_once = None;
+                let pause = if is_first { Duration::ZERO } else { backoff.next_delay() };
                 inner.env.sleep(inner.env.jitter(pause)).await;
-                pause = (2 * pause).clamp(COMPLETE_AGAIN.0, COMPLETE_AGAIN.1);
             }
         });
     }

@@ -10,6 +10,7 @@ use super::ask::left;
 use super::lease::{Survey, Verdict};
 use super::requests::{State, longest};
 use super::votes::{Vote, common_reply};
+use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -21,8 +22,8 @@ use crate::store::builtin::quorum::voters::Voters;
 
 /// How often a renewal asks the nodes that lack the hold to take it in: that of a guard, which the client repeats, and that of a lease.
 const ATTEMPTS: (u32, u32) = (4, 7);
-/// The first pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(4);
+/// The pauses between those attempts.
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(4), Duration::MAX);
 
 impl Inner {
     pub(crate) async fn renew(self: &Arc<Self>, key: &Key, op: &Renew) -> Result<Reply> {
@@ -77,7 +78,7 @@ impl Inner {
                 break;
             }
             if attempt > 0 {
-                self.env.sleep(self.env.jitter(PAUSE * 2_u32.pow(attempt))).await;
+                self.env.sleep(PAUSE.after(attempt).failed(&self.env)).await;
             }
             let ttl = match self.is_certain(op.id) {
                 true => op.ttl.max(Duration::from_micros(longest)),
