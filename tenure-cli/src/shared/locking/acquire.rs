@@ -28,8 +28,6 @@ const SILENT_START: Duration = Duration::from_secs(60);
 const REPORT_AFTER: Duration = Duration::from_millis(1500);
 /// How long we look for a failure before we say that the store is back. It is twice the default node_timeout of a quorum.
 const PING: Duration = Duration::from_millis(500);
-/// The shortest and the longest pause before we connect again.
-const RECONNECT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The store gets this long to grant a free lock, even if connecting has used up --wait.
 const GRANT: Duration = Duration::from_millis(500);
 
@@ -75,39 +73,37 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
     if wait == Some(Duration::ZERO) {
         return store.open().await;
     }
-    let (limit, mut pause, mut cause) = (wait.unwrap_or(Duration::MAX).max(CONNECT), RECONNECT.0, None);
-    let connect = async {
-        let (start, mut is_reported) = (clock::now(), false);
-        loop {
-            let silence = clock::now() + op_timeout::SILENCE..start + SILENT_START;
-            let error = match store.open().await {
-                Err(failure) if failure.is_transient && (wait.is_some() || silence.contains(&clock::now())) => {
-                    cause.insert(failure.message)
-                }
-                Ok(client) if is_reported => {
-                    // A quorum opens even if its nodes are too slow. The client's events then report when it is back.
-                    if !matches!(clock::timeout(PING, client.store().ping()).await, Some(Err(_))) {
-                        reporter.say(&Event::StoreUp);
-                    }
-                    return Ok(client);
-                }
-                opened => return opened,
-            };
-            if clock::now() - start >= REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
-                reporter.say(&Event::StoreDown { error: error.clone() });
-            }
-            clock::sleep(pause).await;
-            pause = (pause * 2).min(RECONNECT.1);
+    let start = clock::now();
+    let mut last_failure = None;
+    let mut is_reported = false;
+    let tries_again = |failure: &Failure| {
+        let waited = clock::now() - start;
+        let may_pass = if wait.is_some() { failure.is_transient } else { failure.is_silent && waited < SILENT_START };
+        if !may_pass {
+            return false;
         }
+        last_failure = Some(failure.message.clone());
+        if waited >= REPORT_AFTER && !is_reported {
+            is_reported = true;
+            reporter.say(&Event::StoreDown { error: failure.message.clone() });
+        }
+        true
     };
-    let opened = clock::timeout(limit, connect).await;
-    if let (Some(Ok(client)), Some(_)) = (&opened, &cause) {
-        opened_after_outage(client);
+    let limit = wait.unwrap_or(Duration::MAX).max(CONNECT);
+    let Some(opened) = clock::timeout(limit, op_timeout::connect_while(|| store.open(), tries_again)).await else {
+        let limit = duration::text(limit);
+        let why = last_failure.map(|message| format!(": {message}")).unwrap_or_default();
+        return Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{why}")));
+    };
+    let client = opened?;
+    // A quorum opens even if its nodes are too slow. The client's events then report when it is back.
+    if is_reported && !matches!(clock::timeout(PING, client.store().ping()).await, Some(Err(_))) {
+        reporter.say(&Event::StoreUp);
     }
-    opened.unwrap_or_else(|| {
-        let (limit, cause) = (duration::text(limit), cause.map(|cause| format!(": {cause}")).unwrap_or_default());
-        Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{cause}")))
-    })
+    if last_failure.is_some() {
+        opened_after_outage(&client);
+    }
+    Ok(client)
 }
 
 /// How much of the wait is left after connecting took `spent`.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tenure::internals::{Cause, cause};
+use tenure::internals::{Backoff, Cause, cause};
 use tenure::store::Store;
 use tenure::{Client, ClientBuilder, Error};
 
@@ -13,8 +13,8 @@ use crate::shared::{clock, duration};
 const VARIABLE: &str = "TENURE_OP_TIMEOUT";
 /// The library's default.
 pub(crate) const DEFAULT: Duration = Duration::from_secs(2);
-/// An attempt to connect that fails after this time was not refused, so its server may only be slow.
-pub(crate) const SILENCE: Duration = Duration::from_secs(1);
+/// The pauses before we connect again.
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// The advice for a user whose store is slow.
 pub(crate) const ADVICE: &str = "raise --op-timeout";
 /// The advice for a user whose quorum or ring is slow.
@@ -57,22 +57,23 @@ pub(crate) fn client(store: Arc<dyn Store>) -> ClientBuilder {
 
 /// Connects to a server. If the user has given a limit, a silent server is tried again for that long.
 pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
-    while_silent(or(Duration::ZERO), attempt).await
+    let give_up_at = clock::now() + or(Duration::ZERO);
+    connect_while(attempt, |error| is_silent(error) && clock::now() < give_up_at).await
 }
 
-/// Tries a silent server again until `patience` has passed. The library goes on listening after an attempt has failed. If a late
-/// answer comes, it gives the next attempt more time.
-pub(crate) async fn while_silent<T, F: Future<Output = tenure::Result<T>>>(
-    patience: Duration,
+/// Repeats an attempt to connect as long as `tries_again` says so. A slow server needs several attempts: the library goes on
+/// listening after one has failed, and if a late answer comes, it gives the next one more time.
+pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
-) -> tenure::Result<T> {
-    let give_up = clock::now() + patience;
+    mut tries_again: impl FnMut(&E) -> bool,
+) -> Result<T, E> {
+    let mut backoff = RECONNECT;
     loop {
-        let began = clock::now();
         match attempt().await {
-            Err(error) if error.is_transient() && (began + SILENCE..give_up).contains(&clock::now()) => {}
+            Err(error) if tries_again(&error) => {}
             result => return result,
         }
+        clock::sleep(backoff.next_delay()).await;
     }
 }
 

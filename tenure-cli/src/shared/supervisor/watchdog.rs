@@ -132,12 +132,12 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
-/// Releases the lock, which expires after `left`; `None` if that fails.
+/// Releases the lock, which expires after `left`; `None` if that fails. The caller sets the time limit.
 async fn release(left: Duration) -> Option<()> {
     let key = Key::new(std::env::var("TENURE_NAME").ok()?).ok()?;
     let id = RequestId::parse(&std::env::var(REQUEST).ok()?)?;
     let store = Choice::of(None).ok()?;
-    let client = op_timeout::while_silent(left, || store.open_existing()).await.ok()??;
+    let client = op_timeout::connect_while(|| store.open_existing(), op_timeout::is_silent).await.ok()??;
     // A late request of the killed process must not take the lock again, hence the tombstone.
     let release = Op::Release(Release { id, tombstone: left, fence: 0 });
     client.store().apply(&key, &release).await.ok().map(drop)
