@@ -16,7 +16,7 @@ use crate::store::{Snapshot, Store};
 /// Longer than any check takes.
 pub(super) const LONG: Duration = Duration::from_secs(30);
 /// The limit against hanging. It is shorter than [`LONG`], so that no wait ends only because a request has expired.
-pub(super) const PATIENCE: Duration = Duration::from_secs(25);
+pub(super) const HANG_LIMIT: Duration = Duration::from_secs(25);
 /// Long enough to be seen, and soon over.
 pub(super) const SHORT: Duration = Duration::from_millis(50);
 
@@ -120,7 +120,7 @@ impl Lock {
         // A store that was held up for longer than a request's short ttl may be unable to grant it, as etcd is without its lease.
         let is_short = |ttl: Duration| !ttl.is_zero() && ttl < env.now() - sent;
         let has_expired = || matches!(&op, Op::Acquire(op) if is_short(op.ttl) || is_short(op.queue_ttl));
-        let was_held_up = |took: Duration| (10 * SHORT..PATIENCE).contains(&took) && has_expired();
+        let was_held_up = |took: Duration| (10 * SHORT..HANG_LIMIT).contains(&took) && has_expired();
         while reply.as_ref().is_err_and(|error| error.is_transient() && was_held_up(env.now() - sent)) {
             env.sleep(SHORT).await;
             reply = self.store.apply(&self.key, &op).await;
@@ -251,15 +251,15 @@ impl With for Acquire {
     }
 }
 
-/// Asks every other millisecond until there is an answer, for at most [`PATIENCE`].
+/// Asks every other millisecond until there is an answer, for at most [`HANG_LIMIT`].
 pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
     let env = Env::system();
-    let deadline = env.now() + PATIENCE;
+    let deadline = env.now() + HANG_LIMIT;
     loop {
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(env.now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(env.now() < deadline, "not within {HANG_LIMIT:?}: {what}");
         // This sleep follows the clock of the runtime, so its steps are exact if that is paused.
         Env::steady(0).sleep(Duration::from_millis(2)).await;
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::Subject;
-use super::lock::{LONG, Lock, PATIENCE, SHORT, With, held, mutex, new_key, reader};
+use super::lock::{HANG_LIMIT, LONG, Lock, SHORT, With, held, mutex, new_key, reader};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::loss::Loss;
@@ -125,7 +125,7 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
         waiter.must_not_get(&next).await;
         waiter.must_not_get(&last).await;
         here.release(holder.id).await;
-        let notified = env.timeout(PATIENCE / 2, async {
+        let notified = env.timeout(HANG_LIMIT / 2, async {
             loop {
                 let notification = watch.next().await;
                 let holders = waiter.read().await.record.holders;
@@ -163,7 +163,7 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
 /// It fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // The client releases the lock by itself after two thirds of this time, which must be longer than `PATIENCE`.
+        // The client releases the lock by itself after two thirds of this time, which must be longer than `HANG_LIMIT`.
         let lock = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
         drop(lock(&ours).await?);
         lock(&theirs).await.map(drop)
@@ -183,13 +183,13 @@ where
         return;
     }
     let mut stories = FuturesUnordered::new();
-    for _ in 0..PATIENCE.as_secs() {
+    for _ in 0..HANG_LIMIT.as_secs() {
         stories.push(story(ours.clone(), theirs.clone(), new_key("lock-").as_str().to_owned()));
         if let Some(Some(result)) = Env::system().timeout(Duration::from_secs(1), stories.next()).await {
             return result.unwrap_or_else(|error| panic!("{error}"));
         }
     }
-    panic!("no notification arrived within {PATIENCE:?}");
+    panic!("no notification arrived within {HANG_LIMIT:?}");
 }
 
 struct Nobody;

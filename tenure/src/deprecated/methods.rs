@@ -21,8 +21,8 @@ impl Client {
 macro_rules! options {
     () => {
         old! {
-            "use `queue_ttl`" pub fn patience(self, patience: Duration) -> Self {
-                self.queue_ttl(patience)
+            "use `queue_ttl`" pub fn patience(self, queue_ttl: Duration) -> Self {
+        self.queue_ttl(queue_ttl)
             }
 
             "use `local_queue`" pub fn local_hand_off(self, on: bool) -> Self {

@@ -16,7 +16,7 @@ use crate::record::RequestId;
 /// A machine that takes longer than this from its decision to its record reads the pause again.
 pub(super) const SLOW_START: Duration = Duration::from_secs(4);
 /// The longest wait. The holder may also be dead, or hold the lock for other work.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 
 /// The job's lock, also from a slow store.
 pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
@@ -40,11 +40,11 @@ pub(super) async fn until_recorded(client: &Client, key: &Key) -> bool {
         let Some(holder) = holder(client, key).await? else { return Ok(true) };
         Ok(State::read(client, key).await?.and_then(|state| state.run?.holder()) == Some(holder))
     };
-    until(client, PATIENCE, is_recorded).await
+    until(client, WAIT_FOR_HOLDER, is_recorded).await
 }
 
-/// Asks until the answer is `true`, but for no longer than `patience`.
-pub(super) async fn until<F>(client: &Client, patience: Duration, ask: impl Fn() -> F) -> bool
+/// Asks until the answer is `true`, but for no longer than `limit`.
+pub(super) async fn until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
 where
     F: Future<Output = Result<bool>>,
 {
@@ -58,5 +58,5 @@ where
             }
         }
     };
-    env.timeout(patience, asking).await.unwrap_or(false)
+    env.timeout(limit, asking).await.unwrap_or(false)
 }

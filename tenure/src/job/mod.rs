@@ -376,10 +376,10 @@ impl Job {
     {
         let (plan, lock) = self.build()?;
         let (env, now) = (plan.env(), time(plan.env().wall()));
-        let patience = self.timeout.unwrap_or(plan.schedule.period_at(now)?);
-        let mut slot = Slot::of_caller(&plan, now, now, patience).await?;
-        let give_up_at = env.now() + patience;
-        let skipped = slot.check(patience, |message| tracing::warn!("{message}")).await?;
+        let longest_wait = self.timeout.unwrap_or(plan.schedule.period_at(now)?);
+        let mut slot = Slot::of_caller(&plan, now, now, longest_wait).await?;
+        let give_up_at = env.now() + longest_wait;
+        let skipped = slot.check(longest_wait, |message| tracing::warn!("{message}")).await?;
         if plan.alerts.until_due().now_or_never().is_some() {
             plan.alerts.log().await;
         }

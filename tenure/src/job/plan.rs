@@ -78,12 +78,12 @@ impl Plan {
 }
 
 /// Repeats a request while the store fails, for that long at most.
-pub(super) async fn repeat<T, F>(client: &Client, patience: Duration, ask: impl Fn() -> F) -> Result<T>
+pub(super) async fn repeat<T, F>(client: &Client, retry_for: Duration, ask: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
     let (env, mut backoff) = (&client.client.store.env, Backoff::default());
-    let give_up_at = env.now() + patience;
+    let give_up_at = env.now() + retry_for;
     loop {
         match ask().await {
             Err(error) if error.is_transient() && env.now() < give_up_at => env.sleep(backoff.failed(env)).await,

@@ -13,7 +13,7 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 
 /// How long the mark is written again while the store fails.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_MARK: Duration = Duration::from_secs(10);
 
 /// Allows one attempt after the latest one. With `after`, it does nothing unless that is the fence of the latest one.
 pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> Result<()> {
@@ -34,7 +34,7 @@ pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> R
             return Ok(());
         }
         let marked = State { retry: true, ..stored };
-        stored = repeat(client, PATIENCE, || marked.clone().revise(client, key)).await?;
+        stored = repeat(client, WRITE_MARK, || marked.clone().revise(client, key)).await?;
     }
     Err(contended(key))
 }

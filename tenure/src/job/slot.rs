@@ -62,14 +62,14 @@ impl<'a> Slot<'a> {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Mismatch`] if the clocks are too far apart. Another kind if the store fails for longer than `patience`.
+    /// [`ErrorKind::Mismatch`] if the clocks are too far apart. Another kind if the store fails for longer than `retry_for`.
     ///
     /// # Cancel safety
     ///
     /// It only reads.
-    pub async fn of_caller(plan: &'a Plan, started: SystemTime, now: SystemTime, patience: Duration) -> Result<Self> {
+    pub async fn of_caller(plan: &'a Plan, started: SystemTime, now: SystemTime, retry_for: Duration) -> Result<Self> {
         let own = Clock::at(plan.env(), micros(now));
-        let clock = repeat(&plan.client, patience, || Clock::shared(&plan.client, &plan.key, own.clone())).await?;
+        let clock = repeat(&plan.client, retry_for, || Clock::shared(&plan.client, &plan.key, own.clone())).await?;
         let (ours, theirs) = (own.now() / 1_000_000, clock.now() / 1_000_000);
         if ours.abs_diff(theirs) > MAX_SKEW.as_secs() {
             let (key, skew, side) =
@@ -91,15 +91,15 @@ impl<'a> Slot<'a> {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the time is no slot, or is far in the future. Another kind if the store fails for longer than
-    /// `patience`.
+    /// `retry_for`.
     ///
     /// # Cancel safety
     ///
     /// It only reads.
     #[cfg(feature = "internals")]
-    pub async fn exact(plan: &'a Plan, time: SystemTime, patience: Duration) -> Result<Self> {
+    pub async fn exact(plan: &'a Plan, time: SystemTime, retry_for: Duration) -> Result<Self> {
         let Plan { client, key, schedule, .. } = plan;
-        let clock = repeat(client, patience, || Clock::shared(client, key, Clock::own(client))).await?;
+        let clock = repeat(client, retry_for, || Clock::shared(client, key, Clock::own(client))).await?;
         let slot = Self::containing(plan, micros(time), clock)?;
         if slot.at != micros(time) || slot.clock.until(slot.at) > MAX_SKEW {
             return Err(crate::base::error::invalid(format!(
@@ -156,24 +156,24 @@ impl<'a> Slot<'a> {
     ///
     /// # Errors
     ///
-    /// If the store fails for longer than `patience`, or the job's state is damaged or from the future.
+    /// If the store fails for longer than `retry_for`, or the job's state is damaged or from the future.
     ///
     /// # Cancel safety
     ///
     /// The schedule may have been stored.
-    pub async fn check(&self, patience: Duration, warn: impl FnOnce(String)) -> Result<Option<Skipped>> {
+    pub async fn check(&self, retry_for: Duration, warn: impl FnOnce(String)) -> Result<Option<Skipped>> {
         let plan @ Plan { client, key, .. } = self.plan;
-        let stored = repeat(client, patience, || State::read(client, key)).await?;
+        let stored = repeat(client, retry_for, || State::read(client, key)).await?;
         if let Some(message) =
             stored.as_ref().and_then(|stored| plan.disagreement(stored).or_else(|| zone_data::warning(plan, stored)))
         {
             warn(message);
         }
-        let state = repeat(client, patience, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
+        let state = repeat(client, retry_for, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
         if plan.alerts.by_hook {
             plan.alerts.marks(&state).await;
         }
-        Ok(repeat(client, patience, || self.decide(&state)).await?.err())
+        Ok(repeat(client, retry_for, || self.decide(&state)).await?.err())
     }
 
     /// Records from time to time who keeps the caller waiting for the job's lock, and the slots that are missed meanwhile.
@@ -299,7 +299,8 @@ impl<'a> Slot<'a> {
     ///
     /// The attempt may be used up.
     pub async fn begin(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
-        let (plan @ Plan { client, key, .. }, patience) = (self.plan, guard.remaining());
+        let plan @ Plan { client, key, .. } = self.plan;
+        let retry_for = guard.remaining();
         let begin = async {
             let asked = plan.env().now();
             let attempt = match self.win(guard).await? {
@@ -309,7 +310,7 @@ impl<'a> Slot<'a> {
             // An operator who has paused the job meanwhile no longer waits for us, and may have seen the job idle.
             if plan.env().now() - asked > SLOW_START {
                 let read = || Pause::read(client, key, &attempt.state, Purpose::Decide);
-                if let pause @ Some(_) = repeat(client, patience, read).await?.at(self.clock.now()) {
+                if let pause @ Some(_) = repeat(client, retry_for, read).await?.at(self.clock.now()) {
                     let (state, is_triggered) = (Box::new(attempt.state.clone()), attempt.run.is_triggered());
                     attempt.end(Some("not started, because the job was paused at that moment"), None, None).await?;
                     if !is_triggered {
@@ -325,16 +326,17 @@ impl<'a> Slot<'a> {
 
     /// Writes the next attempt into the job's state, until that write comes first or the slot is no longer to be run.
     async fn win(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
-        let (plan @ Plan { client, key, .. }, patience) = (self.plan, guard.remaining());
-        let mut stored = repeat(client, patience, || State::read(client, key)).await?.unwrap_or_default();
+        let plan @ Plan { client, key, .. } = self.plan;
+        let retry_for = guard.remaining();
+        let mut stored = repeat(client, retry_for, || State::read(client, key)).await?.unwrap_or_default();
         let mut history = Pages::default();
         loop {
-            let next = match repeat(client, patience, || self.decide(&stored)).await? {
+            let next = match repeat(client, retry_for, || self.decide(&stored)).await? {
                 Ok(next) => next,
                 Err(skipped) => return Ok(Err(skipped)),
             };
             if let Some(previous) = &stored.run {
-                history = repeat(client, patience, || Pages::with_previous(client, key, previous)).await?;
+                history = repeat(client, retry_for, || Pages::with_previous(client, key, previous)).await?;
             }
             let run = self.record(&next, guard);
             let since = if next.retries > 0 { stored.timetable.since } else { 0 };
@@ -349,7 +351,7 @@ impl<'a> Slot<'a> {
             };
             let interrupted = stored.run.filter(|previous| previous.ended.is_none());
             // After a lost reply, the same write finds out whether the attempt is ours.
-            stored = repeat(client, patience, || state.raise(client, key)).await?;
+            stored = repeat(client, retry_for, || state.raise(client, key)).await?;
             if stored.run.as_ref().is_some_and(|won| (&won.request, won.id()) == (&run.request, run.id())) {
                 return Ok(Ok(Attempt { plan, clock: self.clock.clone(), run, state, history, interrupted }));
             }

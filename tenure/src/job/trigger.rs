@@ -19,7 +19,7 @@ use crate::record::Micros;
 use crate::store::WallClock;
 
 /// How long the caller waits for a machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_FOR_MACHINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(200);
 
 pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
@@ -29,9 +29,9 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     if Pause::read(client, key, &state, Purpose::Decide).await?.at(clock.now()).is_some() {
         return Err(invalid(format!("the job {key:?} is paused: resume it before you trigger it")));
     }
-    let (before, give_up_at) = (state.run.as_ref().map_or(0, |run| run.fence), store.env.now() + PATIENCE);
+    let (before, give_up_at) = (state.run.as_ref().map_or(0, |run| run.fence), store.env.now() + WAIT_FOR_MACHINE);
     let skew = if store.properties.wall_clock == WallClock::Common { Duration::ZERO } else { MAX_SKEW };
-    let mark = Some(clock.now() + (PATIENCE + skew).as_micros() as Micros);
+    let mark = Some(clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros);
     while store.env.now() < give_up_at {
         // The mark is missing at first, after the run has begun, and after another write has dropped it.
         if state.trigger < mark {
@@ -51,7 +51,7 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
         }
         false => "Somebody holds its lock. See `tenure show` and the job's history before you try again",
     };
-    let message = format!("no machine has taken the trigger of the job {key:?} within {PATIENCE:?}. {advice}");
+    let message = format!("no machine has taken the trigger of the job {key:?} within {WAIT_FOR_MACHINE:?}. {advice}");
     run_after(client, key, before).await?.ok_or_else(|| Error::new(ErrorKind::Timeout, message))
 }
 

@@ -145,11 +145,11 @@ pub(crate) async fn wait_for<T>(
     if let Ok(Ok(Some(held))) = acquired {
         return Ok(held);
     }
-    let patience = patience(client, &acquired, request.wait());
+    let extra_time = time_to_withdraw(client, &acquired, request.wait());
     // A closed client would have to connect again for this.
     let is_busy = acquired.as_ref().is_ok_and(|result| result.as_ref().err().is_none_or(tenure::Error::is_timeout));
-    let held_by = if is_busy { clock::timeout(LAST_WORDS + patience, holders(client, name)).await } else { None };
-    let has_left = withdraw(client, ttl, patience, reporter, signals).await;
+    let held_by = if is_busy { clock::timeout(LAST_WORDS + extra_time, holders(client, name)).await } else { None };
+    let has_left = withdraw(client, ttl, extra_time, reporter, signals).await;
     Err(match acquired? {
         Err(error) if !error.is_timeout() => error.into(),
         _ if has_left => {
@@ -181,13 +181,17 @@ pub(crate) async fn if_free(
     };
     let acquired = unless_signalled(signals, acquire).await;
     if !matches!(acquired, Ok(Ok(Some(_)))) {
-        withdraw(client, ttl, patience(client, &acquired, None), reporter, signals).await;
+        withdraw(client, ttl, time_to_withdraw(client, &acquired, None), reporter, signals).await;
     }
     acquired??.ok_or(Stop::End(End::Code(0)))
 }
 
 /// How much time [`withdraw`] gets after a wait has ended without the lock.
-fn patience<T>(client: &Client, acquired: &Result<tenure::Result<T>, Stop>, wait: Option<Duration>) -> Duration {
+fn time_to_withdraw<T>(
+    client: &Client,
+    acquired: &Result<tenure::Result<T>, Stop>,
+    wait: Option<Duration>,
+) -> Duration {
     match acquired {
         Err(_) => Duration::ZERO,
         Ok(Err(error)) if error.is_transient() || error.is_ambiguous() => {
@@ -201,18 +205,18 @@ fn patience<T>(client: &Client, acquired: &Result<tenure::Result<T>, Stop>, wait
 
 /// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
 /// reply would leave the lock held for its ttl. Returns whether the store has confirmed it.
-/// After [`LAST_WORDS`] it waits for `patience`, unless a signal comes.
+/// After [`LAST_WORDS`] it waits for `extra_time`, unless a signal comes.
 pub(crate) async fn withdraw(
     client: &Client,
     ttl: Duration,
-    patience: Duration,
+    extra_time: Duration,
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> bool {
     let mut close = pin!(client.close());
     // Further signals do not shorten the first wait: timeout(1) sends each signal twice.
     let is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some()
-        || matches!(unless_signalled(signals, clock::timeout(patience, close)).await, Ok(Some(())));
+        || matches!(unless_signalled(signals, clock::timeout(extra_time, close)).await, Ok(Some(())));
     if !is_confirmed {
         reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(client, ttl)), ttl_ms: ms(ttl) });
     }

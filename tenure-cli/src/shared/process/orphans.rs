@@ -18,7 +18,7 @@ const CHILDREN: &str = "/proc/thread-self/children";
 /// How often to check whether the orphans have ended.
 const POLL: Duration = Duration::from_millis(5);
 /// How long we wait after KILL. A process of another user never gets that signal.
-const PATIENCE: Duration = Duration::from_secs(1);
+const AFTER_KILL: Duration = Duration::from_secs(1);
 
 static IS_ADOPTING: AtomicBool = AtomicBool::new(false);
 
@@ -40,7 +40,7 @@ pub(super) fn reap(command: Pid) {
 pub(crate) async fn stop(grace: Duration) {
     let (kill_at, mut got_term) = (clock::now() + grace, HashSet::new());
     // When an orphan ends, its own children become ours.
-    while !children().is_empty() && clock::now() < kill_at + PATIENCE {
+    while !children().is_empty() && clock::now() < kill_at + AFTER_KILL {
         for pid in children().into_iter().filter(|pid| runs_or_reap(*pid)) {
             if clock::now() >= kill_at {
                 let _ = kill(pid, Signal::SIGKILL);

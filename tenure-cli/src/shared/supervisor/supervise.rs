@@ -53,10 +53,10 @@ pub(crate) struct Supervisor<'a> {
 const SOON: Duration = Duration::from_millis(100);
 /// How often to check whether the last process has ended. Each check reads all of /proc.
 const POLL: Duration = Duration::from_millis(10);
-/// The same after [`PATIENCE`].
+/// The same after [`REPORT_AFTER`].
 const POLL_RARELY: Duration = Duration::from_millis(100);
 /// When to report that we wait for processes after the command has ended.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPORT_AFTER: Duration = Duration::from_secs(1);
 
 impl<'a> Supervisor<'a> {
     pub(crate) fn new(
@@ -247,7 +247,7 @@ impl<'a> Supervisor<'a> {
                 self.kill_within(limit.saturating_sub(self.guard.held_for()) + self.options.grace);
             }
         }
-        let mut report_at = Some(clock::now() + PATIENCE);
+        let mut report_at = Some(clock::now() + REPORT_AFTER);
         while !self.child.processes.are_gone() {
             let is_first = signals.interrupts == 0 && report_at.is_some();
             let is_held = self.guard.is_held();

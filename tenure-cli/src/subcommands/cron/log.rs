@@ -25,7 +25,7 @@ const PIECE: u64 = 64 << 10;
 /// The number of lines of jobs that can wait for our reader.
 const QUEUE: usize = 256;
 /// If our reader takes no line for this long, lines that do not fit into the queue are dropped.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DROP_AFTER: Duration = Duration::from_secs(10);
 /// How long the last lines may take at the end. A process in the background can keep its pipe open for ever.
 const LAST_LINES: Duration = Duration::from_secs(2);
 
@@ -171,7 +171,7 @@ impl Printer {
     fn print(&self, mut line: (Stream, Vec<u8>)) {
         while let Err(TrySendError::Full(unsent)) = self.lines.try_send(line) {
             if let Some(writing) = &mut *self.writing.lock().unwrap_or_else(PoisonError::into_inner)
-                && clock::now() - writing.since >= PATIENCE
+                && clock::now() - writing.since >= DROP_AFTER
             {
                 if !std::mem::replace(&mut writing.has_dropped_others, true) {
                     let message = "nobody reads our output, so the lines of jobs are dropped until it is read again";

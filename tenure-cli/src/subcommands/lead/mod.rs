@@ -50,8 +50,8 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
         let end = take_terms(&client, store, &supervision, report, &mut signals).await;
         // This leaves the queue, so that the lock is not granted to a process that is gone.
         // After a term, it also repeats a release that has failed, so that the standby need not wait for the ttl.
-        let patience = if end.is_ok() { acquire::RELEASE } else { Duration::ZERO };
-        acquire::withdraw(&client, options.ttl, patience, reporter, &mut signals).await;
+        let extra_time = if end.is_ok() { acquire::RELEASE } else { Duration::ZERO };
+        acquire::withdraw(&client, options.ttl, extra_time, reporter, &mut signals).await;
         end
     };
     let end = end.await.or_else(Stop::end);

@@ -42,20 +42,20 @@ impl<'a> Due<'a> {
         plan: &'a Plan,
         options: &Job,
         started: SystemTime,
-        patience: Duration,
+        retry_for: Duration,
     ) -> Result<Self, Stop> {
         let (mut slot, started) = match options.exact_slot {
-            Some(slot) => (Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(slot), patience).await?, None),
-            None => (Slot::of_caller(plan, started, clock::wall(), patience).await?, Some(started)),
+            Some(slot) => (Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(slot), retry_for).await?, None),
+            None => (Slot::of_caller(plan, started, clock::wall(), retry_for).await?, Some(started)),
         };
         slot.is_triggered = options.triggered;
         Ok(Self { slot, started, is_other_schedule: false })
     }
 
     /// Stops unless the slot is still to be run, and this machine can run it.
-    pub(super) async fn check(&mut self, patience: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
+    pub(super) async fn check(&mut self, retry_for: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
         let mut warning = None;
-        let checked = self.slot.check(patience, |message| warning = self.started.and(Some(message))).await;
+        let checked = self.slot.check(retry_for, |message| warning = self.started.and(Some(message))).await;
         self.is_other_schedule = warning.is_some();
         if let Some(message) = warning {
             reporter.say(&Event::OtherSchedule { message });

@@ -223,10 +223,11 @@ impl Steps<'_> {
 
     async fn find_slot<'p>(&mut self, plan: Option<&'p Plan>) -> Result<Option<Due<'p>>, Stop> {
         let Some(plan) = plan else { return Ok(None) };
-        let (job, patience) = (&self.options.job, self.timing.outage.unwrap_or_default());
+        let job = &self.options.job;
+        let retry_for = self.timing.outage.unwrap_or_default();
         let mut due =
-            unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.started, patience)).await??;
-        let checked = unless_signalled(&mut self.signals, due.check(patience, self.reporter)).await?;
+            unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.started, retry_for)).await??;
+        let checked = unless_signalled(&mut self.signals, due.check(retry_for, self.reporter)).await?;
         self.hook.inspect(|hook| hook.look(None));
         checked?;
         Ok(Some(due))

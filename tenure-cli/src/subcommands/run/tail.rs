@@ -20,7 +20,7 @@ const KEPT: usize = 2_048;
 /// How often a thread checks whether the command has ended, in milliseconds.
 const CHECK_MS: u8 = 50;
 /// How long the record of a result waits for a reader of our own output that is slow.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SLOW_READER: Duration = Duration::from_secs(2);
 
 /// The threads that copy the command's stdout and stderr to ours.
 pub(super) struct Tail {
@@ -77,7 +77,7 @@ impl Tail {
     /// The end of the output. Call it after the command has ended.
     pub(super) async fn text(&self) -> String {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
-        clock::timeout(PATIENCE, self.passed_on()).await;
+        clock::timeout(SLOW_READER, self.passed_on()).await;
         // A thread that still waits for our reader has left the true end in its pipe.
         let mut end = self.shared.end();
         for source in self.sources.iter().filter_map(Weak::upgrade) {

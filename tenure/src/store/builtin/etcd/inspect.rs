@@ -34,8 +34,8 @@ impl EtcdHealth {
     /// It changes no key.
     pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
         let config = url::parse(url)?;
-        let patience = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
-        let dial::Chosen { member, failures, .. } = dial::connect(&config, None, patience).await?;
+        let wait_for_others = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
+        let dial::Chosen { member, failures, .. } = dial::connect(&config, None, wait_for_others).await?;
         let (name, mut client) = (member.name, member.client.maintenance_client());
         let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None);
         let alarms = Env::system().timeout(config.connect_timeout, alarms).await;

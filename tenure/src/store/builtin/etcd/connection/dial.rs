@@ -68,12 +68,12 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Asks all members at once. All members must be of one cluster that answer before the client has chosen, or within `patience` after
+/// Asks all members at once. All members must be of one cluster that answer before the client has chosen, or within `wait_for_others` after
 /// that. But a client that connects again takes the cluster that it had `before` as soon as it recognises it.
 pub(crate) fn connect<'a>(
     config: &'a Config,
     before: Option<&'a Cluster>,
-    patience: Duration,
+    wait_for_others: Duration,
 ) -> BoxFuture<'a, Result<Chosen>> {
     Box::pin(async move {
         let (env, limit) = (&Env::system(), config.connect_timeout);
@@ -95,8 +95,8 @@ pub(crate) fn connect<'a>(
             let next = match chosen {
                 _ if known(&groups).is_some() => break known(&groups),
                 None => attempts.next().await,
-                Some(_) if patience.is_zero() => None,
-                Some(_) => env.timeout(patience, attempts.next()).await.flatten(),
+                Some(_) if wait_for_others.is_zero() => None,
+                Some(_) => env.timeout(wait_for_others, attempts.next()).await.flatten(),
             };
             let Some(next) = next else { break chosen.filter(|_| groups.len() == 1) };
             failures.extend(async { add(config, &mut groups, next?).await }.await.err());

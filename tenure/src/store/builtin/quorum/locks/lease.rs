@@ -135,12 +135,12 @@ impl Inner {
         let completing =
             self.requests().get(id).and_then(|request| Some((request.completing.take()?, request.held_until)));
         if let Some((completing, until)) = completing {
-            self.env.timeout(self.patience(until - self.env.now()), completing).await;
+            self.env.timeout(self.wait_for_others(until - self.env.now()), completing).await;
         }
     }
 
     /// How long an operation waits for nodes that it can do without, if the lease has that much time left.
-    fn patience(&self, left: Duration) -> Duration {
+    fn wait_for_others(&self, left: Duration) -> Duration {
         (left / 20).max(SLOW).min(2 * self.node_timeout)
     }
 
@@ -251,15 +251,15 @@ impl Inner {
         let mut pending: FuturesUnordered<_> = silent.iter().copied().map(read).collect();
         let mut survey = Survey { view, voters: voters.before_change(), seen: BTreeMap::new(), errors: Vec::new() };
         loop {
-            let patience = match survey.verdict() {
+            let limit = match survey.verdict() {
                 _ if !voters.agree(|node| survey.seen.contains_key(&node)) => None,
                 Verdict::Unknown => None,
                 _ if !silent.iter().any(|node| self.node(*node).is_well()) => Some(SLOW),
-                Verdict::Lasts(left) => Some(self.patience(left)),
+                Verdict::Lasts(left) => Some(self.wait_for_others(left)),
                 Verdict::Ended => None,
             };
-            let answer = match patience {
-                Some(patience) => self.env.timeout(patience, pending.next()).await.flatten(),
+            let answer = match limit {
+                Some(limit) => self.env.timeout(limit, pending.next()).await.flatten(),
                 None => pending.next().await,
             };
             let Some((node, snapshot)) = answer else { return survey };
