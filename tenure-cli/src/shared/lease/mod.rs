@@ -30,16 +30,19 @@ pub(crate) async fn repeat<T>(store: &Choice, mut action: impl AsyncFnMut(&Clien
         let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
         return Err(Failure::new(STORE, message));
     };
-    // All tries share the store, which learns from late answers. `opened` keeps its connections open between them.
+    // All tries share the store, which learns from late answers. Closing a client ends the wait for those, so all close at the end.
+    let mut clients = vec![opened.clone()];
     let result = through_outage(async |is_first| {
         let limit = op_timeout::or(if is_first { op_timeout::DEFAULT } else { SLOW_REPLY });
         let client = Client::builder(opened.store().clone()).op_timeout(limit).build()?;
         let result = action(&client).await;
-        client.close().await;
+        clients.push(client);
         result
     });
     let result = result.await;
-    opened.close().await;
+    for client in clients.iter().rev() {
+        client.close().await;
+    }
     Ok(result?)
 }
 
