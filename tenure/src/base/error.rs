@@ -47,6 +47,7 @@ pub enum ErrorKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+#[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "each store has only some of the causes"))]
 pub enum Cause {
     /// A time limit has passed without an answer.
     Silent,
