@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::base::env::{self, Env, Executor, Moment, Started, Trace};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::base::process::Process;
@@ -249,5 +249,5 @@ impl ClientStore {
 
 /// Whether the error says something about the node, and not only about what was asked.
 fn is_of_the_node(error: &Error) -> bool {
-    error.is_transient() || error.kind() == ErrorKind::Denied
+    error.is_transient() || error.is_denial()
 }

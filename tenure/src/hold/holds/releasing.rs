@@ -9,7 +9,7 @@ use super::Holds;
 use super::first_attempts::FirstAttempt;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, Trace};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Release, Reply, Role};
@@ -133,8 +133,8 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
 pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
     let (store, now) = (&holds.store, holds.store.env.now());
     release.first_attempt = None;
-    // A missing right may be given back.
-    let may_succeed = |error: &Error| error.is_transient() || error.kind() == ErrorKind::Denied;
+    // A missing right may be given back, and a certificate corrected.
+    let may_succeed = |error: &Error| error.is_transient() || error.is_denial();
     if reply.as_ref().is_err_and(may_succeed) && now < release.retry_until {
         let retry_at = now + release.backoff.failed(&store.env);
         return holds.schedule().add_release(retry_at, release);

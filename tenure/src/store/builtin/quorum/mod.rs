@@ -345,8 +345,10 @@ impl Store for Quorum {
     }
 
     async fn flush(&self) {
-        for node in 0..self.0.node_count() {
-            self.0.node(node).straggler.give_up();
+        if self.0.listeners.is_done() {
+            for node in 0..self.0.node_count() {
+                self.0.node(node).straggler.give_up();
+            }
         }
         self.0.flush().await;
     }
