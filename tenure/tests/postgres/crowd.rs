@@ -186,21 +186,59 @@ async fn an_operation_reads_and_writes_no_more_among_ten_thousand_holders() {
     assert!(is_alike, "bytes of log and rows read: {costs:?}");
 }
 
+/// Each write for the lock `crowded` waits while somebody has the advisory lock 1. No statement can skip that as it skips a kept row.
+const GATE: &str = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF coalesce(NEW.name, OLD.name) = 'crowded' THEN PERFORM pg_advisory_xact_lock_shared(1); END IF;
+        RETURN NULL;
+    END $$;
+    CREATE TRIGGER gate AFTER INSERT OR UPDATE OR DELETE ON tenure_lock FOR EACH ROW EXECUTE FUNCTION gate();
+    CREATE TRIGGER gate AFTER INSERT OR UPDATE OR DELETE ON tenure_request FOR EACH ROW EXECUTE FUNCTION gate()";
+
 #[tokio::test]
 async fn a_crowd_on_one_lock_does_not_delay_another_lock_of_the_client() {
-    let server = server();
-    let borrowed = Postgres::over(Arc::new(database(&server).await)).pool_size(2).open().await.unwrap();
-    for store in [store(&format!("{}?pool_size=2", server.url())).await, borrowed] {
-        for op in [read, release] {
-            let finished = AtomicUsize::new(0);
-            let apply = async |name, id| {
-                done(&store, name, op(id)).await;
-                finished.fetch_add(1, SeqCst)
+    let server = server_without_lock_timeout();
+    server.psql(GATE);
+    let (store, admin) = (store(&format!("{}?pool_size=2", server.url())).await, database(&server).await);
+    let other_holders =
+        async || server.psql("SELECT count(*) FROM tenure_request WHERE name = 'other' AND role = 'holder'");
+    for comes_at_once in [false, true] {
+        for (op, expected) in [(read as fn(u128) -> Op, "1"), (release, "0")] {
+            admin.batch_execute("SELECT pg_advisory_lock(1)").await.unwrap();
+            let first_id = if comes_at_once { 1_001 } else { 1 };
+            let mut ops: Vec<_> = (first_id..first_id + 200).map(|id| (key("crowded"), op(id))).collect();
+            // Of those that come at once, only the first 128 could share a statement.
+            ops.insert(if comes_at_once { 100 } else { 200 }, (key("other"), op(first_id)));
+            let all = async {
+                if comes_at_once {
+                    store.apply_many(&ops).await
+                } else {
+                    join_all(ops.iter().map(|(key, op)| store.apply(key, op))).await
+                }
             };
-            let crowd = (1..=200).map(|id| ("crowded", id));
-            let places = join_all(crowd.chain([("other", 1)]).map(|(name, id)| apply(name, id))).await;
-            assert!(places[200] < 100, "it came after {} operations of the crowd", places[200]);
+            let open_gate = async {
+                until("the other lock has passed the whole crowd", async || other_holders().await == expected).await;
+                admin.batch_execute("SELECT pg_advisory_unlock(1)").await.unwrap();
+            };
+            let (replies, ()) = tokio::join!(all, open_gate);
+            assert!(replies.iter().all(Result::is_ok), "{replies:?}");
         }
+    }
+}
+
+/// One connection answers in the order of its statements, so the places do not depend on the scheduler.
+#[tokio::test]
+async fn a_crowd_on_one_lock_lets_another_lock_pass_on_the_only_connection() {
+    let server = server();
+    let store = Postgres::over(Arc::new(database(&server).await)).pool_size(2).open().await.unwrap();
+    for op in [read, release] {
+        let finished = AtomicUsize::new(0);
+        let apply = async |name, id| {
+            done(&store, name, op(id)).await;
+            finished.fetch_add(1, SeqCst)
+        };
+        let crowd = (1..=200).map(|id| ("crowded", id));
+        let places = join_all(crowd.chain([("other", 1)]).map(|(name, id)| apply(name, id))).await;
+        assert!(places[200] < 100, "it came after {} operations of the crowd", places[200]);
     }
 }
 

@@ -74,12 +74,6 @@ async fn a_statement_does_not_wait_for_the_reply_to_an_earlier_one() {
     }
 }
 
-/// A server whose functions wait for a row for longer than any test.
-fn server_without_lock_timeout() -> testkit::Postgres {
-    assert!(Postgres::MIGRATION.contains("lock_timeout = '3s'"));
-    server_with(&Postgres::MIGRATION.replace("lock_timeout = '3s'", "lock_timeout = '1h'"))
-}
-
 #[tokio::test]
 async fn a_lock_in_trouble_delays_or_fails_only_itself() {
     let server = server_without_lock_timeout();

@@ -43,6 +43,12 @@ fn server() -> testkit::Postgres {
     server_with(Postgres::MIGRATION)
 }
 
+/// A server whose functions wait for a row for longer than any test.
+fn server_without_lock_timeout() -> testkit::Postgres {
+    assert!(Postgres::MIGRATION.contains("lock_timeout = '3s'"));
+    server_with(&Postgres::MIGRATION.replace("lock_timeout = '3s'", "lock_timeout = '1h'"))
+}
+
 fn server_with(statements: &str) -> testkit::Postgres {
     let server = testkit::Postgres::start_fast();
     server.psql(statements);
