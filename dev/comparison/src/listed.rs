@@ -41,11 +41,6 @@ const FAULTS: &[Listed] = &[
         applies: |case, _| is_on_redis(case) && case.faults == [Fault::Stall, Fault::Pause],
     },
     Listed {
-        reason: "Attempts to connect to Postgres that hang can take all places of the pool, beside an idle connection.",
-        excess: &[(Figure::FailedTries, 130), (Figure::Recovery, 7)],
-        applies: |case, _| case.store == Store::Pooled && case.faults.contains(&Fault::Hang),
-    },
-    Listed {
         reason: "After connections to Postgres have gone silent, some outlast `close`. Their number varies, also with 42902af.",
         excess: &[(Figure::ClosedConnections, 9)],
         applies: |case, _| {

@@ -59,6 +59,55 @@ async fn one_retry_is_enough_after_a_nat_has_forgotten_all_connections() {
 }
 
 #[tokio::test]
+async fn the_open_connection_serves_all_statements_while_new_ones_hang() {
+    let server = server();
+    let link = testkit::Link::to(server.port());
+    let store = store(&format!("{}?pgbouncer=true&pool_size=1", server.url_through(link.port()))).await;
+    link.hang_new(true);
+    // The silent renewal leaves the pool's only place to an attempt to connect.
+    link.cut(false, true);
+    let deliver = async {
+        until("an attempt to connect hangs", async || link.connections() == 2).await;
+        link.cut(false, false);
+    };
+    let pings = within(join_all((0..10).map(|_| store.ping())));
+    let (_, replies, ()) = tokio::join!(done(&store, "a", renew(1)), pings, deliver);
+    assert!(replies.iter().all(Result::is_ok), "{replies:?}");
+}
+
+#[tokio::test]
+async fn a_flush_ends_silent_connections_and_attempts_to_connect() {
+    let server = server();
+    let link = testkit::Link::to(server.port());
+    let store = store(&server.url_through(link.port())).await;
+    hold(&store, "a", 1).await;
+    let working = link.connections();
+    link.silence_present();
+    link.hang_new(true);
+    let retries = async {
+        loop {
+            assert!(tokio::time::timeout(ms(600), store.apply(&key("a"), &renew(1))).await.is_err());
+        }
+    };
+    tokio::select! {
+        _ = retries => {}
+        () = until("an attempt to connect hangs", async || link.connections() > working) => {}
+    }
+    store.flush().await;
+    until("all connections are closed", async || link.connections() == 0).await;
+}
+
+#[tokio::test]
+async fn a_release_after_a_flush_leaves_no_connection() {
+    let server = server();
+    let store = store(&server.url()).await;
+    hold(&store, "a", 1).await;
+    store.flush().await;
+    done(&store, "a", release(1)).await;
+    until("all connections are closed", async || server.psql(&format!("SELECT count(*) {OURS}")) == "0").await;
+}
+
+#[tokio::test]
 async fn a_host_that_accepts_and_hangs_is_passed_over() {
     let (server, hung) = (server(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let both = server.url().replace('@', &format!("@{},", hung.local_addr().unwrap()));

@@ -9,11 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::{Client, Error as Failure, Transaction};
 
 use super::connection::database::{Connections, Database};
-use super::connection::pool::{Class, Pool, Pooled};
+use super::connection::pool::{Class, Lent, Pool};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
 use super::errors::{explain, is_away};
@@ -49,7 +48,7 @@ impl PostgresServer {
         options.insist_on_target();
         let settings = SETTINGS.to_owned() + &set_search_path("SESSION", &options.schemas);
         let pool = Pool::new(options, settings);
-        pool.put_back(pool.take().await?);
+        pool.lend().await?.give_back();
         Ok(Self(pool))
     }
 
@@ -103,9 +102,9 @@ impl PostgresServer {
     ///
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
-        let (_permit, mut pooled) = self.take().await?;
-        let before = pooled.session.cancelled_waits();
-        let tx = pooled.session.client.transaction().await.map_err(|error| self.explain(error))?;
+        let mut lent = self.0.lend().await?;
+        let before = lent.session.cancelled_waits();
+        let tx = lent.session.client.transaction().await.map_err(|error| self.explain(error))?;
         // An error drops the connection, with its open transaction.
         let value = match work(&tx).await? {
             End::Commit(value) => {
@@ -117,7 +116,7 @@ impl PostgresServer {
                 value
             }
         };
-        self.finish_write(pooled, before).map(|()| value)
+        self.finish_write(lent, before).map(|()| value)
     }
 
     /// Runs statements that change nothing, or whose effect does not matter when the reply is lost.
@@ -126,9 +125,9 @@ impl PostgresServer {
     ///
     /// It changes nothing that matters.
     pub async fn read<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
-        let (_permit, pooled) = self.take().await?;
-        let value = work(&pooled.session.client).await.map_err(|error| self.explain(error))?;
-        self.0.put_back(pooled);
+        let lent = self.0.lend().await?;
+        let value = work(&lent.session.client).await.map_err(|error| self.explain(error))?;
+        lent.give_back();
         Ok(value)
     }
 
@@ -143,10 +142,10 @@ impl PostgresServer {
     ///
     /// The statement may have been carried out.
     pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
-        let (_permit, pooled) = self.take().await?;
-        let before = pooled.session.cancelled_waits();
-        let value = work(&pooled.session.client).await.map_err(|error| self.explain_write(error))?;
-        self.finish_write(pooled, before).map(|()| value)
+        let lent = self.0.lend().await?;
+        let before = lent.session.cancelled_waits();
+        let value = work(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
+        self.finish_write(lent, before).map(|()| value)
     }
 
     /// Checks that the server writes to disk before it answers.
@@ -174,13 +173,9 @@ impl PostgresServer {
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
-    async fn take(&self) -> Result<(Option<OwnedSemaphorePermit>, Pooled)> {
-        Ok((self.0.permit().await, self.0.take().await?))
-    }
-
-    fn finish_write(&self, pooled: Pooled, cancelled_waits: u64) -> Result<()> {
-        let is_unconfirmed = pooled.session.cancelled_waits() != cancelled_waits;
-        self.0.put_back(pooled);
+    fn finish_write(&self, lent: Lent, cancelled_waits: u64) -> Result<()> {
+        let is_unconfirmed = lent.session.cancelled_waits() != cancelled_waits;
+        lent.give_back();
         if is_unconfirmed { Err(unconfirmed(self.location())) } else { Ok(()) }
     }
 

@@ -219,7 +219,12 @@ impl Inner {
         if let Connections::Own(pool) = &self.database.connections {
             pool.keep_idle(is_used);
         }
-        self.listener.iter().for_each(|listener| if is_used { listener.resume(&self.hub) } else { listener.stop() });
+        self.upkeep.set_used(is_used);
+        match &self.listener {
+            Some(listener) if is_used => listener.resume(&self.hub),
+            Some(listener) => listener.stop(),
+            None => {}
+        }
     }
 }
 
@@ -235,7 +240,10 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.0.set_used(true);
+        // A closed client may still release or renew, and no further `flush` would close the connections.
+        if let Op::Acquire(_) = op {
+            self.0.set_used(true);
+        }
         let reply = locks::apply::one(&self.0, key, op).await;
         upkeep::start(&self.0, reply.is_ok());
         reply

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use super::connection::pool::Class;
 use super::schema::LockTable;
 use super::{Inner, schema};
@@ -19,6 +21,8 @@ const ORPHANS: &str = "DELETE FROM @tenure_request WHERE key = ANY (ARRAY(
 pub(super) struct Upkeep {
     schema: String,
     state: Mutex<State>,
+    /// Whether a client uses the store.
+    is_used: watch::Sender<bool>,
 }
 
 struct State {
@@ -33,7 +37,14 @@ impl Upkeep {
     pub(super) fn new(table: &LockTable, location: &str) -> Self {
         let now = Env::system().now();
         let state = State { has_rule: table.has_rule(location), checked_at: now, clean_at: now, after: String::new() };
-        Self { schema: table.schema.clone(), state: Mutex::new(state) }
+        Self { schema: table.schema.clone(), state: Mutex::new(state), is_used: watch::Sender::new(true) }
+    }
+
+    /// The upkeep of a store that no client uses ends, because its statements would keep connections open.
+    pub(super) fn set_used(&self, is_used: bool) {
+        if *self.is_used.borrow() != is_used {
+            self.is_used.send_replace(is_used);
+        }
     }
 
     /// Whether the server carries out the rule. It fails while the table lacks its key, or another one hides it.
@@ -61,11 +72,19 @@ pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
     if checks || cleans {
         let (executor, store) = (store.database.executor(), store.clone());
         executor.spawn(async move {
-            if checks {
-                Env::system().timeout(EVERY, check(&store)).await;
-            }
-            if cleans {
-                Env::system().timeout(EVERY, clean(&store)).await;
+            let work = async {
+                if checks {
+                    Env::system().timeout(EVERY, check(&store)).await;
+                }
+                if cleans {
+                    Env::system().timeout(EVERY, clean(&store)).await;
+                }
+            };
+            let mut is_used = store.upkeep.is_used.subscribe();
+            tokio::select! {
+                biased;
+                _ = is_used.wait_for(|is_used| !is_used) => {}
+                () = work => {}
             }
         });
     }

@@ -1,7 +1,7 @@
 //! How statements reach the server.
 //!
 //! ```text
-//!   database.rs ──▶ pool.rs ──▶ dial.rs opens a connection
+//!   database.rs ──▶ pool/ ──▶ dial.rs opens a connection
 //!               └─▶ user_connection.rs, sqlx.rs: the program's own connections
 //! ```
 //!

@@ -138,7 +138,7 @@ fn advance(store: &Arc<Inner>, name: &Name) {
     let Some(line) = lines.get_mut(name) else { return };
     let now = env.now();
     // Their connection may be dead, or their runtime may rest.
-    line.under_way.retain(|statement| now - statement.begun < name.patience());
+    line.under_way.retain(|statement| now - statement.begun < name.longest_delay());
     if line.waiting.is_empty() && line.under_way.is_empty() {
         lines.remove(name);
         return;
@@ -167,7 +167,7 @@ struct Sending {
 async fn run(sending: Sending, is_renewal: bool) {
     let Sending { store, name, .. } = &sending;
     let mut exchange = pin!(exchange(&sending, is_renewal));
-    if Env::system().timeout(name.patience(), &mut exchange).await.is_none() {
+    if Env::system().timeout(name.longest_delay(), &mut exchange).await.is_none() {
         sending.end();
         advance(store, name);
         exchange.await;
@@ -180,7 +180,12 @@ async fn exchange(sending: &Sending, is_renewal: bool) {
     let Sending { store, name, .. } = sending;
     let may_wait = matches!(name.kind, Kind::Lock(_));
     let waiting = if may_wait { store.lines.for_all_locks.acquire().await.ok() } else { None };
-    let reserved = store.database.reserve(Class { is_renewal, may_wait }).await;
+    let reserved = tokio::select! {
+        biased;
+        reserved = store.database.reserve(Class { is_renewal, may_wait }) => reserved,
+        // The pool goes on connecting while a statement waits, also after `close`.
+        () = sending.until_no_caller_waits() => return,
+    };
     let mut taken = sending.take();
     if !may_wait {
         let crowds =
@@ -270,6 +275,22 @@ impl Sending {
         taken
     }
 
+    async fn until_no_caller_waits(&self) {
+        while self.has_caller() {
+            Env::system().sleep(SUSPECT).await;
+        }
+    }
+
+    /// Whether a caller still waits in the line. This removes operations whose callers have gone.
+    fn has_caller(&self) -> bool {
+        let mut lines = self.store.lines.lock();
+        let Some(line) = lines.get_mut(&self.name) else { return false };
+        while line.waiting.front().is_some_and(|waiting| waiting.reply_to.is_closed()) {
+            line.waiting.pop_front();
+        }
+        !line.waiting.is_empty()
+    }
+
     fn end(&self) {
         if let Some(line) = self.store.lines.lock().get_mut(&self.name) {
             line.under_way.retain(|statement| statement.number != self.number);
@@ -289,7 +310,7 @@ impl Name {
     }
 
     /// For how long a statement of this line holds up the next ones at most.
-    fn patience(&self) -> Duration {
+    fn longest_delay(&self) -> Duration {
         if let Kind::Lock(_) = self.kind { ROW_WAIT } else { SUSPECT }
     }
 }

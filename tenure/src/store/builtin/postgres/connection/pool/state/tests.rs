@@ -1,0 +1,257 @@
+//! One test for each rule of the pool, with exact times. `random.rs` checks what is always true.
+
+use super::*;
+use crate::base::error::ErrorKind;
+
+mod random;
+
+const RENEWAL: Class = Class { is_renewal: true, may_wait: false };
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(6);
+
+fn refusal(is_full: bool) -> Refusal {
+    Refusal { error: Error::new(ErrorKind::Unavailable, "refused"), is_full }
+}
+
+/// A state with a clock, and the actions that it has asked for.
+struct Pool {
+    state: State,
+    now: Moment,
+    attempts: VecDeque<ConnectionId>,
+    granted: BTreeMap<Ticket, ConnectionId>,
+    failed: Vec<Ticket>,
+    closed: Vec<ConnectionId>,
+    cancelled: Vec<ConnectionId>,
+}
+
+impl Pool {
+    /// A pool behind a pooler, with so many idle connections.
+    fn new(size: usize, idle: usize) -> Self {
+        let mut state = State::new(Limits { size, idle_timeout: IDLE_TIMEOUT, stuck_timeout: STUCK_TIMEOUT });
+        for _ in 0..idle {
+            let id = ConnectionId(state.next_number());
+            state.idle.push(Idle { id, replied_at: Moment(0) });
+        }
+        Self {
+            state,
+            now: Moment(1),
+            attempts: VecDeque::new(),
+            granted: BTreeMap::new(),
+            failed: Vec::new(),
+            closed: Vec::new(),
+            cancelled: Vec::new(),
+        }
+    }
+
+    fn report<T>(&mut self, event: impl FnOnce(&mut State, Moment) -> T) -> T {
+        let result = event(&mut self.state, self.now);
+        while let Some(action) = self.state.next_action() {
+            match action {
+                Action::Connect(id) => self.attempts.push_back(id),
+                Action::Close(id) => self.closed.push(id),
+                Action::Cancel(id) => self.cancelled.push(id),
+                Action::Grant { ticket, connection } => drop(self.granted.insert(ticket, connection)),
+                Action::Fail { ticket, .. } | Action::TimeOut(ticket) => self.failed.push(ticket),
+            }
+        }
+        result
+    }
+
+    /// Lets so many milliseconds pass, and wakes the state only when it has asked for that.
+    fn pass(&mut self, millis: u64) {
+        let end = self.now + Duration::from_millis(millis);
+        while let Some(wake) = self.state.next_wake(self.now).filter(|wake| *wake <= end) {
+            self.now = wake;
+            self.report(State::advance);
+        }
+        self.now = end;
+    }
+
+    fn reserve(&mut self, class: Class) -> Ticket {
+        self.report(|state, now| state.reserve(class, false, now))
+    }
+
+    fn finish(&mut self, ticket: Ticket, condition: Condition) {
+        self.report(|state, now| state.answered(ticket, condition, now));
+        self.report(|state, now| state.release(ticket, now));
+    }
+
+    /// Lets the oldest attempt succeed.
+    fn open(&mut self) -> ConnectionId {
+        let id = self.attempts.pop_front().unwrap();
+        self.report(|state, now| state.opened(id, now));
+        id
+    }
+
+    /// Lets the oldest attempt fail.
+    fn refuse(&mut self, is_full: bool) {
+        let id = self.attempts.pop_front().unwrap();
+        self.report(|state, now| state.failed(id, refusal(is_full), now));
+    }
+
+    fn has(&self, ticket: Ticket) -> bool {
+        self.granted.contains_key(&ticket)
+    }
+
+    /// A pool with three connections, one of which has just become silent, and the statement on that one.
+    fn in_doubt() -> (Self, Ticket) {
+        let mut pool = Self::new(8, 3);
+        let silent = pool.reserve(Class::QUICK);
+        pool.pass(500);
+        (pool, silent)
+    }
+}
+
+#[test]
+fn one_connection_serves_all_waiters_and_renewals_first_while_attempts_hang() {
+    let mut pool = Pool::new(8, 1);
+    let mut order: Vec<_> = (0..20).map(|_| pool.reserve(Class::QUICK)).collect();
+    order.insert(1, pool.reserve(RENEWAL));
+    assert_eq!(pool.attempts.len(), 7);
+    for (served, ticket) in order.into_iter().enumerate() {
+        assert!(pool.has(ticket) && pool.granted.len() == served + 1);
+        pool.finish(ticket, Condition::Usable);
+    }
+}
+
+#[test]
+fn a_new_waiter_does_not_count_on_an_attempt_that_hangs() {
+    let mut pool = Pool::new(8, 0);
+    let first = pool.reserve(Class::QUICK);
+    pool.pass(500);
+    pool.report(|state, now| state.release(first, now));
+    pool.reserve(Class::QUICK);
+    assert_eq!(pool.attempts.len(), 2);
+}
+
+#[test]
+fn attempts_that_hang_leave_a_place_to_a_renewal() {
+    let mut pool = Pool::new(4, 0);
+    for _ in 0..10 {
+        let ticket = pool.reserve(Class::QUICK);
+        pool.pass(500);
+        pool.report(|state, now| state.release(ticket, now));
+    }
+    assert_eq!(pool.attempts.len(), 3);
+    pool.reserve(RENEWAL);
+    assert_eq!(pool.attempts.len(), 4);
+}
+
+#[test]
+fn rare_collisions_open_no_second_connection() {
+    let mut pool = Pool::new(8, 1);
+    for collisions in 1..=5 {
+        let pair = [pool.reserve(Class::QUICK), pool.reserve(Class::QUICK)];
+        assert_eq!(pool.attempts.len(), usize::from(collisions == 5));
+        for ticket in pair {
+            pool.finish(ticket, Condition::Usable);
+        }
+    }
+}
+
+#[test]
+fn a_direct_connection_is_shared_until_a_statement_may_wait() {
+    let mut pool = Pool::new(1, 1);
+    pool.state.set_direct();
+    let tickets = [Class::QUICK, RENEWAL, Class::SLOW, Class::QUICK].map(|class| pool.reserve(class));
+    assert_eq!(tickets.map(|ticket| pool.has(ticket)), [true, true, true, false]);
+}
+
+#[test]
+fn a_new_connection_replaces_the_doubtful_ones() {
+    let (mut pool, _) = Pool::in_doubt();
+    let waiter = pool.reserve(Class::QUICK);
+    assert!(!pool.has(waiter) && pool.closed.is_empty());
+    let new = pool.open();
+    assert_eq!(pool.granted[&waiter], new);
+    assert_eq!(pool.closed.len(), 2);
+}
+
+#[test]
+fn a_doubtful_connection_serves_if_the_attempt_hangs_or_fails_or_the_silent_one_answers() {
+    let causes: [fn(&mut Pool, Ticket); 3] = [
+        |pool, _| pool.pass(1),
+        |pool, _| pool.refuse(false),
+        |pool, silent| pool.report(|state, now| state.answered(silent, Condition::Usable, now)),
+    ];
+    for cause in causes {
+        let (mut pool, silent) = Pool::in_doubt();
+        let waiter = pool.reserve(Class::QUICK);
+        pool.pass(499);
+        assert!(!pool.has(waiter));
+        cause(&mut pool, silent);
+        assert!(pool.has(waiter));
+    }
+}
+
+#[test]
+fn a_silent_connection_loses_its_place_also_on_a_slow_server() {
+    for (class, millis) in [(RENEWAL, 500), (Class::SLOW, 3_500)] {
+        let mut pool = Pool::new(1, 1);
+        pool.report(|state, now| state.reserve(class, true, now));
+        pool.report(|state, now| state.reserve(RENEWAL, true, now));
+        pool.pass(millis - 1);
+        assert!(pool.attempts.is_empty());
+        pool.pass(1);
+        assert_eq!(pool.attempts.len(), 1);
+    }
+}
+
+#[test]
+fn a_failed_attempt_fails_a_waiter_at_once_only_if_no_connection_can_come_free() {
+    let mut pool = Pool::new(8, 0);
+    let waiter = pool.reserve(Class::QUICK);
+    pool.refuse(true);
+    assert_eq!(pool.failed, [waiter]);
+
+    let mut pool = Pool::new(8, 1);
+    pool.reserve(Class::SLOW);
+    pool.pass(500);
+    let waiter = pool.reserve(Class::QUICK);
+    for _ in 0..2 {
+        pool.refuse(true);
+        pool.pass(499);
+        assert!(pool.failed.is_empty() && pool.attempts.is_empty());
+        pool.pass(1);
+    }
+    pool.refuse(true);
+    assert_eq!(pool.failed, [waiter]);
+}
+
+#[test]
+fn a_waiter_fails_if_all_connections_stay_silent() {
+    let mut pool = Pool::new(1, 1);
+    pool.reserve(RENEWAL);
+    pool.reserve(RENEWAL);
+    pool.pass(500);
+    pool.open();
+    pool.pass(500);
+    let waiter = pool.reserve(RENEWAL);
+    pool.pass(5_999);
+    assert!(pool.failed.is_empty() && pool.attempts.is_empty());
+    pool.pass(1);
+    assert_eq!(pool.failed, [waiter]);
+}
+
+#[test]
+fn a_broken_connection_closes_the_idle_ones() {
+    let mut pool = Pool::new(8, 3);
+    let ticket = pool.reserve(Class::QUICK);
+    pool.finish(ticket, Condition::Broken);
+    assert_eq!(pool.closed.len(), 3);
+}
+
+#[test]
+fn an_abandoned_statement_is_cancelled_after_five_seconds_or_at_close() {
+    let causes: [fn(&mut Pool); 2] =
+        [|pool| pool.pass(1), |pool| pool.report(|state, now| state.keep_idle(false, now))];
+    for cause in causes {
+        let (mut pool, silent) = Pool::in_doubt();
+        pool.pass(10_000);
+        pool.report(|state, now| state.abandon(silent, now));
+        pool.pass(4_999);
+        assert!(pool.cancelled.is_empty());
+        cause(&mut pool);
+        assert_eq!(pool.cancelled, [pool.granted[&silent]]);
+    }
+}
