@@ -207,6 +207,17 @@ async fn no_option_delays_the_replacement_of_a_dead_connection_or_of_an_attempt_
 }
 
 #[tokio::test]
+async fn a_read_on_a_dead_connection_is_answered_on_the_new_one() {
+    let server = testkit::Redis::start();
+    let link = testkit::Link::to(server.port());
+    let store = connect(&format!("redis://127.0.0.1:{}?{NO_TIMEOUTS}", link.port())).await;
+    // No write follows, so the dead connection itself stays open for longer than this limit.
+    let client = tenure::Client::builder(Arc::new(store)).op_timeout(secs(15)).build().unwrap();
+    link.silence_present();
+    assert!(!client.info("a").await.unwrap().is_locked());
+}
+
+#[tokio::test]
 async fn paused_writes_leave_few_connections_and_none_after_close() {
     let server = testkit::Redis::start();
     let store = connect_hastily(&format!("{}?response_timeout=100ms&connect_timeout=60s", server.url())).await;

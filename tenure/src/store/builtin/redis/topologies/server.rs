@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use redis::{Cmd, PushKind, Value};
+use redis::{Arg, Cmd, PushKind, Value};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::Level;
@@ -119,6 +119,7 @@ struct Session {
     has_written: AtomicBool,
     /// The user lacked a right.
     has_refused: AtomicBool,
+    is_replaced: watch::Sender<bool>,
     ended: Arc<watch::Sender<bool>>,
 }
 
@@ -370,7 +371,16 @@ impl Transport for ServerConnection {
     }
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        self.send_on(self.own_session().await?.as_deref(), commands).await
+        let Some(session) = self.own_session().await? else { return self.send_on(None, commands).await };
+        let mut is_replaced = session.is_replaced.subscribe();
+        tokio::select! {
+            biased;
+            replies = self.send_on(Some(&session), commands) => replies,
+            // The new session has answered its greeting, so it answers reads. Only writes may be slow there too.
+            _ = is_replaced.wait_for(|is_replaced| *is_replaced) => {
+                Err(errors::no_reply(self.server(), &std::io::ErrorKind::ConnectionAborted.into()))
+            }
+        }
     }
 
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
@@ -378,7 +388,10 @@ impl Transport for ServerConnection {
         let replies = self.write_on(session.as_deref(), commands).await?;
         if let Some(session) = &session {
             session.notice_refusal(&replies);
-            self.0.has_written(session);
+            // Reads that need the master come this way too.
+            if commands.first().is_some_and(is_script) {
+                self.0.has_written(session);
+            }
         }
         Ok(replies)
     }
@@ -442,6 +455,10 @@ impl Ready<'_> {
         self.connection.0.has_written(&self.session);
         Ok(self.delete().has_deleted(&replies[0]))
     }
+}
+
+fn is_script(command: &Cmd) -> bool {
+    matches!(command.args_iter().next(), Some(Arg::Simple(name)) if name.starts_with(b"EVAL"))
 }
 
 /// The question for the server's [`Identity`]. Redis 6.0 needs the protocol, but on the program's connection that could change it.
@@ -553,6 +570,7 @@ impl Inner {
             }
             Action::Retire(id) => {
                 if let Some(session) = state.open.get(&id) {
+                    session.is_replaced.send_replace(true);
                     session.socket.retire();
                 }
             }
@@ -757,6 +775,7 @@ impl Attempt {
             delete,
             has_written: false.into(),
             has_refused: false.into(),
+            is_replaced: watch::Sender::new(false),
             ended,
         })
     }
