@@ -12,33 +12,29 @@ struct Listed {
 }
 
 /// The prices that we choose to pay. The changelog has each of them.
-const PRICES: &[Listed] = &[Listed {
-    reason: "A process that has lost a lock does not wait for its releases when it exits, because other threads may still work.",
-    excess: &[(Figure::LocksLeft, 3)],
-    applies: |case, figures| case.ending == Ending::Return && figures.lost_holds + figures.lost_short_holds > 0,
-}];
+const PRICES: &[Listed] = &[
+    Listed {
+        reason: "A process that has lost a lock does not wait for its releases when it exits, because other threads may still work.",
+        excess: &[(Figure::LocksLeft, 3)],
+        applies: |case, figures| case.ending == Ending::Return && figures.lost_holds + figures.lost_short_holds > 0,
+    },
+    Listed {
+        reason: "While Redis is silent, the client keeps up to five connections to each server, because a late answer can save a hold.",
+        excess: &[(Figure::PeakConnections, 12)],
+        applies: |case, figures| {
+            let servers = if case.store == Store::Quorum { 3 } else { 1 };
+            let is_silence = |fault: &Fault| matches!(fault, Fault::Stall | Fault::Silent | Fault::Pause | Fault::Slow);
+            is_on_redis(case) && case.faults.iter().any(is_silence) && figures.peak_connections <= 5 * servers
+        },
+    },
+];
 
 /// Faults that are still to be mended.
 const FAULTS: &[Listed] = &[
     Listed {
-        reason: "After a late answer, a dead connection to Redis is only noticed after 1.5 times as long as that answer took.",
-        excess: &[(Figure::LostHolds, 3), (Figure::FailedTries, 80), (Figure::Recovery, 25)],
-        applies: |case, _| {
-            is_on_redis(case) && matches!(case.faults[..], [Fault::Freeze | Fault::Stall | Fault::Pause, Fault::Silent])
-        },
-    },
-    Listed {
-        reason: "While Redis is silent, the client opens further connections, and keeps each one that it has replaced for 20 s.",
-        excess: &[(Figure::PeakConnections, 33), (Figure::ClosedConnections, 9)],
-        applies: |case, _| {
-            let is_silence = |fault: &Fault| matches!(fault, Fault::Stall | Fault::Silent | Fault::Pause);
-            is_on_redis(case) && case.faults.iter().any(is_silence)
-        },
-    },
-    Listed {
-        reason: "If Redis pauses its writes soon after a stall, more holds are lost than with a8ea089. The cause is not known.",
-        excess: &[(Figure::LostHolds, 3)],
-        applies: |case, _| is_on_redis(case) && case.faults == [Fault::Stall, Fault::Pause],
+        reason: "If the connections of a quorum die just after a stall, some tries take longer than with a8ea089. The cause is not known.",
+        excess: &[(Figure::Recovery, 6)],
+        applies: |case, _| case.store == Store::Quorum && case.faults == [Fault::Stall, Fault::Silent],
     },
     Listed {
         reason: "After connections to Postgres have gone silent, some outlast `close`. Their number varies, also with 42902af.",

@@ -7,8 +7,7 @@ use std::fmt;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::low_level::emulate_default_handler;
 use tenure::ErrorKind;
-
-use crate::shared::store::op_timeout;
+use tenure::internals::{Cause, cause};
 
 /// `tenure break` asked, and the answer was no.
 pub(crate) const DECLINED: u8 = 1;
@@ -99,11 +98,11 @@ impl From<tenure::Error> for Failure {
             ErrorKind::Lost => LOST,
             _ => STORE,
         };
-        Self {
-            code,
-            message: error.to_string(),
-            is_transient: error.is_transient(),
-            is_silent: op_timeout::is_silent(&error),
-        }
+        Self { code, message: error.to_string(), is_transient: error.is_transient(), is_silent: is_silent(&error) }
     }
+}
+
+/// Whether a time limit has passed without an answer, so that the store may only be slow.
+pub(crate) fn is_silent(error: &tenure::Error) -> bool {
+    error.is_transient() && cause(error) == Cause::Silent
 }

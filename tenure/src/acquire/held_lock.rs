@@ -19,6 +19,7 @@ use crate::hold::holds::releasing;
 use crate::hold::state::Granted;
 use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Owner, Reply, RequestId, Role};
+use crate::store::ask;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 use tenure_fence::Fence;
@@ -82,7 +83,7 @@ impl HeldLock {
         let Some(op) = self.begin_release() else { return self.result() };
         let (store, terms) = (&self.client.store, &self.hold.shared.terms);
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
-        let reply = span.around(store.release(&terms.key, op, terms.op_timeout)).await;
+        let reply = span.around(ask::release(store, &terms.key, op, terms.op_timeout)).await;
         self.end_release(reply)
     }
 

@@ -20,7 +20,7 @@ use crate::client::lock::LockBuilder;
 use crate::client::lock::options::{Options, option_setters};
 use crate::record::{Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
 use crate::store::attempt::Purpose;
-use crate::store::{ClientStore, NoteWatch, Store};
+use crate::store::{ClientStore, NoteWatch, Store, ask};
 use crate::telemetry::event::{Callback, Event, Events};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::{Export, Telemetry};
@@ -154,7 +154,7 @@ impl Client {
     /// The stream has an error if the store does not answer. Locks are missing then.
     pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
         let (store, limit) = (&self.client.store, self.options.op_timeout);
-        let batches = store.list(limit, |store| async move { store.scan().await }).map_ok(move |mut keys| {
+        let batches = ask::list(store, limit, |store| async move { store.scan().await }).map_ok(move |mut keys| {
             keys.retain(|key| wanted(key.as_str()));
             stream::iter(keys).chunks(BATCH).then(move |keys| LockInfo::read_batch(store, keys, limit))
         });
@@ -218,7 +218,7 @@ impl Client {
         let Meta { host, pid, .. } = Meta::here(None);
         let purpose = self.options.purpose.as_ref().map(|purpose| format!(" ({purpose})")).unwrap_or_default();
         let (mut broken, by) = (Vec::new(), Arc::<str>::from(format!("{host}:{pid}{purpose}")));
-        let seen = store.read(&key, limit).await?;
+        let seen = ask::read(store, &key, limit).await?;
         let inboxes: Vec<Inbox> = seen.record.holders.iter().map(|entry| entry.inbox.clone()).collect();
         let LockInfo { holders, read_at, .. } = LockInfo::new(&key, seen, false);
         for (holder, inbox) in holders.into_iter().zip(inboxes) {
@@ -228,10 +228,10 @@ impl Client {
             // Renewals that were sent before may arrive until the hold would have expired.
             let left = holder.until.and_then(|until| until.duration_since(read_at).ok());
             let op = Op::Release(Release { id: holder.id, tombstone: left.unwrap_or_default(), fence: 0 });
-            let reply = store.release(&key, op, limit).await?;
+            let reply = ask::release(store, &key, op, limit).await?;
             if reply.outcome == (Outcome::NotHeld { was: Role::Holder }) {
                 let notification = Notification { id: holder.id, inbox, kind: NotificationKind::Broken(by.clone()) };
-                let notified = store.read_or_write(Purpose::Hint, &key, limit, move |store, key| {
+                let notified = ask::read_or_write(store, Purpose::Hint, &key, limit, move |store, key| {
                     Box::pin(store.notify(key, notification.clone()).map(Ok))
                 });
                 // Without the notification, the holder learns of the break at its next renewal.

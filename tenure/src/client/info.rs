@@ -13,7 +13,7 @@ use crate::base::key::Key;
 use crate::base::system;
 use crate::client::codec::Codec;
 use crate::record::{Entry, Micros, Permits, Record, RequestId};
-use crate::store::{ClientStore, Snapshot, Store};
+use crate::store::{ClientStore, Snapshot, Store, ask};
 use tenure_fence::Fence;
 
 /// The state of a lock. All times are on the store's clock.
@@ -42,7 +42,7 @@ pub struct LockInfo {
 impl LockInfo {
     /// Reads it from the store, which may take as long as `limit`.
     pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, limit: Duration) -> Result<Self> {
-        let snapshot = store.read(key, limit).await?;
+        let snapshot = ask::read(store, key, limit).await?;
         Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
     }
 
@@ -58,7 +58,7 @@ impl LockInfo {
             let keys = wanted.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
-        let snapshots = store.list(limit, read).await?;
+        let snapshots = ask::list(store, limit, read).await?;
         let stale = store.inner.capabilities().stale_reads;
         let infos = keys.iter().zip(snapshots).filter_map(|(key, snapshot)| match snapshot {
             Ok(seen) if seen.record.holders.is_empty() && seen.record.queue.is_empty() => None,

@@ -26,6 +26,7 @@ pub(crate) use crate::client::ticket::Ticket;
 use crate::hold::state::{ClockReading, Granted};
 use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Role};
+use crate::store::ask;
 use crate::store::attempt::Purpose;
 use crate::telemetry::event::EventKind;
 
@@ -188,7 +189,7 @@ impl Lease {
         let was_sent = self.client.unanswered.add(id, self.client.store.env.now());
         // From now on, the store may have released it.
         let deadline = std::mem::replace(&mut self.deadline, self.client.store.env.now());
-        let reply = self.client.store.release(&key, op, self.op_timeout).await;
+        let reply = ask::release(&self.client.store, &key, op, self.op_timeout).await;
         if !reply.as_ref().is_err_and(|error| was_sent || error.is_ambiguous()) {
             self.client.unanswered.remove(id);
             if reply.is_err() {
@@ -226,7 +227,7 @@ impl Lease {
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
         let op = Op::Renew(Renew { id, ttl, fence: fence.get() });
-        let reply = self.client.store.apply(Purpose::Lease, &key, op, self.op_timeout).await?.value;
+        let reply = ask::apply(&self.client.store, Purpose::Lease, &key, op, self.op_timeout).await?.value;
         let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
             self.deadline = sent;
             return Err(self.lose());

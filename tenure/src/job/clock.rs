@@ -9,7 +9,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::Micros;
-use crate::store::WallClock;
+use crate::store::{WallClock, ask};
 
 /// How far two clocks may be apart.
 pub(super) const MAX_SKEW: Duration = Duration::from_secs(300);
@@ -39,7 +39,7 @@ impl Clock {
         if store.properties.wall_clock == WallClock::None {
             return Ok(own);
         }
-        let snapshot = store.for_job(key, client.options.op_timeout, |store, key| store.read(key)).await?;
+        let snapshot = ask::for_job(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
         let clock = Self::at(&store.env, snapshot.now);
         if store.properties.wall_clock == WallClock::Common {
             store.wall_clock.send_replace(Some((clock.time, clock.read_at)));

@@ -12,6 +12,7 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::LockInfo;
 use crate::record::RequestId;
+use crate::store::ask;
 
 /// A machine that takes longer than this from its decision to its record reads the pause again.
 pub(super) const SLOW_START: Duration = Duration::from_secs(4);
@@ -20,7 +21,8 @@ const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 
 /// The job's lock, also from a slow store.
 pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
-    let snapshot = client.client.store.for_job(key, client.options.op_timeout, |store, key| store.read(key)).await?;
+    let snapshot =
+        ask::for_job(&client.client.store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
     Ok(LockInfo::new(key, snapshot, false))
 }
 

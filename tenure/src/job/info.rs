@@ -17,7 +17,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::time;
-use crate::store::{Store, WallClock};
+use crate::store::{Store, WallClock, ask};
 
 /// How many jobs are read at the same time for a list.
 const READS: usize = 64;
@@ -124,7 +124,7 @@ impl JobInfo {
 
     pub(super) async fn list(client: &Client) -> Result<Vec<Self>> {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
-        let keys = client.client.store.list(client.options.op_timeout, list).await?;
+        let keys = ask::list(&client.client.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
         // Only the companions that exist are read.
         let is_shown = |key: &Key| [":pause", ":source"].iter().any(|part| key.as_str().ends_with(part));

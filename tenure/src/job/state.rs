@@ -21,7 +21,7 @@ use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::{Micros, RequestId};
-use crate::store::{Note, NoteStore, Store};
+use crate::store::{Note, NoteStore, Store, ask};
 
 /// The most attempts for a slot, without retries.
 pub(super) const MAX_ATTEMPTS: u32 = 1_000;
@@ -200,10 +200,11 @@ pub(super) async fn with_notes<T: Send + 'static>(
     key: &Key,
     operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
 ) -> Result<T> {
-    let result = client.client.store.for_job(key, client.options.op_timeout, move |store, key| match notes_of(store) {
-        Ok(notes) => operation(notes, key),
-        Err(error) => Box::pin(async { Err(error) }),
-    });
+    let result =
+        ask::for_job(&client.client.store, key, client.options.op_timeout, move |store, key| match notes_of(store) {
+            Ok(notes) => operation(notes, key),
+            Err(error) => Box::pin(async { Err(error) }),
+        });
     result.await
 }
 

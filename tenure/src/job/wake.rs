@@ -10,7 +10,7 @@ use super::state::notes_of;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::leader::work::rest;
-use crate::store::{Note, attempt};
+use crate::store::{Note, ask, attempt};
 
 const POLL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
@@ -52,7 +52,7 @@ impl Sleeper {
         let read = || async {
             client.client.check_open()?;
             let limit = client.options.op_timeout;
-            let peeked = store.read_or_write(attempt::Purpose::Hint, &name, limit, |store, name| {
+            let peeked = ask::read_or_write(store, attempt::Purpose::Hint, &name, limit, |store, name| {
                 Box::pin(async move { notes_of(store)?.peek(name).await })
             });
             peeked.await

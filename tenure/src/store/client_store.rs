@@ -1,29 +1,23 @@
-//! A store as one client uses it, and the operations whose callers only want an answer in time. Each is an [attempt](super::attempt).
+//! A store as one client uses it: its executor, its room for operations, and its measured health.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-
 use crate::base::env::{self, Env, Executor, Moment, Started, Trace};
 use crate::base::error::{Error, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::base::process::Process;
-use crate::base::time_limit::{Straggler, under_limits_of_store};
-use crate::record::{Op, Outcome, Reply, Role};
+use crate::base::time_limit::Straggler;
+use crate::record::{Op, Reply};
 use crate::store::admission::{Admission, Admitted, Lane};
-use crate::store::attempt::{self, Answer, Plan, Purpose};
 use crate::store::builtin::properties;
 use crate::store::note_watch::NoteWatch;
-use crate::store::shared::{Properties, Snapshot, Store};
+use crate::store::shared::{Properties, Store};
 use crate::telemetry::Telemetry;
 use crate::telemetry::event::EventKind;
-
-/// A listing may take this many times as long as one answer.
-const LISTING: u32 = 10;
 
 /// The store of a client, its clock, and where its events and metrics go.
 #[derive(Debug)]
@@ -98,101 +92,6 @@ impl ClientStore {
     /// Takes no new locks at that node for a while.
     pub(crate) fn pause_requests(&self, node: usize, time: Duration) {
         self.admission.pause_requests(node, self.env.now() + time);
-    }
-
-    /// Carries out one attempt on the executor. It may call `send` twice.
-    pub(crate) async fn ask<T, F>(
-        self: &Arc<Self>,
-        purpose: Purpose,
-        key: Option<&Key>,
-        limit: Duration,
-        send: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'static,
-    ) -> Result<Answer<T>>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T>> + Send + 'static,
-    {
-        self.process.check()?;
-        let store = self.clone();
-        let key = key.cloned();
-        let work = async move {
-            let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
-            attempt::carry_out(&store, plan, |_| send(store.inner.clone())).await.in_time(&store)
-        };
-        self.start(work).await
-    }
-
-    /// The same for an operation on a lock.
-    pub(crate) fn apply<'a>(
-        self: &'a Arc<Self>,
-        purpose: Purpose,
-        key: &'a Key,
-        op: Op,
-        limit: Duration,
-    ) -> impl Future<Output = Result<Answer<Reply>>> + 'a {
-        let lock = key.clone();
-        self.ask(purpose, Some(key), limit, move |store| {
-            let (key, op) = (lock.clone(), op.clone());
-            async move { store.apply(&key, &op).await }
-        })
-    }
-
-    /// Releases a hold, and says whether the store still had it.
-    pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
-        let Answer { value: reply, unanswered } = self.apply(Purpose::Release, key, op, limit).await?;
-        match unanswered {
-            // Either the first release has arrived, or the store has lost the hold.
-            Some(error) if reply.outcome != (Outcome::NotHeld { was: Role::Holder }) => Err(error),
-            _ => Ok(reply),
-        }
-    }
-
-    /// Reads a lock's record.
-    pub(crate) async fn read(self: &Arc<Self>, key: &Key, limit: Duration) -> Result<Snapshot> {
-        self.read_or_write(Purpose::Read, key, limit, |store, key| store.read(key)).await
-    }
-
-    /// Reads or writes for a job. It may call `operation` twice.
-    pub(crate) fn for_job<'a, T: Send + 'static>(
-        self: &'a Arc<Self>,
-        key: &'a Key,
-        limit: Duration,
-        operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
-    ) -> BoxFuture<'a, Result<T>> {
-        self.read_or_write(Purpose::Job, key, limit, operation)
-    }
-
-    /// Carries out an operation that does no harm if the store gets it twice.
-    pub(crate) fn read_or_write<'a, T: Send + 'static>(
-        self: &'a Arc<Self>,
-        purpose: Purpose,
-        key: &'a Key,
-        limit: Duration,
-        operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
-    ) -> BoxFuture<'a, Result<T>> {
-        let shared = Arc::new((key.clone(), operation));
-        let send = move |store: Arc<dyn Store>| {
-            let shared = shared.clone();
-            async move {
-                let (key, operation) = &*shared;
-                operation(&*store, key).await
-            }
-        };
-        Box::pin(async move { Ok(self.ask(purpose, Some(key), limit, send).await?.value) })
-    }
-
-    /// Lists names, or reads many records. That may take [several times](LISTING) as long as `limit`.
-    pub(crate) async fn list<T, F>(
-        self: &Arc<Self>,
-        limit: Duration,
-        list: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'static,
-    ) -> Result<T>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T>> + Send + 'static,
-    {
-        let send = move |store| under_limits_of_store(list(store));
-        Ok(self.ask(Purpose::Listing, None, LISTING * limit, send).await?.value)
     }
 
     /// Sends several operations together. It fails if the node has failed all of them.

@@ -22,6 +22,8 @@
 
 // How many operations a client has under way.
 mod admission;
+// Operations whose callers only want an answer in time.
+pub(crate) mod ask;
 // The way of each operation from a client to its store: room, time limit and health.
 pub(crate) mod attempt;
 // The stores of this crate, and the table that finds them by URL.

@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tenure::internals::{Backoff, Cause, cause};
+use tenure::internals::Backoff;
 use tenure::store::Store;
-use tenure::{Client, ClientBuilder, Error};
+use tenure::{Client, ClientBuilder};
 
-use crate::shared::exit::{Failure, Result};
+use crate::shared::exit::{Failure, Result, is_silent};
 use crate::shared::{clock, duration};
 
 const VARIABLE: &str = "TENURE_OP_TIMEOUT";
@@ -75,11 +75,6 @@ pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
         }
         clock::sleep(backoff.next_delay()).await;
     }
-}
-
-/// Whether a time limit has passed without an answer, so that the store may only be slow.
-pub(crate) fn is_silent(error: &Error) -> bool {
-    error.is_transient() && cause(error) == Cause::Silent
 }
 
 /// The message of a failure, with `advice` if the store was silent.

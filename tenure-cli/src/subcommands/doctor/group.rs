@@ -91,7 +91,7 @@ pub(super) async fn open(url: &str) -> tenure::Result<Arc<dyn Store>> {
 
 /// The way out of an error: `usual`, unless it is a timeout.
 fn fix_for(error: &tenure::Error, usual: &str) -> String {
-    if op_timeout::is_silent(error) { fix_for_silence() } else { usual.to_owned() }
+    if crate::shared::exit::is_silent(error) { fix_for_silence() } else { usual.to_owned() }
 }
 
 fn fix_for_silence() -> String {

@@ -34,8 +34,8 @@ use crate::client::wait::Wait;
 use crate::hold::hold::Hold;
 use crate::hold::state::{ClockReading, Event};
 use crate::record::{Txid, micros};
-use crate::store::ClientStore;
 use crate::store::attempt::{Answer, Purpose};
+use crate::store::{ClientStore, ask};
 use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict, properties_of};
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(3600);
@@ -225,7 +225,7 @@ impl Transaction {
         let hold = |hold: &Hold| CommitHold { lock: hold.key().clone(), id: hold.shared.id, fence: hold.fence.get() };
         let commit = Commit { txid, holds: holds.iter().map(hold).collect(), steps, retention };
         let limit = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
-        let verdict = ask(&client.store, limit, Question::Commit(commit)).await;
+        let verdict = decide(&client.store, limit, Question::Commit(commit)).await;
         if !verdict.as_ref().is_err_and(is_uncertain) {
             holds.iter().for_each(end_commit);
         }
@@ -286,7 +286,7 @@ impl Client {
     pub async fn resolve(&self, txid: &Txid) -> Result<bool> {
         let store = &self.client.store;
         commit_store(&*store.inner)?;
-        match ask(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
+        match decide(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
             Verdict::TooLate => {
                 let message = format!(
                     "the store has forgotten the outcome of the transaction {txid}, and will not carry it out any more. Resolve \
@@ -319,27 +319,28 @@ impl Question {
 /// # Errors
 ///
 /// [`ErrorKind::NoReply`] if the transaction may have been carried out; after any other error it never will be.
-async fn ask(store: &Arc<ClientStore>, limit: Duration, question: Question) -> Result<Verdict> {
+async fn decide(store: &Arc<ClientStore>, limit: Duration, question: Question) -> Result<Verdict> {
     let question = Arc::new(question);
     let give_up_at = store.env.now() + 2 * limit;
     let mut backoff = BACKOFF;
     let mut no_reply = None;
     loop {
         let question = question.clone();
-        let error = match store.ask(Purpose::Commit, None, limit, move |store| question.clone().send(store)).await {
-            Ok(Answer { value: verdict, unanswered }) => {
-                return match no_reply.or(unanswered) {
-                    // An earlier attempt may have committed, and its outcome may be forgotten since.
-                    Some(error) if verdict == Verdict::TooLate => Err(error),
-                    _ => Ok(verdict),
-                };
-            }
-            Err(error) if error.is_ambiguous() => error,
-            Err(error) => match no_reply {
-                Some(earlier) => earlier,
-                None => return Err(error),
-            },
-        };
+        let error =
+            match ask::once(store, Purpose::Commit, None, limit, move |store| question.clone().send(store)).await {
+                Ok(Answer { value: verdict, unanswered }) => {
+                    return match no_reply.or(unanswered) {
+                        // An earlier attempt may have committed, and its outcome may be forgotten since.
+                        Some(error) if verdict == Verdict::TooLate => Err(error),
+                        _ => Ok(verdict),
+                    };
+                }
+                Err(error) if error.is_ambiguous() => error,
+                Err(error) => match no_reply {
+                    Some(earlier) => earlier,
+                    None => return Err(error),
+                },
+            };
         let delay = backoff.failed(&store.env);
         if store.env.now() + delay >= give_up_at {
             return Err(error);

@@ -4,12 +4,11 @@
 //! created again. So the client accepts the node if most addresses of the URL agree with it, and none contradicts it.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use futures_util::future::join_all;
 use redis::Value;
 
-use super::cluster::Cluster;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::builtin::redis::connection::dial;
@@ -24,19 +23,19 @@ pub(crate) struct KnownCluster {
     seeds: Vec<Config>,
     /// The ids in the last map. `None` before the first map.
     ids: Mutex<Option<BTreeSet<String>>>,
-    /// It is set when the first map has been read.
-    pub(super) cluster: OnceLock<Weak<Cluster>>,
+    /// Reads the map again. It is set when the first map has been read.
+    pub(super) refresh: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl KnownCluster {
     pub(super) fn new(env: Env, seeds: Vec<Config>) -> Self {
-        Self { env, seeds, ids: Mutex::default(), cluster: OnceLock::new() }
+        Self { env, seeds, ids: Mutex::default(), refresh: OnceLock::new() }
     }
 
     /// Reads the map again, because a replica may have replaced a master that is silent.
     pub(super) fn node_is_silent(&self) {
-        if let Some(cluster) = self.cluster.get().and_then(Weak::upgrade) {
-            cluster.refresh();
+        if let Some(refresh) = self.refresh.get() {
+            refresh();
         }
     }
 

@@ -93,7 +93,13 @@ impl Cluster {
         let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
-        let _ = cluster.known.cluster.set(Arc::downgrade(&cluster));
+        let weak = Arc::downgrade(&cluster);
+        let refresh = move || {
+            if let Some(cluster) = weak.upgrade() {
+                cluster.refresh();
+            }
+        };
+        cluster.known.refresh.get_or_init(|| Box::new(refresh));
         Ok(cluster)
     }
 
