@@ -76,9 +76,13 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
     let start = clock::now();
     let mut last_failure = None;
     let mut is_reported = false;
-    let tries_again = |failure: &Failure| {
+    let tries_again = |failure: &Failure, took| {
         let waited = clock::now() - start;
-        let may_pass = if wait.is_some() { failure.is_transient } else { failure.is_silent && waited < SILENT_START };
+        let may_pass = if wait.is_some() {
+            failure.is_transient
+        } else {
+            op_timeout::may_be_slow(failure, took) && waited < SILENT_START
+        };
         if !may_pass {
             return false;
         }

@@ -7,7 +7,7 @@ use tenure::internals::Backoff;
 use tenure::store::Store;
 use tenure::{Client, ClientBuilder};
 
-use crate::shared::exit::{Failure, Result, is_silent};
+use crate::shared::exit::{Failure, Result};
 use crate::shared::{clock, duration};
 
 const VARIABLE: &str = "TENURE_OP_TIMEOUT";
@@ -58,23 +58,31 @@ pub(crate) fn client(store: Arc<dyn Store>) -> ClientBuilder {
 /// Connects to a server. If the user has given a limit, a silent server is tried again for that long.
 pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
     let give_up_at = clock::now() + or(Duration::ZERO);
-    connect_while(attempt, |error| is_silent(error) && clock::now() < give_up_at).await
+    connect_while(attempt, |error, took| may_be_slow(&error.clone().into(), took) && clock::now() < give_up_at).await
 }
 
-/// Repeats an attempt to connect as long as `tries_again` says so. A slow server needs several attempts: the library goes on
+/// Repeats an attempt to connect as long as `tries_again` says so, which gets the error and the time that the attempt took.
+/// A slow server needs several attempts: the library goes on
 /// listening after one has failed, and if a late answer comes, it gives the next one more time.
 pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
-    mut tries_again: impl FnMut(&E) -> bool,
+    mut tries_again: impl FnMut(&E, Duration) -> bool,
 ) -> Result<T, E> {
     let mut backoff = RECONNECT;
     loop {
+        let began = clock::now();
         match attempt().await {
-            Err(error) if tries_again(&error) => {}
+            Err(error) if tries_again(&error, clock::now() - began) => {}
             result => return result,
         }
         clock::sleep(backoff.next_delay()).await;
     }
+}
+
+/// Whether the store may only be slow: it was silent, or the attempt has taken too long for a refusal. The system's own timeouts, as
+/// for a host without a route, and a busy file have no other sign.
+pub(crate) fn may_be_slow(failure: &Failure, took: Duration) -> bool {
+    failure.is_silent || (failure.is_transient && took >= Duration::from_secs(1))
 }
 
 /// The message of a failure, with `advice` if the store was silent.

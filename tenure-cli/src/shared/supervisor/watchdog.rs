@@ -137,7 +137,8 @@ async fn release(left: Duration) -> Option<()> {
     let key = Key::new(std::env::var("TENURE_NAME").ok()?).ok()?;
     let id = RequestId::parse(&std::env::var(REQUEST).ok()?)?;
     let store = Choice::of(None).ok()?;
-    let client = op_timeout::connect_while(|| store.open_existing(), crate::shared::exit::is_silent).await.ok()??;
+    let may_be_slow = |error: &tenure::Error, took| op_timeout::may_be_slow(&error.clone().into(), took);
+    let client = op_timeout::connect_while(|| store.open_existing(), may_be_slow).await.ok()??;
     // A late request of the killed process must not take the lock again, hence the tombstone.
     let release = Op::Release(Release { id, tombstone: left, fence: 0 });
     client.store().apply(&key, &release).await.ok().map(drop)
