@@ -31,18 +31,41 @@ use crate::store::shared::net::tls::{Tls, Verify};
 
 /// How long an attempt runs alone. It includes TLS and the login.
 const HEAD_START: Duration = Duration::from_millis(500);
+/// How long a connection may take to say goodbye to the server.
+const GOODBYE: Duration = Duration::from_millis(500);
 
 /// A connection, and the statements that it has prepared.
 pub(crate) struct Session {
     pub(crate) client: Client,
-    /// The task of the connection. It ends by itself once the client is gone and the server has replied.
-    pub(crate) task: Option<JoinHandle<()>>,
+    pub(crate) task: SessionTask,
     pub(crate) notifications: mpsc::UnboundedReceiver<String>,
     /// For the request that cancels a statement.
     pub(crate) tls: MakeRustlsConnect,
     prepared: Mutex<HashMap<String, Statement>>,
     has_lock_timeout: AtomicBool,
     cancelled_waits: Arc<AtomicU64>,
+}
+
+/// The task of a connection. It ends by itself once the client is gone and the server has replied. A silent server never replies, so
+/// dropping this ends the task a moment later.
+pub(crate) struct SessionTask(Option<JoinHandle<()>>);
+
+impl SessionTask {
+    /// The caller then has to end the task.
+    pub(crate) fn take(&mut self) -> Option<JoinHandle<()>> {
+        self.0.take()
+    }
+}
+
+impl Drop for SessionTask {
+    fn drop(&mut self) {
+        if let Some(mut task) = self.0.take() {
+            Executor::Thread.spawn(async move {
+                Env::system().timeout(GOODBYE, &mut task).await;
+                task.abort();
+            });
+        }
+    }
 }
 
 impl Session {
@@ -70,7 +93,7 @@ impl Session {
         });
         Ok(Self {
             client,
-            task,
+            task: SessionTask(task),
             notifications,
             tls,
             prepared: Mutex::default(),

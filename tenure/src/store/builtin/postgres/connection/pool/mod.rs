@@ -127,7 +127,9 @@ impl Pool {
     pub(crate) fn keep_idle(self: &Arc<Self>, keeps_idle: bool) {
         self.report(|shared, now| shared.state.keep_idle(keeps_idle, now));
         if !keeps_idle {
-            KnownServer::named(self.location()).straggler.give_up();
+            for host in &self.connector.options.hosts {
+                KnownServer::named(&host.location).straggler.give_up();
+            }
         }
     }
 

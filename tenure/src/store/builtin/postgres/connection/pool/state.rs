@@ -28,6 +28,8 @@ pub(crate) const ROW_WAIT: Duration = Duration::from_secs(3);
 const CANCEL_AFTER: Duration = Duration::from_secs(5);
 /// The pause between attempts to connect that fail.
 const CONNECT_PAUSE: Duration = Duration::from_millis(500);
+/// While statements wait, the youngest of several attempts to connect starts again after this time.
+const RESTART_AFTER: Duration = Duration::from_secs(2);
 /// How long a statement may wait for an open connection although attempts to connect fail.
 const WAIT_FOR_OPEN: Duration = Duration::from_secs(1);
 /// So many statements in a second may find the only connection busy before a second one opens.
@@ -111,7 +113,12 @@ pub(super) struct State {
     is_direct: bool,
     /// A client uses the store. Otherwise a connection only stays while a caller needs it.
     keeps_idle: bool,
+    /// The server has lately been slow to answer.
+    is_slow: bool,
     queue: Queue,
+    /// When a waiter last got a connection.
+    granted_at: Moment,
+    /// The oldest comes first.
     attempts: Vec<Attempt>,
     idle: Vec<Idle>,
     busy: Vec<Busy>,
@@ -208,7 +215,9 @@ impl State {
             limits,
             is_direct: false,
             keeps_idle: true,
+            is_slow: false,
             queue: Queue::default(),
+            granted_at: Moment::default(),
             attempts: Vec::new(),
             idle: Vec::new(),
             busy: Vec::new(),
@@ -238,6 +247,7 @@ impl State {
 
     /// A statement needs a connection. On a server that `is_slow`, it shares none, because slow commits would add up.
     pub(super) fn reserve(&mut self, class: Class, is_slow: bool, now: Moment) -> Ticket {
+        self.is_slow = is_slow;
         let ticket = Ticket {
             rank: if class.is_renewal { Rank::Renewal } else { Rank::Other },
             number: self.next_number(),
@@ -338,8 +348,11 @@ impl State {
         }
         self.grant(Choice::Any, now);
         let longest_wait = if may_come_free { WAIT_FOR_OPEN } else { Duration::ZERO };
-        for ticket in self.queue.remove_after(longest_wait, now) {
-            self.actions.push_back(Action::Fail { ticket, error: refusal.error.clone() });
+        // A queue that moves needs no further connection.
+        if now - self.granted_at >= longest_wait {
+            for ticket in self.queue.remove_after(longest_wait, now) {
+                self.actions.push_back(Action::Fail { ticket, error: refusal.error.clone() });
+            }
         }
         self.advance(now);
     }
@@ -363,6 +376,7 @@ impl State {
         self.watch_busy(now);
         if !self.queue.is_empty() {
             self.serve(now);
+            self.restart_youngest_attempt(now);
         }
         self.watch_queue(now);
         // While the store is used, an attempt needs no waiter. Otherwise callers with a short timeout would never get a connection.
@@ -385,7 +399,7 @@ impl State {
             let of_attempts = self.attempts_for(first).map(|attempt| attempt.since + SUSPECT);
             of_attempts.chain([first.since + SUSPECT, self.paused_until]).filter(|moment| *moment > now)
         });
-        of_busy.chain(of_idle).chain(of_queue).chain(of_first).min()
+        of_busy.chain(of_idle).chain(of_queue).chain(of_first).chain(self.restart_at()).min()
     }
 }
 
@@ -430,7 +444,8 @@ impl State {
         while let Some(first) = self.first_waiter() {
             self.connect_for_waiters(first, now);
             let oldest = self.attempts_for(first).map(|attempt| attempt.since).min();
-            let expects_connection = oldest.is_some_and(|since| now < since + SUSPECT);
+            // On a slow server, each statement makes the idle connections doubtful, and a new one is slow to come.
+            let expects_connection = !self.is_slow && oldest.is_some_and(|since| now < since + SUSPECT);
             if expects_connection || !self.grant_next(Choice::Any, now) {
                 return;
             }
@@ -452,6 +467,7 @@ impl State {
                     busy.phase = Phase::Exclusive;
                 }
                 self.queue.of(ticket).remove(&ticket);
+                self.granted_at = now;
                 self.actions.push_back(Action::Grant { ticket, connection: busy.id });
                 return true;
             }
@@ -502,6 +518,22 @@ impl State {
             }
             self.connect(now);
         }
+    }
+
+    /// Attempts that hang must not keep all new ones from beginning. If the server is only slow, the older ones succeed.
+    fn restart_youngest_attempt(&mut self, now: Moment) {
+        if self.restart_at().is_some_and(|at| at <= now)
+            && let Some(youngest) = self.attempts.pop()
+        {
+            self.actions.push_back(Action::Close(youngest.id));
+            self.connect(now);
+        }
+    }
+
+    fn restart_at(&self) -> Option<Moment> {
+        let [_, .., youngest] = &self.attempts[..] else { return None };
+        self.first_waiter()?;
+        Some((youngest.since + RESTART_AFTER).max(self.paused_until))
     }
 
     /// Whether an attempt may begin. If only the number of connections is in the way, [`connect`](Self::connect) closes a doubtful one.

@@ -132,9 +132,46 @@ fn attempts_that_hang_leave_a_place_to_a_renewal() {
         pool.pass(500);
         pool.report(|state, now| state.release(ticket, now));
     }
-    assert_eq!(pool.attempts.len(), 3);
+    assert_eq!(pool.state.attempts.len(), 3);
     pool.reserve(RENEWAL);
-    assert_eq!(pool.attempts.len(), 4);
+    assert_eq!(pool.state.attempts.len(), 4);
+}
+
+#[test]
+fn the_youngest_of_several_attempts_that_hang_starts_again() {
+    let mut pool = Pool::new(2, 0);
+    let waiter = pool.reserve(RENEWAL);
+    pool.reserve(RENEWAL);
+    let youngest = pool.attempts[1];
+    pool.pass(1_999);
+    assert!(pool.closed.is_empty());
+    pool.pass(1);
+    assert_eq!(pool.closed, [youngest]);
+    let new = pool.attempts[2];
+    pool.report(|state, now| state.opened(new, now));
+    assert!(pool.has(waiter));
+}
+
+#[test]
+fn on_a_slow_server_a_doubtful_connection_serves_at_once_while_a_new_one_opens() {
+    let (mut pool, _) = Pool::in_doubt();
+    let waiter = pool.report(|state, now| state.reserve(Class::QUICK, true, now));
+    assert!(pool.has(waiter));
+    assert_eq!(pool.attempts.len(), 1);
+}
+
+#[test]
+fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
+    let mut pool = Pool::new(8, 1);
+    let tickets: Vec<_> = (0..20).map(|_| pool.reserve(Class::QUICK)).collect();
+    for ticket in tickets {
+        pool.pass(200);
+        while !pool.attempts.is_empty() {
+            pool.refuse(true);
+        }
+        assert!(pool.has(ticket) && pool.failed.is_empty());
+        pool.finish(ticket, Condition::Usable);
+    }
 }
 
 #[test]
