@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::base::env::call_program;
+use crate::base::env::{call_program, unblock};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::store::shared::url::{Options, short};
 
@@ -81,7 +81,7 @@ impl Password {
         match self.0.clone() {
             Source::Text(text) => Ok(text.to_string()),
             // The file may be a pipe, or on a network disk that hangs.
-            Source::File(path) => call_program(async move { read(&path) }).await,
+            Source::File(path) => unblock(move || read(&path)).await,
             Source::Provider(provide) => call_program(async move { provide().await }).await,
         }
     }

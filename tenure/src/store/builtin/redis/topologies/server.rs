@@ -507,6 +507,7 @@ impl Inner {
             target: self.target.clone(),
             marker: self.marker.clone(),
             first: self.first.clone(),
+            is_beside_silent_session: false,
         }
     }
 
@@ -564,7 +565,8 @@ impl Inner {
     fn carry_out(self: &Arc<Self>, action: Action, state: &mut State) {
         match action {
             Action::Connect(id) => {
-                if let Some(task) = Executor::Thread.spawn(self.attempt(id).run()) {
+                let attempt = Attempt { is_beside_silent_session: state.present().is_some(), ..self.attempt(id) };
+                if let Some(task) = Executor::Thread.spawn(attempt.run()) {
                     state.connecting.insert(id, task);
                 }
             }
@@ -628,11 +630,6 @@ impl Inner {
                     }
                     state.sessions.standing_changed(id, standing);
                 });
-                if standing != Standing::Answering
-                    && let Target::Node(cluster) = &*inner.target
-                {
-                    cluster.node_is_silent();
-                }
             }
         });
     }
@@ -717,12 +714,17 @@ struct Attempt {
     target: Arc<Target>,
     marker: Option<String>,
     first: Arc<OnceLock<Identity>>,
+    is_beside_silent_session: bool,
 }
 
 impl Attempt {
     /// Connects, and reports the result to the connection.
     fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
+            // A failover takes longer than one attempt, and commands on a silent session get no error that would show it.
+            if self.is_beside_silent_session {
+                self.target.may_have_moved();
+            }
             let result = self.connect().await;
             let Some(connection) = self.connection.upgrade() else { return };
             match result {
@@ -818,6 +820,13 @@ impl Target {
         let message =
             format!("the Sentinels name {address} as master, but it is a replica. A failover is under way: try again");
         Err(unavailable(config, &message))
+    }
+
+    /// Lets a cluster read its map again. The Sentinels are asked anyway.
+    fn may_have_moved(&self) {
+        if let Self::Node(cluster) = self {
+            cluster.node_is_silent();
+        }
     }
 
     /// Completes when the Sentinels no longer name this server.
