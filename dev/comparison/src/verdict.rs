@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn a_listed_fault_excuses_only_its_own_cases_and_only_up_to_its_size() {
         let peak = |peak_connections| Some(Figures { peak_connections, ..Figures::default() });
-        for (fault, today, is_found) in [(Fault::Pause, 9, false), (Fault::Pause, 99, true), (Fault::Cut, 9, true)] {
+        for (fault, today, is_found) in [(Fault::Pause, 5, false), (Fault::Pause, 9, true), (Fault::Cut, 5, true)] {
             let comparison =
                 Comparison { case: Case::new(Store::Redis, &[fault], 1), ..compare([1, 9, today].map(peak)) };
             assert_eq!(!comparison.findings().is_empty(), is_found, "{}", comparison.row());

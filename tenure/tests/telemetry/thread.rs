@@ -20,8 +20,9 @@ fn faults(path: &Path) -> Vec<String> {
     let text = fs::read_to_string(path).unwrap();
     let lines = text.lines().take_while(|line| *line != "mod tests {");
     let code: String = lines.map(str::trim).filter(|line| !line.starts_with("//")).collect();
-    let is_moved =
-        |statement: &str| ["env::log(", "unblock(", "on_event callback"].iter().any(|to| statement.contains(to));
+    let is_moved = |statement: &str| {
+        ["env::log(", "unblock(", "in_thread(", "on_event callback"].iter().any(|to| statement.contains(to))
+    };
     let blocks = |statement: &&str| BLOCKING.iter().any(|call| statement.contains(call)) && !is_moved(statement);
     code.split(';').filter(blocks).map(|statement| format!("{}: {statement}", path.display())).collect()
 }
