@@ -133,6 +133,8 @@ fn attempts_that_hang_leave_a_place_to_a_renewal() {
         pool.report(|state, now| state.release(ticket, now));
     }
     assert_eq!(pool.state.attempts.len(), 3);
+    // The youngest attempt may just have started again, and the renewal would count on it.
+    pool.pass(500);
     pool.reserve(RENEWAL);
     assert_eq!(pool.state.attempts.len(), 4);
 }
