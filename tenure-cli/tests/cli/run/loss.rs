@@ -92,7 +92,7 @@ fn when_the_lock_is_lost_a_process_may_clean_up_though_its_shell_has_ended() {
 }
 
 #[test]
-#[ignore = "ci: a busy machine could miss its time limits"]
+#[ignore = "ci, weight 16: the killed processes have only 200 ms to end"]
 fn when_renewals_fail_the_command_is_killed_before_the_hold_expires() {
     let store = Store::redis();
     let script = stubborn(&store);
@@ -112,10 +112,7 @@ fn when_renewals_fail_the_command_is_killed_before_the_hold_expires() {
     let in_doubt = events(&output.stderr, "renewal-failing").next().expect("it was in doubt first");
     let left = Duration::from_millis(in_doubt["remaining_ms"].as_u64().unwrap());
     assert!(left <= Duration::from_secs(2), "no TERM before the grace begins: {left:?}");
-    // The deadline may pass while the killed processes are ending, so only the order counts.
-    let said = String::from_utf8_lossy(&output.stderr);
-    let before_the_loss = said.split(r#""event":"lost""#).next().unwrap();
-    assert!(before_the_loss.contains("SIGKILL"), "KILL before the end, not at it: {output:?}");
+    assert_eq!(events(&output.stderr, "lost").count(), 0, "KILL before the end, not at it: {output:?}");
     // The last renewal was sent before the pause, so the hold ended at most a ttl later.
     let last = last_tick(&store);
     assert!(last < paused + Duration::from_secs(6), "it went on for {:?} of 6 s", last - paused);
