@@ -53,7 +53,7 @@ pub enum Cause {
     Silent,
     /// The connection or its login has ended. A new connection may work at once.
     HungUp,
-    /// The server accepts no connection from this machine, whatever the login is.
+    /// The server accepts no connection from this machine, with any login.
     Refused,
     /// The server has as many connections as it allows.
     Full,
@@ -102,7 +102,7 @@ struct Inner {
     /// The node of a quorum or a ring that has failed. Its name is shown before the message.
     node: Option<Arc<str>>,
     message: String,
-    /// What the store may have done. It is shown after the message, as long as the error is ambiguous.
+    /// A sentence that says that the store may have acted. It is shown after the message, as long as the error is ambiguous.
     doubt: &'static str,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }

@@ -20,7 +20,7 @@ use crate::base::time_limit::{self, Timed};
 use crate::store::admission::Lane;
 use crate::store::client_store::ClientStore;
 
-/// What an attempt is for. The methods say how the purposes differ.
+/// The purpose of an attempt decides its lane, whether its limit grows, and whether it counts for the health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// It asks for a lock.

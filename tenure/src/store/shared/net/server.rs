@@ -1,4 +1,4 @@
-//! What the process knows about a server, and the time limit for connecting to it.
+//! The measured slowness of a server, and the time limit for connecting to it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

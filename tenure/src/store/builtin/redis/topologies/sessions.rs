@@ -169,7 +169,7 @@ impl Sessions {
         *self = Self { last_id: self.last_id, ..Self::new() };
     }
 
-    /// What to do now. Call it after each event, and at [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command or a waiter
+    /// The actions that are due. Call it after each event, and at [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command or a waiter
     /// needs the server.
     pub(super) fn actions(&mut self, is_awaited: bool, now: Moment) -> Vec<Action> {
         self.end_replaced(|session| now >= session.at + LATE_REPLIES);

@@ -75,7 +75,7 @@ enum Rank {
     Other,
 }
 
-/// What the owner of the state has to do.
+/// The owner of the state has to carry these out.
 #[derive(Debug)]
 pub(super) enum Action {
     /// Open a connection, and report [`State::opened`] or [`State::failed`].
@@ -92,7 +92,7 @@ pub(super) enum Action {
     TimeOut(Ticket),
 }
 
-/// What the end of a statement shows about its connection.
+/// The condition of a connection at the end of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
     Usable,

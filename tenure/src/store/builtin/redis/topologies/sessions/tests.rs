@@ -7,7 +7,7 @@ use super::*;
 const MS: Duration = Duration::from_millis(1);
 const TICK: Duration = Duration::from_millis(10);
 
-/// What becomes of new attempts to connect.
+/// How the network treats new attempts to connect.
 #[derive(Clone, Copy, Debug)]
 enum Network {
     Connects { after: Duration },
