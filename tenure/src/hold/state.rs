@@ -133,7 +133,7 @@ pub(crate) enum Answer {
     },
     /// The store no longer has the hold.
     Gone,
-    /// The next attempt follows after `backoff`, or sooner if the deadline is near.
+    /// The next attempt follows `backoff` after this one was sent, or sooner if the deadline is near.
     Failed {
         may_reach_store: bool,
         backoff: Duration,
@@ -286,7 +286,9 @@ impl State {
             Answer::Failed { .. } if self.deadline > attempt.deadline => None,
             Answer::Failed { backoff, .. } => {
                 let remaining = self.deadline - now;
-                let delay = backoff.min(remaining / 4).max(Duration::from_millis(1));
+                // An attempt that has waited for long needs no pause. In a pause, the hold could miss a short time in which the store works.
+                let rest_of_backoff = backoff.saturating_sub(now - attempt.sent);
+                let delay = rest_of_backoff.min(remaining / 4).max(Duration::from_millis(1));
                 self.renew_at = if terms.renewal == Renewal::Off { NEVER } else { now + delay };
                 self.failures = self.failures.saturating_add(1);
                 (self.failures == 1).then_some(Decision::Suspect(remaining))

@@ -60,7 +60,7 @@ fn held(sent: u64) -> Event<'static> {
 }
 
 fn failed(sent: u64) -> Event<'static> {
-    RenewalAnswered(attempt(sent), Answer::Failed { may_reach_store: false, backoff: seconds(1) })
+    RenewalAnswered(attempt(sent), Answer::Failed { may_reach_store: false, backoff: seconds(2) })
 }
 
 fn passed_on(times: u64, now: u64) -> Option<Decision> {
@@ -115,6 +115,19 @@ fn a_hold_is_renewed_until_its_task_has_finished() {
             (18, failed(14), None, "held 25 44"),
             (19, Finished, Some(Release), "released"),
             (50, TimePassed, None, "released"),
+        ],
+    );
+}
+
+#[test]
+fn the_delay_after_a_failed_renewal_counts_from_when_that_was_sent() {
+    play(
+        &terms(),
+        [
+            (10, BEGUN, begun(10), "held 9 29"),
+            (10, failed(10), Some(Suspect(left(0, 10))), "suspect 12 29"),
+            (12, BEGUN, begun(12), "suspect 12 29"),
+            (15, failed(12), None, "suspect 15 29"),
         ],
     );
 }
