@@ -80,6 +80,29 @@ async fn without_a_majority_a_request_fails_in_time_and_leaves_nothing() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_late_answer_ends_the_rest_of_a_node() {
+    for stall in [8, 9, 10].map(secs) {
+        let nodes = nodes(3);
+        let client = Peer::of(&nodes, 1);
+        warm_up(&client).await;
+        let end = Instant::now() + stall;
+        for i in 0.. {
+            let left = end - Instant::now();
+            if left < 4 * LIMIT {
+                break;
+            }
+            nodes.iter().for_each(|node| node.fault(Fault::SlowWrites(left)));
+            client.lock(&format!("lock {i}")).try_lock().await.unwrap_err();
+            sleep(ms(100)).await;
+        }
+        tokio::time::sleep_until(end).await;
+        nodes.iter().for_each(|node| node.fault(Fault::None));
+        sleep(ms(10)).await;
+        let _guard = try_lock(&client, "afterwards").await;
+    }
+}
+
 /// With a majority for each holder, there could be more holders than permits.
 #[tokio::test(start_paused = true)]
 async fn a_semaphore_needs_more_votes_than_a_majority() {

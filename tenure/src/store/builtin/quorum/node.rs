@@ -2,7 +2,7 @@
 //!
 //! A node that failed is left alone for a while, which doubles with each further failure. Then one request tries it
 //! again. So a dead node costs its time limit once, and then nothing. A node that answers late gets more time, but only
-//! while the others are too few without it.
+//! while the others are too few without it. Such an answer also ends its rest.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -147,7 +147,12 @@ impl Node {
         let answer = match time_limit::wait(env, Some(&self.health), || sent + limit(), answer).await {
             Timed::InTime(answer) => Some(answer),
             Timed::Overdue(late) => {
-                self.straggler.await_answer(env, self.executor, late);
+                let (node, clock) = (self.clone(), env.clone());
+                self.straggler.await_answer(env, self.executor, async move {
+                    if late.await.is_ok() {
+                        node.answered_late(clock.now());
+                    }
+                });
                 None
             }
         };
@@ -184,6 +189,12 @@ impl Node {
         self.health.answered(sent, env.now());
         self.failures.store(0, Relaxed);
         self.rests_until.store(0, Relaxed);
+    }
+
+    /// The node is not dead, so the next request tries it, and its rests are short again. It is only well once it answers in time.
+    fn answered_late(&self, now: Moment) {
+        self.failures.fetch_min(1, Relaxed);
+        self.rests_until.fetch_min(now.0, Relaxed);
     }
 
     /// Records an error, or without one that no answer came within `limit`. Returns the error with the node's name.
