@@ -349,3 +349,17 @@ async fn a_token_that_expires_before_a_write_fails_no_try_and_no_release() {
     released.unwrap();
     assert_eq!(holders(&proxy.store, "b").await, []);
 }
+
+#[tokio::test]
+async fn no_option_delays_the_replacement_of_an_attempt_to_connect_that_hangs() {
+    let server = testkit::Etcd::start();
+    let link = testkit::Link::to(server.port());
+    let store = within(Etcd::connect(&format!("etcd://127.0.0.1:{}?connect_timeout=1h", link.port()))).await.unwrap();
+    let is_answered = async || tokio::time::timeout(ms(500), store.ping()).await.is_ok_and(|reply| reply.is_ok());
+    link.silence_present();
+    link.hang_new(true);
+    // The silent connection, the attempt that hangs, and one beside it.
+    until("a second attempt begins", async || !is_answered().await && link.connections() >= 3).await;
+    link.hang_new(false);
+    until("a new connection answers", is_answered).await;
+}

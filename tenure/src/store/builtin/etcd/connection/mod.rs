@@ -30,6 +30,8 @@ mod raft_terms;
 /// A member that has answered no request for so long is left. The requests that it has go on. If it answers
 /// one of them before another connection is open, it was only slow, and is used again.
 const SILENCE: Duration = Duration::from_secs(1);
+/// An attempt to connect may hang, however long its limit is. After this time another one begins beside it, and gets as long.
+const CONNECT_AGAIN: Duration = Duration::from_secs(5);
 /// How many keys a listing reads at once.
 const PAGE: i64 = 2_000;
 
@@ -69,10 +71,25 @@ impl Target {
             biased;
             Some(last) = answers_again => return Ok(last),
             chosen = dial::connect(&self.config, Some(&before), HEAD_START) => chosen?,
+            chosen = self.connect_beside(&before) => chosen,
         };
         self.last().take().inspect(|last| _ = last.standing.send_replace(Standing::Left));
         *known() = cluster;
         Ok(Session::new(member.client, member.name))
+    }
+
+    /// Makes further attempts while the first one goes on. If the cluster is only slow, the first one succeeds first.
+    async fn connect_beside(&self, before: &Cluster) -> Chosen {
+        let env = Env::system();
+        let mut next_at = env.now() + CONNECT_AGAIN;
+        loop {
+            env.sleep_until(next_at).await;
+            next_at = env.now() + CONNECT_AGAIN;
+            let attempt = dial::connect(&self.config, Some(before), HEAD_START);
+            if let Some(Ok(chosen)) = env.timeout(CONNECT_AGAIN, attempt).await {
+                return chosen;
+            }
+        }
     }
 }
 
