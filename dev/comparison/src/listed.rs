@@ -1,4 +1,4 @@
-//! Where this tree is known to be worse than a release. Such a finding does not fail the comparison. An overlap is never listed.
+//! Where this tree is worse than a release on purpose. Such a finding does not fail the comparison. An overlap is never listed.
 
 use crate::case::{Case, Ending, Fault, Store};
 use crate::figures::{Figure, Figures};
@@ -27,28 +27,20 @@ const PRICES: &[Listed] = &[
             is_on_redis(case) && case.faults.iter().any(is_silence) && figures.peak_connections <= 5 * servers
         },
     },
-];
-
-/// Faults that are still to be mended.
-const FAULTS: &[Listed] = &[
     Listed {
-        reason: "If the connections of a quorum die just after a stall, some tries take longer than with a8ea089. The cause is not known.",
-        excess: &[(Figure::Recovery, 6)],
-        applies: |case, _| case.store == Store::Quorum && case.faults == [Fault::Stall, Fault::Silent],
-    },
-    Listed {
-        reason: "After connections to Postgres have gone silent, some outlast `close`. Their number varies, also with 42902af.",
-        excess: &[(Figure::ClosedConnections, 9)],
-        applies: |case, _| {
-            matches!(case.store, Store::Postgres | Store::Pooled) && case.faults.contains(&Fault::Silent)
+        reason: "After a freeze, a silent Postgres gets further connections as it does at other times, because the silent ones may be dead.",
+        excess: &[(Figure::PeakConnections, 12)],
+        applies: |case, figures| {
+            let is_on_postgres = matches!(case.store, Store::Postgres | Store::Pooled);
+            is_on_postgres
+                && case.faults.first() == Some(&Fault::Freeze)
+                && figures.peak_connections <= MOST_TO_POSTGRES
         },
     },
-    Listed {
-        reason: "After a freeze, the renewals on etcd are not answered before the next stall begins.",
-        excess: &[(Figure::LostHolds, 3)],
-        applies: |case, _| case.store == Store::Etcd && case.faults == [Fault::Freeze, Fault::Stall],
-    },
 ];
+
+/// Twice the default pool, one connection for notifications, and a few that cancel a statement.
+const MOST_TO_POSTGRES: usize = 20;
 
 fn is_on_redis(case: &Case) -> bool {
     matches!(case.store, Store::Redis | Store::Quorum)
@@ -60,5 +52,5 @@ pub(crate) fn reason(case: &Case, figures: &Figures, figure: Figure, excess: usi
         let is_within = listed.excess.iter().any(|(named, most)| *named == figure && excess <= *most);
         is_within && (listed.applies)(case, figures)
     };
-    PRICES.iter().chain(FAULTS).find(covers).map(|listed| listed.reason)
+    PRICES.iter().find(covers).map(|listed| listed.reason)
 }

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_fault_excuses_only_its_own_cases_and_only_up_to_its_size() {
+    fn a_listed_price_excuses_only_its_own_cases_and_only_up_to_its_size() {
         let peak = |peak_connections| Some(Figures { peak_connections, ..Figures::default() });
         for (fault, today, is_found) in [(Fault::Pause, 5, false), (Fault::Pause, 9, true), (Fault::Cut, 5, true)] {
             let comparison =
