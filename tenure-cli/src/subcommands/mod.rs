@@ -26,7 +26,7 @@ use clap::Command;
 
 use crate::shared::exit::{End, Result};
 use crate::shared::output::Output;
-use crate::shared::store::{Choice, kubernetes};
+use crate::shared::store::Choice;
 
 // The help lists them in this order.
 #[derive(Debug, clap::Subcommand)]
@@ -57,7 +57,7 @@ pub(crate) enum Subcommand {
 impl Subcommand {
     /// Runs the subcommand and returns the exit code. `url` is the value of `--store`, and `root` defines the whole command.
     pub(crate) async fn run(self, url: Option<&str>, root: fn() -> Command, out: Output) -> Result<u8> {
-        let store = || Choice::of(url).inspect(|store| kubernetes::warn_if_overruled(store.url(), out));
+        let store = || Choice::of(url).inspect(|store| store.warn_of_other_settings(out));
         match self {
             Self::Run(options) => run::run(&store()?, &options, out).await.map(End::imitate),
             Self::Try(options) => run::try_run(&store()?, options, out).await.map(End::imitate),

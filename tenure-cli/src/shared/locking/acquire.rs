@@ -67,9 +67,7 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
 /// for ever: a misspelt host must not hang.
 pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
     reporter.say(&Event::Store(store.name()));
-    if store.is_default() {
-        reporter.say(&Event::MachineOnly { ignored: store.ignored().map(str::to_owned) });
-    }
+    reporter.warn_if_local(store);
     if wait == Some(Duration::ZERO) {
         return store.open().await;
     }

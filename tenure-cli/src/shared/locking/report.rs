@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::request::Request;
 use crate::shared::duration;
 use crate::shared::output::Output;
-use crate::shared::store::StoreName;
+use crate::shared::store::{Choice, StoreName};
 use crate::shared::view::lock::by;
 
 #[derive(Debug, Serialize)]
@@ -19,10 +19,11 @@ use crate::shared::view::lock::by;
 pub(crate) enum Event {
     /// Which store is used.
     Store(StoreName),
-    /// No store is configured, so a file of this user is used. `ignored` names a setting that was probably meant to give one.
+    /// No store is configured, so a file of this user is used. `ignored` names a file that was probably meant to give one.
     MachineOnly {
         #[serde(skip_serializing_if = "Option::is_none")]
         ignored: Option<String>,
+        advice: String,
     },
     /// `tenure try` found the lock free.
     Free,
@@ -139,9 +140,13 @@ impl<'a> Reporter<'a> {
         Self { name, least, out, writer: None }
     }
 
-    /// Whether it leaves out warnings.
-    pub(crate) fn is_quiet(self) -> bool {
-        self.least == Level::Error
+    /// Warns if no store is configured. Cron lacks the variables of the shell, and its commands often have -q, so -q does not
+    /// hide this.
+    pub(crate) fn warn_if_local(self, store: &Choice) {
+        if store.is_default() {
+            let ignored = store.ignored().map(str::to_owned);
+            self.say(&Event::MachineOnly { ignored, advice: store.how_to_choose() });
+        }
     }
 
     /// Whether to draw a line on the terminal over and over.
@@ -183,7 +188,7 @@ impl Event {
             Event::OtherSchedule { .. } | Event::NotRecorded { .. } | Event::Interrupted { .. } => Level::Error,
             Event::TriggeredRunFailed { .. } | Event::Overdue { .. } | Event::NoHistory { .. } => Level::Error,
             Event::Failed { .. } | Event::HookFailed { .. } | Event::Killed { .. } => Level::Error,
-            Event::MachineOnly { ignored: Some(_) } | Event::OwnPipeline { .. } => Level::Error,
+            Event::MachineOnly { .. } | Event::OwnPipeline { .. } => Level::Error,
             _ => Level::Warning,
         }
     }
@@ -193,8 +198,8 @@ impl Event {
         let time = |ms: &u64| duration::text(Duration::from_millis(*ms));
         match self {
             Event::Store(store) => format!("using {store}"),
-            Event::MachineOnly { ignored } => format!(
-                "no store configured: this lock only excludes your own processes on this machine{}; see `tenure --help`",
+            Event::MachineOnly { ignored, advice } => format!(
+                "no store configured: this lock only excludes your own processes on this machine{}. {advice}",
                 ignored.as_ref().map(|why| format!(", because {why}")).unwrap_or_default()
             ),
             Event::Free => format!("{name} is free"),

@@ -29,6 +29,8 @@ pub(crate) struct Configured {
     pub(crate) path: PathBuf,
     /// Whether every user of the machine can read the file.
     pub(crate) is_public: bool,
+    /// The user's own file, if its folder cannot be searched.
+    pub(crate) skipped: Option<PathBuf>,
 }
 
 /// The user's file in `folder`, and then the machine's.
@@ -46,13 +48,30 @@ pub(super) fn why_ignored(path: &Path) -> Option<String> {
 }
 
 /// The store of the first file that names one.
+///
+/// Under systemd's `ProtectHome`, nobody can tell whether the user has a file. We only skip it for the machine's store, because
+/// the default store would make the lock local.
 pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
+    let mut skipped = None;
     for path in files {
-        if let Some(found) = read(&path)? {
-            return Ok(Some(found));
+        if path != Path::new(MACHINE) && is_in_closed_folder(&path) {
+            skipped = Some(path);
+        } else if let Some(found) = read(&path)? {
+            return Ok(Some(Configured { skipped, ..found }));
         }
     }
-    Ok(None)
+    match skipped {
+        None => Ok(None),
+        Some(path) => Err(Failure::usage(format!(
+            "{} may name a store, but this user cannot search a folder on the way to it. Allow that, name the store in \
+             {MACHINE}, or give --store or TENURE_STORE",
+            path.display()
+        ))),
+    }
+}
+
+fn is_in_closed_folder(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
 /// A file that cannot be read is an error: if it were ignored, two commands could use two stores.
@@ -81,7 +100,7 @@ fn read(path: &Path) -> Result<Option<Configured>> {
         return Err(refused(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
     }
     let mode = file.metadata().map_err(|error| refused(&error))?.mode();
-    Ok(Some(Configured { url, path: path.to_owned(), is_public: mode & 0o004 != 0 }))
+    Ok(Some(Configured { url, path: path.to_owned(), is_public: mode & 0o004 != 0, skipped: None }))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use tenure::{Client, ErrorKind};
 use self::config::Configured;
 use self::kubernetes::Cluster;
 use crate::shared::exit::{Failure, Result, STORE};
-use crate::shared::output::Output;
+use crate::shared::output::{self, Output};
 
 /// A store that was chosen and is not open yet.
 #[derive(Debug)]
@@ -36,8 +36,10 @@ enum Source {
     File {
         path: PathBuf,
         is_public: bool,
+        /// The user's own file, if its folder cannot be searched.
+        skipped: Option<PathBuf>,
     },
-    /// `ignored` describes a setting that exists and names no store.
+    /// `ignored` describes a file that exists and names no store.
     Default {
         ignored: Option<String>,
     },
@@ -75,22 +77,25 @@ impl fmt::Display for StoreName {
 impl Choice {
     /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's, a SQLite file of this user.
     pub(crate) fn of(given: Option<&str>) -> Result<Self> {
+        match Self::configured(given)? {
+            Some(choice) => Ok(choice),
+            None => Self::default_file(),
+        }
+    }
+
+    /// The same without the SQLite file of this user.
+    pub(crate) fn configured(given: Option<&str>) -> Result<Option<Self>> {
         let variable = match std::env::var("TENURE_STORE") {
             Ok(url) => Some(url),
             Err(VarError::NotPresent) => None,
             Err(VarError::NotUnicode(_)) => return Err(Failure::usage("TENURE_STORE is not valid UTF-8: give a URL")),
         };
-        let files = config::files(user_folder("XDG_CONFIG_HOME", ".config"));
         let (url, source) = match (given, variable) {
             (Some(url), _) => (url.to_owned(), Source::Option),
             (None, Some(url)) if !url.is_empty() => (url, Source::Variable),
-            (None, empty) => match config::first(files.iter().cloned())? {
-                Some(Configured { url, path, is_public }) => (url, Source::File { path, is_public }),
-                None => {
-                    let empty = empty.map(|_| "TENURE_STORE is empty".to_owned());
-                    let ignored = empty.or_else(|| files.iter().find_map(|path| config::why_ignored(path)));
-                    (format!("sqlite:{}", encoded(&default_path()?)), Source::Default { ignored })
-                }
+            (None, _) => match config::first(config_files().into_iter())? {
+                Some(Configured { url, path, is_public, skipped }) => (url, Source::File { path, is_public, skipped }),
+                None => return Ok(None),
             },
         };
         let choice = Self { url, source };
@@ -101,9 +106,42 @@ impl Choice {
             )).into());
         }
         if let Source::File { .. } = choice.source {
-            Layout::of(&choice.url).map_err(|error| choice.with_source(error))?;
+            choice.check()?;
         }
-        Ok(choice)
+        Ok(Some(choice))
+    }
+
+    /// The SQLite file of this user, for when no store is configured.
+    pub(crate) fn default_file() -> Result<Self> {
+        // CI gives an empty variable for a secret that is missing. Its author has not meant a local lock.
+        if std::env::var_os("TENURE_STORE").is_some() {
+            return Err(Failure::usage(
+                "TENURE_STORE is empty, and no configuration file names a store. Set it to the store's URL, and check the \
+                 secret if it comes from one. For locks on this machine only, unset it",
+            ));
+        }
+        let ignored = config_files().iter().find_map(|path| config::why_ignored(path));
+        Ok(Self { url: format!("sqlite:{}", encoded(&default_path()?)), source: Source::Default { ignored } })
+    }
+
+    /// Checks the URL, and opens nothing.
+    pub(crate) fn check(&self) -> Result<()> {
+        Layout::of(&self.url).map_err(|error| self.with_source(error))?;
+        Ok(())
+    }
+
+    /// Warns if another setting may name a different store.
+    pub(crate) fn warn_of_other_settings(&self, out: Output) {
+        kubernetes::warn_if_overruled(&self.url, out);
+        if let Source::File { path, skipped: Some(skipped), .. } = &self.source {
+            let message = format!(
+                "using the store of {}, because this user cannot search a folder on the way to {}. To end this warning, \
+                 allow that, or set XDG_CONFIG_HOME to another folder",
+                path.display(),
+                skipped.display()
+            );
+            out.report(&serde_json::json!({ "event": "config-skipped", "message": message }), &message);
+        }
     }
 
     /// Names the configuration file in an error: the user may not know that there is one.
@@ -115,6 +153,17 @@ impl Choice {
     /// Why the default store is used, although somebody seems to have meant another one.
     pub(crate) fn ignored(&self) -> Option<&str> {
         if let Source::Default { ignored } = &self.source { ignored.as_deref() } else { None }
+    }
+
+    /// For the default store: how to choose a shared store, or to choose this one on purpose.
+    pub(crate) fn how_to_choose(&self) -> String {
+        // A string of JSON is also one of TOML.
+        let url = output::json(&format!("{}?create=all", self.url));
+        format!(
+            "For a store that machines share, see `tenure --help`. To keep the local one and end this warning, write \
+             `store = {url}` into {}",
+            config_files()[0].display()
+        )
     }
 
     /// As it was given, with its password.
@@ -162,7 +211,7 @@ impl Choice {
     /// The configuration file with the URL, if it contains a password that every user of the machine can read.
     pub(crate) fn public_password(&self) -> Option<std::path::Display<'_>> {
         match &self.source {
-            Source::File { path, is_public: true } if has_secrets(&self.url) => Some(path.display()),
+            Source::File { path, is_public: true, .. } if has_secrets(&self.url) => Some(path.display()),
             _ => None,
         }
     }
@@ -268,6 +317,10 @@ fn encoded(path: &str) -> String {
     path.replace('%', "%25").replace('?', "%3F").replace('#', "%23").replace('\r', "%0D").replace('\n', "%0A")
 }
 
+fn config_files() -> Vec<PathBuf> {
+    config::files(user_folder("XDG_CONFIG_HOME", ".config"))
+}
+
 fn default_path() -> Result<String> {
     let folder = user_folder("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
         Failure::usage(
@@ -329,7 +382,7 @@ mod tests {
         ] {
             let named = |by| Choice { url: url.to_owned(), source: by }.name().to_string();
             assert_eq!(named(Source::Option), format!("{expected} (from --store)"));
-            let file = Source::File { path: "/etc/tenure/config.toml".into(), is_public: true };
+            let file = Source::File { path: "/etc/tenure/config.toml".into(), is_public: true, skipped: None };
             assert_eq!(named(file), format!("{expected} (from /etc/tenure/config.toml)"));
         }
     }
@@ -358,7 +411,7 @@ mod tests {
         ] {
             assert_eq!(told(url, Source::Option).as_deref(), Some(expected));
             assert_eq!(told(url, Source::Variable).as_deref(), Some(url), "unchanged");
-            let source = Source::File { path: PathBuf::new(), is_public: true };
+            let source = Source::File { path: PathBuf::new(), is_public: true, skipped: None };
             let is_public = Choice { url: url.to_owned(), source }.public_password().is_some();
             assert_eq!(is_public, url.contains("hunter"), "{url}");
         }

@@ -100,8 +100,8 @@ async fn serve(
 ) -> Result<()> {
     if store.is_default() {
         let why = store.ignored().map(|why| format!(", because {why}")).unwrap_or_default();
-        let message =
-            format!("no store configured{why}: every machine runs these jobs itself. Give --store or TENURE_STORE");
+        let advice = store.how_to_choose();
+        let message = format!("no store configured{why}: every machine runs these jobs itself. {advice}");
         log.say("machine-only", None, &message);
     }
     let (alerts, mut hooks, begun) = (Alerts::new(store, log), FuturesUnordered::new(), clock::now());

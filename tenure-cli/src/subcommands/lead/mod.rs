@@ -20,7 +20,7 @@ use crate::shared::clock::{self, ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, queue_ttl};
-use crate::shared::locking::report::{Event, Level, Reporter, start_writer};
+use crate::shared::locking::report::{Reporter, start_writer};
 use crate::shared::locking::waiting::{refuse_own_name, report_outages};
 use crate::shared::output::Output;
 use crate::shared::process::orphans;
@@ -62,10 +62,6 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
 
 /// Waits for the store, however long it is down.
 async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<Client> {
-    // Each machine would lead its own election, so -q does not hide this.
-    if options.quiet && store.is_default() && store.ignored().is_none() {
-        reporter.say_at(Level::Error, &Event::MachineOnly { ignored: None });
-    }
     let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
     let mut client = op_timeout::client(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {

@@ -18,7 +18,6 @@ use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::output;
 use crate::shared::process::child;
 use crate::shared::process::signals::Signals;
-use crate::shared::store::Choice;
 use crate::shared::supervisor::Ending;
 
 /// How long a job without --wait waits for a store that is down at its start. A misspelt host must not hang for a day.
@@ -112,13 +111,9 @@ impl<'a> Due<'a> {
 }
 
 /// Says what is doubtful about the job, before the store is opened.
-pub(super) fn warn(schedule: &Schedule, store: &Choice, reporter: Reporter<'_>) {
+pub(super) fn warn(schedule: &Schedule, reporter: Reporter<'_>) {
     for message in schedule.warnings() {
         reporter.say(&Event::DoubtfulSchedule { message: message.clone() });
-    }
-    // Every machine would run the job by itself, so -q must not hide this. In the other cases, opening the store says it.
-    if store.is_default() && store.ignored().is_none() && reporter.is_quiet() {
-        reporter.say_at(Level::Error, &Event::MachineOnly { ignored: None });
     }
 }
 

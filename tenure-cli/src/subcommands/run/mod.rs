@@ -203,7 +203,7 @@ impl Steps<'_> {
 
     async fn connect(&mut self) -> Result<Client, Stop> {
         if let Some(schedule) = self.timing.schedule.as_ref().filter(|_| self.options.job.exact_slot.is_none()) {
-            job::warn(schedule, self.store, self.reporter);
+            job::warn(schedule, self.reporter);
         }
         let open = acquire::open(self.store, self.timing.outage, self.reporter);
         let client = unless_signalled(&mut self.signals, open).await??;

@@ -12,9 +12,7 @@ use crate::shared::store::Choice;
 use crate::shared::view::lock::who;
 
 pub(super) async fn probe(store: &Choice, request: &Request, out: Output) -> Result<u8> {
-    if let Some(ignored) = store.ignored() {
-        Reporter::new(request, out).say(&Event::MachineOnly { ignored: Some(ignored.to_owned()) });
-    }
+    Reporter::new(request, out).warn_if_local(store);
     // A file that does not exist yet has no locks.
     let client = store.open_existing().await?.unwrap_or_else(|| tenure::Client::new(tenure::store::Memory::new()));
     let info = client.info(&request.name).await?;

@@ -33,6 +33,7 @@ fn a_good_file_has_no_findings_and_a_missing_one_is_not_created() {
 fn a_missing_default_file_is_no_problem() {
     let home = tempfile::tempdir().unwrap();
     let mut command = tenure("", &["doctor"]);
+    command.env_remove("TENURE_STORE");
     let output =
         command.env("HOME", home.path()).env_remove("XDG_STATE_HOME").env_remove("XDG_CONFIG_HOME").output().unwrap();
     assert!(output.status.success() && text(&output.stdout).contains("does not exist yet"), "{output:?}");

@@ -50,9 +50,8 @@ fn without_a_configured_store_a_run_warns_that_its_lock_is_local() {
         text(&output.stderr)
     };
     assert!(said(&[]).starts_with(&format!("tenure: {WARNING}")));
-    assert_eq!(said(&["-q"]), "");
-    for job in [&["--every=1h"][..], &["--every=1h", "-q"]] {
-        assert_eq!(said(job).matches(WARNING).count(), 1, "each machine would run the job: {job:?}");
+    for options in [&["-q", "-n", "-E", "0"][..], &["--every=1h"], &["--every=1h", "-q"]] {
+        assert_eq!(said(options).matches(WARNING).count(), 1, "{options:?}");
     }
     assert!(said(&["--json"]).contains(r#"{"event":"machine-only""#));
     assert_eq!(text(&Store::sqlite().output(&["run", "x", "--", "true"]).stderr), "", "one was chosen");

@@ -298,12 +298,9 @@ fn a_setting_that_names_no_store_is_reported_despite_quiet() {
         let home = "unset TENURE_STORE; export XDG_CONFIG_HOME=$PWD XDG_STATE_HOME=$PWD; mkdir -p tenure";
         text(&store.shell(&format!("{home}; {setup}; tenure run -q x -- true; tenure try -q x")).stderr)
     };
-    assert_eq!(said("true"), "");
-    for (setup, cause) in [
-        ("export TENURE_STORE=", "TENURE_STORE"),
-        ("touch tenure/config.toml", "config.toml"),
-        ("ln -sf nothing tenure/config.toml", "config.toml"),
-    ] {
+    for (setup, cause) in
+        [("touch tenure/config.toml", "config.toml"), ("ln -sf nothing tenure/config.toml", "config.toml")]
+    {
         let said = said(setup);
         assert!(
             said.matches("only excludes your own processes").count() == 2 && said.contains(cause),

@@ -155,6 +155,7 @@ fn errors_about_a_sqlite_file_say_what_to_do() {
     let output = Store::at("sqlite:".to_owned()).output(&["run", "x", "--", "true"]);
     assert_eq!(text(&output.stderr), "tenure: \"sqlite:\" names no file. Use sqlite:path\n");
     let mut command = Store::at(String::new()).tenure(&["run", "x", "--", "true"]);
+    command.env_remove("TENURE_STORE");
     let output = command.env("HOME", "/dev/null").env_remove("XDG_STATE_HOME").output().unwrap();
     assert!(text(&output.stderr).contains("give another file with --store"), "{output:?}");
 }
