@@ -163,6 +163,13 @@ fn a_wrong_guess_is_answered_with_what_was_meant() {
 }
 
 #[test]
+fn an_unknown_scheme_gets_a_few_examples_that_the_command_takes() {
+    let said = text(&Store::at("mysql://127.0.0.1".to_owned()).output(&["ls"]).stderr);
+    assert!(said.contains("redis://host") && !said.contains("memory"), "{said}");
+    assert!(said.matches("://").count() <= 6, "{said}");
+}
+
+#[test]
 fn the_listing_shows_a_leader_as_one() {
     let store = Store::sqlite();
     let _leader = store.start(&["lead", "x", "--", "sleep", "600"]);

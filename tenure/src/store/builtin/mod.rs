@@ -186,15 +186,19 @@ fn find(url: &str) -> Result<(&'static Driver, Scheme)> {
 }
 
 fn unknown(url: &str, scheme: &str) -> Error {
-    let families = DRIVERS.iter().filter(|driver| driver.code.is_ok()).flat_map(|driver| driver.urls);
-    let known: Vec<String> = families.clone().flat_map(|family| family.examples()).collect();
+    let drivers = DRIVERS.iter().filter(|driver| driver.code.is_ok());
+    let mut examples: Vec<String> = drivers.clone().map(|driver| driver.urls[0].example_url()).collect();
+    // The first store is memory. It excludes no other process, so we only advise it to a program that has no other store.
+    if examples.len() > 1 {
+        examples.remove(0);
+    }
     // The text before the first colon may be a whole URL without a scheme, with a password in it.
     let is_plain = scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
     let named = match is_plain && (1..=16).contains(&scheme.len()) {
         true => format!("no store has the URL scheme {scheme:?}"),
         false => "the store's URL has no scheme".to_owned(),
     };
-    let names = families.flat_map(|family| family.names.iter().chain(family.tls_names));
+    let names = drivers.flat_map(|driver| driver.urls).flat_map(|family| family.names.iter().chain(family.tls_names));
     let similar = names.map(|name| (strsim::osa_distance(name, scheme.get(..24).unwrap_or(scheme)), name)).min();
     let port = url.rsplit(':').next().and_then(|rest| rest.split('/').next()?.parse::<u16>().ok());
     let guess = match (port.filter(|_| !url.contains("://")), similar) {
@@ -204,7 +208,7 @@ fn unknown(url: &str, scheme: &str) -> Error {
         (None, Some((..=2, name))) => format!(" Did you mean {name:?}?"),
         (None, _) => String::new(),
     };
-    invalid(format!("{named}.{guess} Use one of {}", known.join(", ")))
+    invalid(format!("{named}.{guess} Use a URL such as {}", examples.join(", ")))
 }
 
 #[cfg(test)]

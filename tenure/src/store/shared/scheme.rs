@@ -89,8 +89,7 @@ impl Family {
         self.names[0]
     }
 
-    /// An example of a URL without TLS, and one with TLS if the family has such a scheme.
-    pub(crate) fn examples(&self) -> impl Iterator<Item = String> {
-        self.names.first().into_iter().chain(self.tls_names.first()).map(|name| format!("{name}:{}", self.example))
+    pub(crate) fn example_url(&self) -> String {
+        format!("{}:{}", self.name(), self.example)
     }
 }
