@@ -126,7 +126,7 @@ pub mod internals {
     pub use crate::store::builtin::redis::locks::{
         commit as redis_commit, lock_script as redis_script, take_free as redis_take_free,
     };
-    pub use crate::store::builtin::secrets::{has_secrets, with_absolute_files, without_secrets};
+    pub use crate::store::builtin::secrets::{has_secrets, needed_files, with_absolute_files, without_secrets};
     #[cfg(all(feature = "sqlite", unix))]
     pub use crate::store::builtin::sqlite::{
         SQLITE_SCHEMA, SqliteOpenFile, sqlite_create, sqlite_explain, sqlite_options,

@@ -61,7 +61,7 @@ impl Subcommand {
         match self {
             Self::Run(options) => run::run(&store()?, &options, out).await.map(End::imitate),
             Self::Try(options) => run::try_run(&store()?, options, out).await.map(End::imitate),
-            Self::Cron(options) => cron::cron(store, &options, root, out).await,
+            Self::Cron(options) => cron::cron(url, &options, root, out).await,
             Self::Jobs(options) => jobs::jobs(&store()?, &options, out).await,
             Self::Lead(options) => lead::lead(&store()?, &options, out).await.map(End::imitate),
             Self::Acquire(options) => acquire::acquire(&store()?, options, out).await.map(End::imitate),

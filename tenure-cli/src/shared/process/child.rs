@@ -10,8 +10,8 @@ use rustix::process::{WaitOptions, waitpid};
 use tenure::record::RequestId;
 
 use super::exec::{self, this_program};
-use super::limit_mark;
 use super::processes::{self, Processes};
+use super::{folder, limit_mark};
 use crate::shared::exit::Failure;
 use crate::shared::output::Output;
 
@@ -44,6 +44,9 @@ impl Child {
         // A group of the command's own needs no mark, so the mark of an outer `tenure` stays then.
         if is_daemon || has_terminal {
             process.env(limit_mark::VARIABLE, limit_mark::value(&request.to_string()).to_string());
+        }
+        if let Some(folder) = folder::followed() {
+            process.current_dir(folder);
         }
         if let Some([stdout, stderr]) = streams {
             process.stdout(stdout).stderr(stderr);

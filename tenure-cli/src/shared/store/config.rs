@@ -96,7 +96,7 @@ fn read(path: &Path) -> Result<Option<Configured>> {
         refused(&format!("line {line}: {}", super::without_password(error.message())))
     })?;
     let Some(url) = config.store else { return Ok(None) };
-    if url.strip_prefix("sqlite:").is_some_and(|path| !path.starts_with('/')) {
+    if super::is_relative_file(&url) {
         return Err(refused(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
     }
     let mode = file.metadata().map_err(|error| refused(&error))?.mode();

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 use serde::Serialize;
-use tenure::internals::{Layout, Node, has_secrets, short, with_absolute_files, without_secrets};
+use tenure::internals::{Layout, Node, has_secrets, needed_files, short, with_absolute_files, without_secrets};
 use tenure::store::Store;
 use tenure::{Client, ErrorKind};
 
@@ -29,7 +30,7 @@ pub(crate) struct Choice {
     source: Source,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
     Option,
     Variable,
@@ -106,7 +107,7 @@ impl Choice {
             )).into());
         }
         if let Source::File { .. } = choice.source {
-            choice.check()?;
+            choice.check_url()?;
         }
         Ok(Some(choice))
     }
@@ -124,9 +125,24 @@ impl Choice {
         Ok(Self { url: format!("sqlite:{}", encoded(&default_path()?)), source: Source::Default { ignored } })
     }
 
-    /// Checks the URL, and opens nothing.
-    pub(crate) fn check(&self) -> Result<()> {
+    fn check_url(&self) -> Result<()> {
         Layout::of(&self.url).map_err(|error| self.with_source(error))?;
+        Ok(())
+    }
+
+    /// Checks the URL and the files that it names, for a service that must not wait for the store. It opens no file,
+    /// because a pipe can only be read once.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.check_url()?;
+        for (option, path) in needed_files(&self.url) {
+            if let Err(cause) = accessat(CWD, &path, Access::READ_OK, AtFlags::EACCESS) {
+                // A secret may be in the place of the path.
+                let message = format!(
+                    "cannot read the file of {option} in the store's URL: {cause}. Name a file that this user can read"
+                );
+                return Err(self.with_source(tenure::Error::new(ErrorKind::Invalid, message)).into());
+            }
+        }
         Ok(())
     }
 
@@ -274,8 +290,35 @@ impl Choice {
         let here = relative.and_then(|_| std::env::current_dir().ok()?.into_os_string().into_string().ok());
         match here {
             Some(here) => format!("sqlite:{}/{}", encoded(&here), self.url.trim_start_matches("sqlite:")),
-            None => with_absolute_files(&self.url),
+            None => with_absolute_files(&self.url, Path::new(".")),
         }
+    }
+
+    /// The same store for a daemon, which may outlive its working directory and any link to it.
+    ///
+    /// A SQLite file is the store, so its path loses all links. Passwords and certificates may change with each release, so their
+    /// paths begin with `folder`, which may be a link.
+    pub(crate) fn resolved(&self, folder: Option<&Path>) -> Self {
+        let url = match self.resolved_sqlite() {
+            Some(url) => url,
+            None => with_absolute_files(&self.url, folder.unwrap_or(Path::new("."))),
+        };
+        Self { url, source: self.source.clone() }
+    }
+
+    fn resolved_sqlite(&self) -> Option<String> {
+        let Ok(Layout::File(path)) = Layout::of(&self.url) else { return None };
+        // A URL must not end with a space.
+        let path = encoded(without_links(&path).to_str()?).replace(' ', "%20");
+        Some(match self.sqlite()? {
+            (_, "") => format!("sqlite:{path}"),
+            (_, options) => format!("sqlite:{path}?{options}"),
+        })
+    }
+
+    /// Whether it is a quorum or a ring with a SQLite file whose path is relative.
+    pub(crate) fn has_relative_nodes(&self) -> bool {
+        Layout::of(&self.url).is_ok_and(|layout| has_relative_nodes(&layout))
     }
 
     /// The path and the options in a SQLite URL.
@@ -283,6 +326,24 @@ impl Choice {
         let rest = self.url.strip_prefix("sqlite:")?;
         Some(rest.split_once('?').unwrap_or((rest, "")))
     }
+}
+
+/// Resolves the part of the path that exists.
+fn without_links(path: &Path) -> PathBuf {
+    match (path.canonicalize(), path.parent(), path.file_name()) {
+        (Ok(resolved), ..) => resolved,
+        (Err(_), Some(parent), Some(name)) => without_links(parent).join(name),
+        (Err(_), ..) => path.to_owned(),
+    }
+}
+
+fn has_relative_nodes(layout: &Layout) -> bool {
+    let (Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) = layout else { return false };
+    nodes.iter().any(|node| is_relative_file(node.url()) || has_relative_nodes(node.layout()))
+}
+
+fn is_relative_file(url: &str) -> bool {
+    url.strip_prefix("sqlite:").is_some_and(|path| !path.starts_with('/'))
 }
 
 async fn open(url: &str) -> tenure::Result<Client> {

@@ -21,9 +21,12 @@ use super::alerts::Alerts;
 use super::crontab::{self, Crontab, Job};
 use super::jobs::{Jobs, Shared};
 use super::log::Log;
+use super::reload::{self, Reloader};
+use super::reload_socket::{Request, Socket};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::locking::acquire::LAST_WORDS;
 use crate::shared::output::{Output, count};
+use crate::shared::process::{folder, systemd};
 use crate::shared::store::Choice;
 use crate::shared::{clock, duration};
 
@@ -50,42 +53,23 @@ const IGNORED: [Signal; 7] = [
     Signal::SIGXFSZ,
 ];
 
-/// Keeps the jobs until a signal stops us. `choose` gives the store of the file.
-pub(super) async fn run(
-    options: &Cron,
-    root: &clap::Command,
-    choose: impl Fn(&Crontab) -> Result<Choice>,
-    out: Output,
-) -> Result<()> {
+/// Keeps the jobs until a signal stops us. `given` is the value of `--store`.
+pub(super) async fn run(options: &Cron, root: &clap::Command, given: Option<&str>, out: Output) -> Result<()> {
     let mut signals = Signals::default();
     signals.listen(&RELOAD)?;
     signals.listen(&IGNORED)?;
     // The file may be a pipe that nobody writes to. So TERM and INT keep their usual effect until we have read it.
     let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
     signals.listen(&STOP)?;
-    let store = choose(&crontab)?;
+    let chosen = reload::store_of(&crontab, given, options)?;
+    chosen.check()?;
+    chosen.warn_of_other_settings(out);
+    let store = folder::follow(&chosen);
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
-    let first_store = crontab.store.clone().map(|(url, _)| url);
-    let reload = || {
-        let file = options.file.display();
-        // A pipe would now be empty, and that would remove all jobs.
-        let crontab = match options.file.metadata() {
-            Ok(found) if !found.is_file() => Err(format!("{file} is no regular file, so it cannot be read again")),
-            _ => {
-                crontab::read(options, root, &|event, text| log.report(event, text)).map_err(|failure| failure.message)
-            }
-        };
-        let crontab = crontab.and_then(|crontab| match crontab.store.as_ref().map(|(url, _)| url) {
-            url if url == first_store.as_ref() => Ok(crontab),
-            _ => Err(format!("{file}: TENURE_STORE has changed, which needs a restart")),
-        });
-        match &crontab {
-            Ok(new) => log.say("reloaded", None, &format!("reloaded {file}: {}", count(new.jobs.len(), "job"))),
-            Err(why) => log.say("not-reloaded", None, &format!("kept the old jobs: {why}")),
-        }
-        crontab.ok()
-    };
-    let end = serve(options, crontab, reload, &store, &log, &mut signals).await;
+    let socket = Socket::listen(&log);
+    systemd::report_start(out);
+    let reloader = Reloader { options, root, log: &log, given, store: &chosen, url_in_crontab: crontab.store_url() };
+    let end = serve(options, crontab, reloader, &store, &log, &socket, &mut signals).await;
     log.finish().await;
     end
 }
@@ -93,9 +77,10 @@ pub(super) async fn run(
 async fn serve(
     options: &Cron,
     crontab: Crontab,
-    reload: impl Fn() -> Option<Crontab>,
+    mut reloader: Reloader<'_>,
     store: &Choice,
     log: &Log,
+    socket: &Socket,
     signals: &mut Signals,
 ) -> Result<()> {
     if store.is_default() {
@@ -106,7 +91,6 @@ async fn serve(
     }
     let (alerts, mut hooks, begun) = (Alerts::new(store, log), FuturesUnordered::new(), clock::now());
     let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
-    let reload = || reload().map(|crontab| crontab.jobs.into_iter().map(Rc::new).collect::<Vec<_>>());
     let (failure, mut last_failure) = watch::channel(String::new());
     let mut opening = pin!(open(store, log, &failure));
     let client = loop {
@@ -118,9 +102,9 @@ async fn serve(
                 hooks.extend(alerts.take());
             }
             Some(()) = hooks.next() => {}
-            signal = signals.next(log) => match signal {
-                Signal::SIGHUP => lines = reload().unwrap_or(lines),
-                _ => return Ok(()),
+            order = next_order(signals, socket, log) => match order {
+                Order::Reload(request) => lines = reloader.reload(request).unwrap_or(lines),
+                Order::Stop => return Ok(()),
             },
         }
     };
@@ -128,16 +112,20 @@ async fn serve(
     let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
     let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
     let shared = Shared::new(client.clone(), store, log, parallel);
-    let (number, file) = (count(lines.len(), "job"), options.file.display());
+    let (number, file) = (count(lines.len(), "job"), options.file().display());
     log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().place()));
     let mut jobs = Jobs::new(&shared);
     jobs.replace(lines);
     loop {
         tokio::select! {
             biased;
-            signal = signals.next(log) => match signal {
-                Signal::SIGHUP => reload().into_iter().for_each(|lines| jobs.replace(lines)),
-                _ => break,
+            order = next_order(signals, socket, log) => match order {
+                Order::Reload(request) => {
+                    if let Some(lines) = reloader.reload(request) {
+                        jobs.replace(lines);
+                    }
+                }
+                Order::Stop => break,
             },
             () = async { jobs.keep().await; pending().await } => {}
             Some(()) = hooks.next() => {}
@@ -147,6 +135,19 @@ async fn serve(
     // A request that is still under way must not leave a lock behind.
     clock::timeout(LAST_WORDS, client.close()).await;
     Ok(())
+}
+
+enum Order {
+    /// A signal has no request that waits for an answer.
+    Reload(Option<Request>),
+    Stop,
+}
+
+async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order {
+    tokio::select! {
+        signal = signals.next(log) => if signal == Signal::SIGHUP { Order::Reload(None) } else { Order::Stop },
+        request = socket.next() => Order::Reload(Some(request)),
+    }
 }
 
 /// Opens the store, and waits for it as long as it is down.

@@ -4,7 +4,9 @@
 //!   tenure cron FILE
 //!     ├── read the jobs                                  crontab/
 //!     ├── with --check: print them, and exit             check.rs
-//!     ├── connect, reload on HUP, and stop on TERM       daemon.rs
+//!     ├── connect, wait for signals, and stop on TERM    daemon.rs
+//!     ├── choose the store, and reload on HUP            reload.rs
+//!     ├── answer `tenure cron --reload`                  reload_socket.rs
 //!     ├── for each job: wait until a slot is due         jobs.rs, by the library's scheduler
 //!     ├── for each alert: run --on-failure               alerts.rs
 //!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, log.rs
@@ -17,29 +19,34 @@ mod daemon;
 mod jobs;
 mod log;
 mod process;
+mod reload;
+mod reload_socket;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Command};
 
-use self::crontab::Crontab;
 use crate::shared::duration;
-use crate::shared::exit::{Failure, Result};
+use crate::shared::exit::Result;
 use crate::shared::help::help;
 use crate::shared::output::Output;
-use crate::shared::store::Choice;
 
 /// Run each line of a crontab on one of several machines
 #[derive(Debug, Args)]
 #[command(after_help = help!("help.txt"))]
 pub(crate) struct Cron {
     /// The crontab, in the form of `crontab -l`
-    file: PathBuf,
+    #[arg(required_unless_present = "reload")]
+    file: Option<PathBuf>,
 
     /// Print the name, the next times and the command of each job, and exit
     #[arg(long)]
     check: bool,
+
+    /// For systemd's ExecReload: reload the `tenure cron` that has the same path in TENURE_RELOAD_SOCKET, and fail unless all changes have taken effect
+    #[arg(long, conflicts_with_all = ["file", "check"])]
+    reload: bool,
 
     /// The application, with which the default names of jobs begin [env: TENURE_APP] [default: the file's name]
     #[arg(long, value_name = "NAME", value_parser = app)]
@@ -74,6 +81,13 @@ pub(crate) struct Cron {
     quiet: bool,
 }
 
+impl Cron {
+    /// The crontab's path as it was given. Only `--reload` has none.
+    fn file(&self) -> &Path {
+        self.file.as_deref().unwrap_or(Path::new(""))
+    }
+}
+
 fn app(name: &str) -> Result<String, String> {
     let is_plain = name.starts_with(char::is_alphanumeric) && !name.contains(char::is_whitespace) && name.len() <= 128;
     if is_plain {
@@ -83,30 +97,14 @@ fn app(name: &str) -> Result<String, String> {
         .into())
 }
 
-pub(crate) async fn cron(
-    store: impl Fn() -> Result<Choice>,
-    options: &Cron,
-    root: fn() -> Command,
-    out: Output,
-) -> Result<u8> {
+/// `store` is the value of `--store`.
+pub(crate) async fn cron(store: Option<&str>, options: &Cron, root: fn() -> Command, out: Output) -> Result<u8> {
+    if options.reload {
+        return reload_socket::ask().map(|()| 0);
+    }
     if options.check {
         let crontab = crontab::read(options, &root(), &|event, text| out.report(event, text))?;
         return check::print(&crontab.jobs, out).map(|()| 0);
     }
-    daemon::run(options, &root(), |crontab| store_of(crontab, store()?, options), out).await.map(|()| 0)
-}
-
-/// Under cron, TENURE_STORE in the file is the store of its lines. So it must not be ignored here.
-fn store_of(crontab: &Crontab, given: Choice, options: &Cron) -> Result<Choice> {
-    let Some((url, line)) = &crontab.store else { return Ok(given) };
-    let place = format!("{}:{line}", options.file.display());
-    let own = Choice::of(Some(url)).map_err(|failure| Failure::usage(format!("{place}: {}", failure.message)))?;
-    let (ours, theirs) = (own.name().store, given.name());
-    match () {
-        () if given.is_default() => Ok(own),
-        () if ours == theirs.store => Ok(given),
-        () => Err(Failure::usage(format!(
-            "{place}: TENURE_STORE is {ours}, but the store is {theirs}. Remove one of them"
-        ))),
-    }
+    daemon::run(options, &root(), store, out).await.map(|()| 0)
 }

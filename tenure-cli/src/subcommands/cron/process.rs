@@ -18,11 +18,13 @@ use tokio::sync::watch;
 
 use super::crontab::Job;
 use super::log::{Log, Stream};
+use super::reload_socket;
 use crate::shared::attempt::Began;
 use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::process::exec::{explain_own_start, this_program};
 use crate::shared::process::signals::KILL_COMMAND;
+use crate::shared::process::{folder, systemd};
 use crate::shared::store::{Choice, kubernetes, op_timeout};
 
 const SHELL: &str = "/bin/sh";
@@ -103,6 +105,7 @@ async fn wait(
 pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
     let prepare = |hook: &mut Command| {
+        hide_service(hook);
         let has_shell = job.variable("SHELL").is_none_or(|shell| !shell.starts_with('/') || Path::new(shell).is_file());
         match (job.options.has_own_hook && has_shell).then(|| set_surroundings(hook, job, store)) {
             Some(Ok(shell)) => hook.args(shell),
@@ -118,6 +121,7 @@ pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log:
 fn command(Order { job, zone, slot, is_triggered }: &Order, store: &Choice) -> io::Result<Command> {
     let time = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
+    hide_service(&mut run);
     run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &time, "--from-cron"]);
     run.args(is_triggered.then_some("--triggered")).args(&job.options.words);
     if job.options.name.is_none() {
@@ -126,6 +130,11 @@ fn command(Order { job, zone, slot, is_triggered }: &Order, store: &Choice) -> i
     let shell = set_surroundings(&mut run, job, store)?;
     run.arg("--").args(shell).arg(&job.command);
     Ok(run)
+}
+
+/// A command must neither report to systemd in our name, nor replace our socket.
+fn hide_service(command: &mut Command) {
+    command.env_remove(systemd::VARIABLE).env_remove(reload_socket::VARIABLE);
 }
 
 /// For a hook that has to report even a missing HOME or SHELL. The crontab's variables only add to ours, and replace none.
@@ -149,7 +158,7 @@ fn usual_variables() -> Vec<(&'static str, OsString)> {
 /// Sets the folder and the variables of the line. Returns the words that run a text, as their next word, with the line's shell.
 fn set_surroundings(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
     let usual = usual_variables();
-    if let Some(folder) = folder(job, &usual)? {
+    if let Some(folder) = folder_of(job, &usual)? {
         run.current_dir(folder);
     }
     let shell = job.variable("SHELL").filter(|shell| !shell.is_empty()).unwrap_or(SHELL);
@@ -173,13 +182,16 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
     let context = kubernetes::context_variable();
     run.envs(op_timeout::variable());
     for (name, value) in job.variables() {
-        if chooses_store(name) || (context.is_some() && may_change_login(name)) {
+        if name == "TENURE_STORE" && value.starts_with("sqlite:") {
+            // The path as it is written may mean another file in each release.
+            hidden.insert(name, Some(&url));
+        } else if chooses_store(name) || (context.is_some() && may_change_login(name)) {
             hidden.insert(name, Some(value));
         } else {
             run.env(name, value);
         }
     }
-    run.env("TENURE_STORE", url).envs(context);
+    run.env("TENURE_STORE", &url).envs(context);
     let mut script = String::new();
     for (name, value) in hidden {
         script += &match value {
@@ -207,10 +219,11 @@ fn may_change_login(name: &str) -> bool {
 }
 
 /// The folder of the command; `None` for ours.
-fn folder(job: &Job, usual: &[(&str, OsString)]) -> io::Result<Option<PathBuf>> {
+fn folder_of(job: &Job, usual: &[(&str, OsString)]) -> io::Result<Option<PathBuf>> {
     if let Some(home) = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from) {
         let missing = || io::Error::other(format!("the crontab's HOME, {}, is no folder", home.display()));
-        return if home.is_dir() { Ok(Some(home)) } else { Err(missing()) };
+        let path = folder::join(&home);
+        return if path.is_dir() { Ok(Some(path)) } else { Err(missing()) };
     }
     Ok(own_folder(usual))
 }
@@ -219,7 +232,10 @@ fn folder(job: &Job, usual: &[(&str, OsString)]) -> io::Result<Option<PathBuf>> 
 fn own_folder(usual: &[(&str, OsString)]) -> Option<PathBuf> {
     let home = std::env::var_os("HOME").or_else(|| Some(usual.iter().find(|(name, _)| *name == "HOME")?.1.clone()));
     let is_at_root = std::env::current_dir().is_ok_and(|folder| folder.parent().is_none());
-    home.map(PathBuf::from).filter(|home| is_at_root && home.is_dir())
+    match home.map(PathBuf::from) {
+        Some(home) if is_at_root && home.is_dir() => Some(home),
+        _ => folder::followed().map(Path::to_owned),
+    }
 }
 
 fn input(text: &str) -> io::Result<Stdio> {

@@ -23,8 +23,8 @@ use crate::shared::locking::acquire::{self, Stop, queue_ttl};
 use crate::shared::locking::report::{Reporter, start_writer};
 use crate::shared::locking::waiting::{refuse_own_name, report_outages};
 use crate::shared::output::Output;
-use crate::shared::process::orphans;
 use crate::shared::process::signals::{Signals, has_terminal};
+use crate::shared::process::{folder, orphans};
 use crate::shared::store::{Choice, op_timeout};
 use crate::shared::supervisor::{Ending, Supervision, release, run_command};
 use crate::shared::view::lock::who;
@@ -38,6 +38,7 @@ const LATE_CTRL_C: Duration = Duration::from_millis(500);
 /// Campaigns and runs the program, until a signal ends us.
 pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
+    let store = &folder::follow(store);
     orphans::adopt();
     let mut signals =
         Signals::listen_for_daemon().map_err(|error| Failure::system("cannot listen for signals", error))?;
@@ -45,6 +46,9 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
     let mut reporter = Reporter::named(&options.name, options.quiet, options.verbose, out);
     reporter.writer = Some(&sender);
     let report = Report { reporter, options };
+    if let Some(message) = folder::warning() {
+        report.say(&Change::FolderKept { message });
+    }
     let end = async {
         let client = unless_told_to_end(&mut signals, open(store, options, reporter)).await??;
         let end = take_terms(&client, store, &supervision, report, &mut signals).await;

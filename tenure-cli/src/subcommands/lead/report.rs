@@ -12,6 +12,8 @@ use crate::shared::view::lock::by;
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(super) enum Change {
+    /// We cannot follow a link to our working directory.
+    FolderKept { message: String },
     /// Another candidate leads.
     StandingBy { held_by: Vec<String> },
     /// A term begins.
@@ -33,6 +35,7 @@ impl Report<'_> {
             return;
         }
         let text = match change {
+            Change::FolderKept { message } => message.clone(),
             Change::StandingBy { held_by } => format!("standing by: {name} is led{}", by(held_by)),
             Change::Leading { fence } => format!("leading {name} with fence {fence}"),
             Change::TermEnded { cause, pause_ms: None, .. } => format!("no longer leading {name}: {cause}; exiting"),

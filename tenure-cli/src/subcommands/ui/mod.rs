@@ -30,6 +30,7 @@ use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::http::Server;
 use crate::shared::output::Output;
+use crate::shared::process::systemd;
 use crate::shared::reader::{Plan, Reader};
 use crate::shared::store::Choice;
 use crate::shared::{clock, duration};
@@ -78,6 +79,8 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
     }
     let access = Access::new(options)?;
     let server = Server::bind(options.listen).await?;
+    store.check()?;
+    systemd::report_start(out);
     let (pause, timeout) = (interval, options.timeout);
     let plan = Plan { pattern: &options.pattern, max_locks: Some(usize::MAX), jobs: true, pause, timeout };
     let reader = Reader::open(store, plan, out).await?;

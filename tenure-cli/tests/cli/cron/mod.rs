@@ -1,9 +1,11 @@
-//! `tenure cron`: `files.rs` tests how it reads a crontab, `commands.rs` what a command gets, and `daemon.rs` its life.
+//! `tenure cron`: `files.rs` tests how it reads a crontab, `commands.rs` what a command gets, `daemon.rs` its life, and
+//! `deployments.rs` what becomes active at a start or a reload.
 
 mod alerts;
 mod commands;
 mod daemon;
 mod debian;
+mod deployments;
 mod files;
 
 use std::fs::{self, File};

@@ -86,6 +86,31 @@ fn term_stops_the_program_and_hands_over_without_waiting_for_the_ttl() {
 }
 
 #[test]
+fn a_standby_starts_the_release_to_which_the_link_leads_then() {
+    let store = Store::sqlite();
+    store.deploy("one");
+    let holder = store.hold(&["x"]);
+    let mut command = store.line_in_current("lead x --store sqlite:../../locks.db -- sh -c");
+    command.arg("./work $TENURE_STORE; exec sleep 3600").stdout(File::create(store.path("said")).unwrap());
+    let mut standby = Running::start(command.stderr(Stdio::piped()));
+    standby.wait_for_message("standing by");
+    store.deploy("two");
+    std::fs::remove_dir_all(store.path("releases/one")).unwrap();
+    holder.signal(Signal::TERM);
+    eventually("it runs its program", || !lines(&store, "said").is_empty());
+    let file = store.path("locks.db").canonicalize().unwrap();
+    assert_eq!(lines(&store, "said"), [format!("two sqlite:{}", file.display())]);
+}
+
+#[test]
+fn a_candidate_that_cannot_follow_a_link_says_so() {
+    let store = Store::sqlite();
+    store.deploy("one");
+    let mut command = store.line_in_current("lead x -- sleep 3600");
+    Running::start(command.env("PWD", store.dir.path()).stderr(Stdio::piped())).wait_for_message("needs a restart");
+}
+
+#[test]
 fn a_standby_ignores_hup_and_leaves_the_queue_on_term() {
     let store = Store::sqlite();
     let script = format!("trap 'echo >> reloads' HUP; trap '' USR1; {PROGRAM}; sleep 60");

@@ -85,7 +85,7 @@ fn any_text_is_a_url_or_gets_a_short_error() {
     let urls = (words(schemes), words(": :// ://a ://a/0"), prop::collection::vec(words(pieces), 0..6));
     check(3_000, urls, |(scheme, start, pieces)| {
         let url = format!("{scheme}{start}{}", pieces.concat()).replace("LONG", &"a".repeat(3_000));
-        let forms = [without_secrets(&url), with_absolute_files(&url)];
+        let forms = [without_secrets(&url), with_absolute_files(&url, ".".as_ref())];
         match Layout::of(&url) {
             Ok(_) => assert!(forms.iter().all(|url| Layout::of(url).is_ok()), "{forms:?}"),
             Err(error) => assert!(error.kind() == ErrorKind::Invalid && error.to_string().len() < 2_000, "{error:?}"),

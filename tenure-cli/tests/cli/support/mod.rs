@@ -147,6 +147,21 @@ impl Store {
         assert!(output.status.success(), "{output:?}");
     }
 
+    /// Moves the link `current` to a new folder in `releases`, whose program `work` prints the folder's name and its arguments.
+    pub(crate) fn deploy(&self, release: &str) {
+        std::fs::create_dir_all(self.path("releases").join(release)).expect("a folder can be made");
+        self.script(&format!("releases/{release}/work"), &format!("echo {release} \"$@\""));
+        std::os::unix::fs::symlink(format!("releases/{release}"), self.path("next")).expect("a link can be made");
+        std::fs::rename(self.path("next"), self.path("current")).expect("a link can be moved");
+    }
+
+    /// Like [`line`](Self::line), as a shell starts it after `cd current`.
+    pub(crate) fn line_in_current(&self, line: &str) -> Command {
+        let mut command = self.line(line);
+        command.current_dir(self.path("current")).env("PWD", self.path("current"));
+        command
+    }
+
     /// The output and the exit code.
     pub(crate) fn output(&self, args: &[&str]) -> Output {
         Running::start(self.tenure(args).stdout(Stdio::piped()).stderr(Stdio::piped())).output()

@@ -1,5 +1,7 @@
 //! Shows the URL of any store without its secrets, and prepares it for another process. The command needs both.
 
+use std::path::{Path, PathBuf};
+
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{check, parse_url};
@@ -35,15 +37,17 @@ pub fn has_secrets(url: &str) -> bool {
         || url.options.left.iter().any(|pair| pair.is_secret() || has_nested_secrets(pair))
 }
 
-/// The same URL for a process in another folder: the options that name files have absolute paths.
-pub fn with_absolute_files(text: &str) -> String {
+/// The same URL for a process in another folder: the options that name files have absolute paths. Relative paths begin in
+/// `folder`.
+pub fn with_absolute_files(text: &str, folder: &Path) -> String {
     const FILES: [&str; 8] = ["ca", "cert", "key", "ssl_ca_certs", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
     let mut changed = text.to_owned();
     for Pair { written, name, value, .. } in parse_url(text).iter().flat_map(|url| &url.options.left).rev() {
         if (FILES.contains(&&**name) || name.ends_with("file"))
+            && !value.is_empty()
             && !value.starts_with('/')
             && *written != "sslrootcert=system"
-            && let Ok(path) = std::path::absolute(value)
+            && let Ok(path) = std::path::absolute(folder.join(&**value))
         {
             let (start, path) = (written.as_ptr().addr() - text.as_ptr().addr(), path.to_string_lossy());
             let option = format!("{name}={}", utf8_percent_encode(&path, NON_ALPHANUMERIC));
@@ -51,6 +55,16 @@ pub fn with_absolute_files(text: &str) -> String {
         }
     }
     changed
+}
+
+/// The options that name a file without which no connection can be made, each with its path. Like libpq, Postgres goes on without
+/// some files of its own options, so those are left out.
+pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
+    let Ok(url) = parse_url(url) else { return Vec::new() };
+    let is_needed =
+        |name: &str| ["ca", "cert", "key", "ssl_ca_certs"].contains(&name) || name.ends_with("password_file");
+    let options = url.options.left.iter().filter(|option| is_needed(&option.name) && !option.value.is_empty());
+    options.map(|option| (option.name.to_string(), PathBuf::from(&*option.value))).collect()
 }
 
 fn user_may_be_password(url: &Url<'_>) -> bool {

@@ -27,6 +27,7 @@ use self::repeats::Names;
 use super::Cron;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::{count, excerpt, with_short_words};
+use crate::shared::process::folder;
 
 /// The largest file, in bytes.
 const FILE_MAX: u64 = 1 << 20;
@@ -39,6 +40,12 @@ pub(super) struct Crontab {
     pub(super) jobs: Vec<Job>,
     /// The value of `TENURE_STORE`, and its line.
     pub(super) store: Option<(String, usize)>,
+}
+
+impl Crontab {
+    pub(super) fn store_url(&self) -> Option<String> {
+        self.store.as_ref().map(|(url, _)| url.clone())
+    }
 }
 
 #[derive(Debug)]
@@ -89,8 +96,8 @@ pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 
 /// Reads the file, and reports its warnings. If it has several errors, it reports those too.
 pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Result<Crontab> {
-    let file = cron.file.display();
-    let bytes = content(&cron.file).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
+    let file = cron.file().display();
+    let bytes = content(&folder::join(cron.file())).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
     let variable = std::env::var("TENURE_APP").ok().filter(|name| !name.is_empty());
     let variable = variable.map(|name| super::app(&name).map_err(|why| Failure::usage(format!("TENURE_APP: {why}"))));
     let mut parser = Parser::new(cron, cron.app.clone().map(Ok).or(variable).transpose()?, root);
@@ -184,9 +191,9 @@ struct Parser {
 
 impl Parser {
     fn new(cron: &Cron, app: Option<String>, root: &clap::Command) -> Self {
-        let stem = cron.file.file_stem().unwrap_or_default().to_string_lossy();
+        let stem = cron.file().file_stem().unwrap_or_default().to_string_lossy();
         Self {
-            file: cron.file.display().to_string(),
+            file: cron.file().display().to_string(),
             keep_commands: cron.keep_commands,
             number: 0,
             jobs: Vec::new(),

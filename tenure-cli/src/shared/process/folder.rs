@@ -1,0 +1,71 @@
+//! The working directory of a daemon, by the path that its user has given.
+//!
+//! Many deployments move a link such as `current` to each new release. The kernel only remembers the folder to which the link led at
+//! our start. So we keep the path, and start each command there. Our own process stays where it is.
+
+use std::env;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use crate::shared::store::Choice;
+
+static PATH: OnceLock<PathBuf> = OnceLock::new();
+
+/// Follows the path from now on, if we can find it. Returns the store, with a URL that means the same in each release.
+pub(crate) fn follow(store: &Choice) -> Choice {
+    // Each release would get its own files, and so its own locks.
+    if !store.has_relative_nodes()
+        && let Some(path) = given_path()
+    {
+        PATH.get_or_init(|| path);
+    }
+    store.resolved(followed())
+}
+
+/// A shell sets PWD, but other programs may pass an old value on. A service usually starts in its home or in the root.
+fn given_path() -> Option<PathBuf> {
+    let paths = [env::var_os("PWD"), env::var_os("HOME"), Some("/".into())];
+    paths.into_iter().flatten().map(PathBuf::from).find(|path| is_working_directory(path))
+}
+
+/// Whether this absolute path leads to the folder of our own process.
+pub(crate) fn is_working_directory(path: &Path) -> bool {
+    match (path.metadata(), Path::new(".").metadata()) {
+        (Ok(there), Ok(here)) => path.is_absolute() && there.dev() == here.dev() && there.ino() == here.ino(),
+        _ => false,
+    }
+}
+
+/// The path in which commands start. `None` if we follow none, or if it leads nowhere: then they start in our own folder.
+pub(crate) fn followed() -> Option<&'static Path> {
+    PATH.get().map(PathBuf::as_path).filter(|path| path.is_dir())
+}
+
+/// What a path of the user means now.
+pub(crate) fn join(path: &Path) -> PathBuf {
+    match followed() {
+        Some(folder) => folder.join(path),
+        None => path.to_owned(),
+    }
+}
+
+/// The folder in which a command would start now, without links. `None` if it has been removed.
+pub(crate) fn current() -> Option<PathBuf> {
+    join(Path::new(".")).canonicalize().ok()
+}
+
+/// The warning if commands would stay in an old release.
+pub(crate) fn warning() -> Option<String> {
+    if followed().is_some() {
+        return None;
+    }
+    let Some(folder) = current() else {
+        return Some("the working directory has been removed, so tenure needs a restart".to_owned());
+    };
+    Some(format!(
+        "the working directory stays {}, so tenure needs a restart when a link to it moves. To follow a link, start tenure with \
+         its path in PWD",
+        folder.display()
+    ))
+}

@@ -1,0 +1,117 @@
+//! Chooses the store at the start, and reads the crontab again at each reload. A reload never changes the store.
+
+use std::rc::Rc;
+
+use super::Cron;
+use super::crontab::{self, Crontab, Job};
+use super::log::Log;
+use super::reload_socket::Request;
+use crate::shared::exit::{Failure, Result};
+use crate::shared::output::count;
+use crate::shared::process::folder;
+use crate::shared::store::Choice;
+
+/// The store of the crontab. `given` is the value of `--store`.
+///
+/// Under cron, TENURE_STORE in the file is the store of its lines. So it must not be ignored here.
+pub(super) fn store_of(crontab: &Crontab, given: Option<&str>, options: &Cron) -> Result<Choice> {
+    let file = options.file().display();
+    let configured = Choice::configured(given)?;
+    let Some((url, line)) = &crontab.store else {
+        let is_empty = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
+        return match configured {
+            Some(store) => Ok(store),
+            None if is_empty => Err(Failure::usage(format!(
+                "{file}: TENURE_STORE is empty, and no store is configured. Write the store's URL there"
+            ))),
+            None => Choice::default_file(),
+        };
+    };
+    let at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
+    let own = Choice::of(Some(url)).map_err(|failure| at_line(failure.message))?;
+    let Some(configured) = configured else { return Ok(own) };
+    let ours = own.name().store;
+    if ours != configured.name().store {
+        let theirs = configured.name();
+        return Err(at_line(format!("TENURE_STORE is {ours}, but the store is {theirs}. Remove one of them")));
+    }
+    Ok(configured)
+}
+
+pub(super) struct Reloader<'a> {
+    pub(super) options: &'a Cron,
+    pub(super) root: &'a clap::Command,
+    pub(super) log: &'a Log,
+    /// The value of `--store`.
+    pub(super) given: Option<&'a str>,
+    /// The store as it was chosen at the start.
+    pub(super) store: &'a Choice,
+    /// TENURE_STORE in the crontab whose jobs we keep.
+    pub(super) url_in_crontab: Option<String>,
+}
+
+impl Reloader<'_> {
+    /// The new jobs; `None` if the old ones stay. The log and the `request` learn of each change that has not taken effect.
+    pub(super) fn reload(&mut self, request: Option<Request>) -> Option<Vec<Rc<Job>>> {
+        let (jobs, problem) = match self.read() {
+            Ok(Reloaded { jobs, store_problem }) => {
+                self.log_success(jobs.len());
+                if let Some(problem) = &store_problem {
+                    self.log.say("store-kept", None, problem);
+                }
+                (Some(jobs.into_iter().map(Rc::new).collect()), store_problem)
+            }
+            Err(why) => {
+                let problem = format!("kept the old jobs: {why}");
+                self.log.say("not-reloaded", None, &problem);
+                (None, Some(problem))
+            }
+        };
+        if let Some(warning) = folder::warning() {
+            self.log.say("folder-kept", None, &warning);
+        }
+        if let Some(request) = request {
+            request.answer(problem);
+        }
+        jobs
+    }
+
+    fn read(&mut self) -> Result<Reloaded, String> {
+        let file = self.options.file().display();
+        // A pipe would now be empty, and that would remove all jobs.
+        if folder::join(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
+            return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
+        }
+        let crontab = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
+        let crontab = crontab.map_err(|failure| failure.message)?;
+        let has_new_url = crontab.store_url() != self.url_in_crontab;
+        let store_problem = match store_of(&crontab, self.given, self.options) {
+            Ok(store) if store.url() == self.store.url() => None,
+            // These jobs are meant for another store.
+            Ok(_) if has_new_url => return Err(format!("{file}: TENURE_STORE has changed, which needs a restart")),
+            Err(failure) if has_new_url => return Err(failure.message),
+            // Only the configuration has changed, which must not hold the new jobs back.
+            Ok(store) => Some(format!(
+                "kept the old store and login: the configuration has changed, which needs a restart. It now names {}",
+                store.name()
+            )),
+            Err(failure) => Some(format!("kept the old store, but the next start would fail: {}", failure.message)),
+        };
+        self.url_in_crontab = crontab.store_url();
+        Ok(Reloaded { jobs: crontab.jobs, store_problem })
+    }
+
+    fn log_success(&self, jobs: usize) {
+        let mut message = format!("reloaded {}: {}", self.options.file().display(), count(jobs, "job"));
+        if let Some(folder) = folder::current().filter(|_| folder::followed().is_some()) {
+            message += &format!("; the working directory is {}", folder.display());
+        }
+        self.log.say("reloaded", None, &message);
+    }
+}
+
+struct Reloaded {
+    jobs: Vec<Job>,
+    /// Why a restart would not use our store.
+    store_problem: Option<String>,
+}

@@ -1,0 +1,138 @@
+//! `tenure cron --reload`, and the socket on which the daemon answers it. A signal has no answer, so `systemctl reload` would
+//! succeed even if the reload had failed.
+//!
+//! A connection is the request. The daemon reloads, writes one answer, and closes the connection.
+
+use std::future::pending;
+use std::io::{self, Write};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{env, fs};
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+use tokio::net::UnixListener;
+
+use super::log::Log;
+use crate::shared::exit::{Failure, Result, SYSTEM};
+use crate::shared::process::folder;
+use crate::shared::{clock, output};
+
+/// The variable with the socket's path.
+pub(super) const VARIABLE: &str = "TENURE_RELOAD_SOCKET";
+/// The pause after we could not accept a connection, as at the limit of open files.
+const AFTER_ERROR: Duration = Duration::from_secs(1);
+
+/// After an upgrade, two versions exchange this.
+#[derive(Deserialize, Serialize)]
+struct Answer {
+    /// The change that has not taken effect.
+    problem: Option<String>,
+    /// The working directory of the jobs; `None` if it has been removed.
+    folder: Option<String>,
+    store_variable_hash: Option<u64>,
+}
+
+/// The daemon's end.
+pub(super) struct Socket(Option<UnixListener>);
+
+impl Socket {
+    /// Listens if the variable is set. The jobs do not need the socket, so an error is only logged.
+    pub(super) fn listen(log: &Log) -> Self {
+        let Some(path) = path() else { return Self(None) };
+        match bind(&path) {
+            Ok(listener) => Self(Some(listener)),
+            Err(error) => {
+                let path = path.display();
+                let message = format!("cannot listen on {path}, so only HUP reloads: {error}. Check {VARIABLE}");
+                log.say("error", None, &message);
+                Self(None)
+            }
+        }
+    }
+
+    pub(super) async fn next(&self) -> Request {
+        let Some(listener) = &self.0 else { return pending().await };
+        loop {
+            match listener.accept().await.and_then(|(stream, _)| stream.into_std()) {
+                Ok(stream) => return Request(stream),
+                Err(_) => clock::sleep(AFTER_ERROR).await,
+            }
+        }
+    }
+}
+
+fn bind(path: &Path) -> io::Result<UnixListener> {
+    // An earlier daemon has left its socket.
+    if path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+        fs::remove_file(path)?;
+    }
+    UnixListener::bind(path)
+}
+
+/// A `tenure cron --reload` that waits for its answer.
+pub(super) struct Request(UnixStream);
+
+impl Request {
+    pub(super) fn answer(mut self, problem: Option<String>) {
+        let folder = folder::current().map(|folder| folder.to_string_lossy().into_owned());
+        let answer = Answer { problem, folder, store_variable_hash: store_variable_hash() };
+        // The stream does not block. If the write fails, the other end reports that.
+        let _ = self.0.write_all(output::json(&answer).as_bytes());
+    }
+}
+
+/// Lets the daemon reload, and fails unless all changes have taken effect.
+///
+/// systemd starts us as it would start a new daemon. So if our folder or our store differs from the daemon's, it needs a restart.
+pub(super) fn ask() -> Result<()> {
+    let path = path().ok_or_else(|| {
+        Failure::usage(format!(
+            "--reload needs {VARIABLE}, as tenure-cron.service sets it. Run `systemctl reload tenure-cron`, or send HUP"
+        ))
+    })?;
+    let answer = read_answer(&path).map_err(|error| {
+        Failure::new(SYSTEM, format!("no `tenure cron` answers on {}: {error}. Restart the service", path.display()))
+    })?;
+    if let Some(problem) = answer.problem {
+        return Err(Failure::usage(problem));
+    }
+    if store_variable_hash().is_some_and(|ours| answer.store_variable_hash != Some(ours)) {
+        return Err(Failure::usage("TENURE_STORE has changed in the service's environment, which needs a restart"));
+    }
+    let Some(theirs) = answer.folder else {
+        return Err(Failure::usage("the service's working directory has been removed, which needs a restart"));
+    };
+    if let Some(ours) = chosen_folder()
+        && !Path::new(&theirs).starts_with(&ours)
+    {
+        return Err(Failure::usage(format!(
+            "the jobs still run in {theirs} and not in {ours}, which needs a restart. To follow a link, add \
+             Environment=PWD=LINK to the service"
+        )));
+    }
+    Ok(())
+}
+
+fn read_answer(path: &Path) -> io::Result<Answer> {
+    Ok(serde_json::from_reader(io::BufReader::new(UnixStream::connect(path)?))?)
+}
+
+/// Our working directory, unless it is the home. From there, a script may have taken the daemon to any folder.
+fn chosen_folder() -> Option<String> {
+    if env::var_os("HOME").is_some_and(|home| folder::is_working_directory(Path::new(&home))) {
+        return None;
+    }
+    Some(env::current_dir().ok()?.to_string_lossy().into_owned())
+}
+
+/// The variable may have a password, so only its hash is sent.
+fn store_variable_hash() -> Option<u64> {
+    Some(SipHasher13::new().hash(env::var_os("TENURE_STORE")?.as_encoded_bytes()))
+}
+
+fn path() -> Option<PathBuf> {
+    env::var_os(VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
