@@ -179,9 +179,14 @@ impl Connection {
             && !last.as_ref().is_ok_and(|session| session.is_usable())
         {
             last.into_iter().for_each(|session| *target.last() = Some(session));
-            // In a task, because it may take longer than any one caller waits.
-            let (done, connected) = oneshot::channel();
-            self.executor.spawn(async move { _ = done.send(target.connect().await) });
+            // In a task, because it may take longer than any one caller waits. After `disconnect`, it ends with its last caller.
+            let (mut done, connected) = oneshot::channel();
+            self.executor.spawn(async move {
+                tokio::select! {
+                    () = done.closed() => {}
+                    session = target.connect() => drop(done.send(session)),
+                }
+            });
             let ended =
                 |_| Err(Error::new(ErrorKind::Unavailable, "the task that connected to etcd has panicked. Try again"));
             *current = connected.map(move |session| session.unwrap_or_else(ended)).boxed().shared();
