@@ -32,7 +32,7 @@ pub(crate) use self::start::with_result;
 pub(crate) use self::start::{Started, start_on};
 pub(crate) use self::thread::{Executor, call_program, log, until_logged};
 #[allow(unused_imports, reason = "only stores with files or servers use them")]
-pub(crate) use self::thread::{check_may_block, in_thread, unblock};
+pub(crate) use self::thread::{check_may_block, look_up, unblock};
 pub use self::trace::Trace;
 pub(crate) use self::trace::has_subscriber;
 use super::process::{PerProcess, Process};

@@ -26,9 +26,9 @@ use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
-/// How many host names and files may be read at once. Each blocks a thread.
+/// How many host names may be looked up at once. Each blocks a thread. A file that hangs must not use up this room.
 const LOOKUPS: usize = 32;
-/// How many futures of the program may run at once. Each has a thread.
+/// How many files may be read, and futures of the program may run, at once. Each has a thread.
 const CALLS: usize = 512;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
 const LINES: usize = 4_096;
@@ -97,15 +97,27 @@ pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> Result<T> 
     if !IS_OWN.get() {
         return work();
     }
-    in_thread(work).await.map_err(no_thread)?
+    in_thread(room_for_calls(), work).await.map_err(no_thread)?
+}
+
+/// Calls `work`, which looks up a host's name, on a new thread.
+#[allow(dead_code, reason = "only stores with servers use it")]
+pub(crate) async fn look_up<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+    in_thread(ROOM.get().get_or_init(|| Semaphore::new(LOOKUPS)), work).await
+}
+
+fn room_for_calls() -> &'static Semaphore {
+    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+    ROOM.get().get_or_init(|| Semaphore::new(CALLS))
 }
 
 /// Calls `work` on a new thread. Unlike tokio's `spawn_blocking`, it does not panic if that thread cannot start.
-#[allow(dead_code, reason = "only stores with files or servers use it")]
-pub(crate) async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+async fn in_thread<T: Send + 'static>(
+    room: &'static Semaphore,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     let (done, result) = oneshot::channel();
-    let room = ROOM.get().get_or_init(|| Semaphore::new(LOOKUPS));
     spawn_in(room, "tenure-lookup", move || _ = done.send(catch_unwind(AssertUnwindSafe(work)))).await?;
     Ok(result.await.map_err(io::Error::other)?.unwrap_or_else(|panic| resume_unwind(panic)))
 }
@@ -136,13 +148,11 @@ pub(crate) fn check_may_block() {
 pub(crate) async fn call_program<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN.get() {
         return work.await;
     }
     let (task, result) = with_result(Trace::carry(work));
-    let room = ROOM.get().get_or_init(|| Semaphore::new(CALLS));
-    spawn_in(room, "tenure-call", || super::block_on(task)).await.map_err(no_thread)?;
+    spawn_in(room_for_calls(), "tenure-call", || super::block_on(task)).await.map_err(no_thread)?;
     let panicked = |_| Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again"));
     AssertUnwindSafe(result).catch_unwind().await.unwrap_or_else(panicked)
 }
@@ -222,4 +232,26 @@ fn an_idle_thread_does_not_wait_for_more_work() {
     let thread = || runtime.block_on(runtime.spawn_blocking(|| std::thread::current().id())).unwrap();
     let first = thread();
     testkit::eventually("another thread does the work", || thread() != first);
+}
+
+#[cfg(test)]
+#[tokio::test]
+async fn files_that_hang_keep_no_name_from_being_looked_up() {
+    let (began, mut reads) = tokio::sync::mpsc::unbounded_channel();
+    let mut ends = Vec::new();
+    for _ in 0..LOOKUPS {
+        let (end, ended) = sync_channel::<()>(0);
+        let began = began.clone();
+        ends.push(end);
+        Executor::Thread.spawn(async move {
+            let read = move || {
+                began.send(()).unwrap();
+                Ok(ended.recv())
+            };
+            let _ = unblock(read).await;
+        });
+        reads.recv().await.unwrap();
+    }
+    let lookup = super::Env::system().timeout(std::time::Duration::from_secs(60), look_up(|| 7)).await;
+    assert_eq!(lookup.unwrap().unwrap(), 7);
 }

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 
-use crate::base::env::{Env, in_thread};
+use crate::base::env::{Env, look_up};
 
 /// How long an attempt runs alone before the next one begins. RFC 8305 recommends this time.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
@@ -19,7 +19,7 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
         return Ok(vec![SocketAddr::new(address, port)]);
     }
     let host = host.to_owned();
-    in_thread(move || Ok((host, port).to_socket_addrs()?.collect())).await?
+    look_up(move || Ok((host, port).to_socket_addrs()?.collect())).await?
 }
 
 /// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
