@@ -215,6 +215,9 @@ async fn a_read_on_a_dead_connection_is_answered_on_the_new_one() {
     let client = tenure::Client::builder(Arc::new(store)).op_timeout(secs(15)).build().unwrap();
     link.silence_present();
     assert!(!client.info("a").await.unwrap().is_locked());
+    // Only a master may answer this read, like all reads on a cluster.
+    link.silence_present();
+    assert!(client.job("a").info().await.unwrap().is_none());
 }
 
 #[tokio::test]

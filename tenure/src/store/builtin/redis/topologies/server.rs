@@ -340,6 +340,19 @@ impl ServerConnection {
         }
     }
 
+    /// Fails a read when its session is replaced. The new session has answered its greeting, so it answers reads. Only writes may be
+    /// slow there too.
+    async fn unless_replaced<T>(&self, session: &Session, read: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut is_replaced = session.is_replaced.subscribe();
+        tokio::select! {
+            biased;
+            replies = read => replies,
+            _ = is_replaced.wait_for(|is_replaced| *is_replaced) => {
+                Err(errors::no_reply(self.server(), &std::io::ErrorKind::ConnectionAborted.into()))
+            }
+        }
+    }
+
     /// The present session, or the next one if it comes soon.
     async fn session(&self) -> Result<Arc<Session>> {
         let present = self.0.state.borrow().usable().cloned();
@@ -372,27 +385,21 @@ impl Transport for ServerConnection {
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         let Some(session) = self.own_session().await? else { return self.send_on(None, commands).await };
-        let mut is_replaced = session.is_replaced.subscribe();
-        tokio::select! {
-            biased;
-            replies = self.send_on(Some(&session), commands) => replies,
-            // The new session has answered its greeting, so it answers reads. Only writes may be slow there too.
-            _ = is_replaced.wait_for(|is_replaced| *is_replaced) => {
-                Err(errors::no_reply(self.server(), &std::io::ErrorKind::ConnectionAborted.into()))
-            }
-        }
+        self.unless_replaced(&session, self.send_on(Some(&session), commands)).await
     }
 
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        let session = self.own_session().await?;
-        let replies = self.write_on(session.as_deref(), commands).await?;
-        if let Some(session) = &session {
-            session.notice_refusal(&replies);
-            // Reads that need the master come this way too.
-            if commands.first().is_some_and(is_script) {
-                self.0.has_written(session);
-            }
-        }
+        let Some(session) = self.own_session().await? else { return self.write_on(None, commands).await };
+        let replies = self.write_on(Some(&session), commands);
+        // Reads that need the master come this way too.
+        let replies = if commands.first().is_some_and(is_script) {
+            let replies = replies.await?;
+            self.0.has_written(&session);
+            replies
+        } else {
+            Box::pin(self.unless_replaced(&session, replies)).await?
+        };
+        session.notice_refusal(&replies);
         Ok(replies)
     }
 }
