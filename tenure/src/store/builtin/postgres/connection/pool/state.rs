@@ -28,7 +28,7 @@ pub(crate) const ROW_WAIT: Duration = Duration::from_secs(3);
 const CANCEL_AFTER: Duration = Duration::from_secs(5);
 /// The pause between attempts to connect that fail.
 const CONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// While statements wait, the youngest of several attempts to connect starts again after this time.
+/// While statements wait, another attempt to connect begins when the youngest one is this old.
 const RESTART_AFTER: Duration = Duration::from_secs(2);
 /// How long a statement may wait for an open connection although attempts to connect fail.
 const WAIT_FOR_OPEN: Duration = Duration::from_secs(1);
@@ -444,8 +444,10 @@ impl State {
         while let Some(first) = self.first_waiter() {
             self.connect_for_waiters(first, now);
             let oldest = self.attempts_for(first).map(|attempt| attempt.since).min();
-            // On a slow server, each statement makes the idle connections doubtful, and a new one is slow to come.
-            let expects_connection = !self.is_slow && oldest.is_some_and(|since| now < since + SUSPECT);
+            // On a slow server, each statement makes the idle connections doubtful, and a new one is slow to come. A renewal still
+            // waits, because a dead connection would cost it a whole attempt.
+            let prefers_new = !self.is_slow || first.ticket.rank == Rank::Renewal;
+            let expects_connection = prefers_new && oldest.is_some_and(|since| now < since + SUSPECT);
             if expects_connection || !self.grant_next(Choice::Any, now) {
                 return;
             }
@@ -520,19 +522,26 @@ impl State {
         }
     }
 
-    /// Attempts that hang must not keep all new ones from beginning. If the server is only slow, the older ones succeed.
+    /// Attempts that hang must not keep all new ones from beginning. So the youngest one starts again, or a second one begins beside
+    /// the only one, even without a place. If the server is only slow, the older ones succeed.
     fn restart_youngest_attempt(&mut self, now: Moment) {
-        if self.restart_at().is_some_and(|at| at <= now)
+        if self.restart_at().is_none_or(|at| at > now) {
+            return;
+        }
+        if self.attempts.len() > 1
             && let Some(youngest) = self.attempts.pop()
         {
             self.actions.push_back(Action::Close(youngest.id));
-            self.connect(now);
         }
+        self.connect(now);
     }
 
     fn restart_at(&self) -> Option<Moment> {
-        let [_, .., youngest] = &self.attempts[..] else { return None };
-        self.first_waiter()?;
+        let youngest = self.attempts.last()?;
+        let has_room = self.attempts.len() > 1 || self.connections() < 2 * self.limits.size;
+        if !has_room || self.first_waiter().is_none() {
+            return None;
+        }
         Some((youngest.since + RESTART_AFTER).max(self.paused_until))
     }
 

@@ -163,6 +163,28 @@ fn on_a_slow_server_a_doubtful_connection_serves_at_once_while_a_new_one_opens()
 }
 
 #[test]
+fn on_a_slow_server_a_renewal_still_prefers_a_new_connection() {
+    let (mut pool, _) = Pool::in_doubt();
+    let renewal = pool.report(|state, now| state.reserve(RENEWAL, true, now));
+    let new = pool.open();
+    assert_eq!(pool.granted[&renewal], new);
+}
+
+#[test]
+fn the_smallest_pools_make_a_second_attempt_beside_one_that_hangs() {
+    for size in [1, 2] {
+        let mut pool = Pool::new(size, 0);
+        let waiter = pool.reserve(Class::QUICK);
+        pool.pass(1_999);
+        assert_eq!(pool.attempts.len(), 1);
+        pool.pass(1);
+        let second = pool.attempts[1];
+        pool.report(|state, now| state.opened(second, now));
+        assert!(pool.has(waiter) && pool.closed.is_empty());
+    }
+}
+
+#[test]
 fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
     let mut pool = Pool::new(8, 1);
     let tickets: Vec<_> = (0..20).map(|_| pool.reserve(Class::QUICK)).collect();

@@ -297,7 +297,7 @@ impl World {
 
     fn connect(&mut self, id: ConnectionId) {
         assert!(self.found_full_at.is_none_or(|at| self.now - at >= CONNECT_PAUSE), "it hammers a full server");
-        assert!(self.state.attempts.len() <= self.state.limits.size, "too many attempts");
+        assert!(self.state.attempts.len() <= self.state.limits.size.max(2), "too many attempts");
         self.sockets.insert(id, Socket::default());
         let time = if self.server == Server::Hangs { CONNECT_TIMEOUT } else { 3 * self.round_trip };
         self.plan(time, Event::AttemptEnds(id, self.server));
