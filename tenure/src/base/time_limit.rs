@@ -14,6 +14,11 @@ use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, Result};
 use crate::base::health::{Health, LONGEST_ANSWER};
 
+/// If a timer is this late, the process was frozen.
+const FREEZE: Duration = Duration::from_millis(100);
+/// After a freeze, timers fire before sockets are read. An answer that has arrived meanwhile gets this time, also for further round trips.
+const AFTER_FREEZE: Duration = Duration::from_millis(250);
+
 tokio::task_local! {
     /// A store cannot see in another way whether its caller has a timer, because a wrapper of the program may be in between.
     static CALLER_HAS_TIMER: bool;
@@ -57,8 +62,12 @@ pub(crate) fn wait<'a, T: Send + 'static>(
         let mut now = sent;
         let mut until = due();
         loop {
-            let result = env.timeout(until - now, &mut answer).await;
+            let mut result = env.timeout(until - now, &mut answer).await;
             now = env.now();
+            if result.is_none() && now - until >= FREEZE {
+                result = env.timeout(AFTER_FREEZE, &mut answer).await;
+                now = env.now();
+            }
             // If this process was frozen beyond the limit, that time says nothing about the node.
             let waited = now.min(until) - sent;
             if let Some(result) = result {
@@ -118,6 +127,8 @@ impl Straggler {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -146,5 +157,18 @@ mod tests {
         assert_eq!(slowest_after(SECOND, Duration::ZERO).await, SECOND);
         assert_eq!(slowest_after(8 * SECOND, Duration::ZERO).await, 8 * SECOND);
         assert!(slowest_after(SECOND, 20 * SECOND).await <= 3 * SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_is_read_just_after_a_freeze_is_in_time() {
+        for (frozen, is_in_time) in [(2 * SECOND, false), (5 * SECOND, true)] {
+            let env = Env::steady(1);
+            let due = env.now() + 2 * SECOND;
+            let answer = tokio::time::sleep(frozen + SECOND / 100).map(Ok);
+            let mut waiting = Box::pin(wait(&env, None, || due, answer));
+            assert!(futures_util::poll!(&mut waiting).is_pending());
+            tokio::time::advance(frozen).await;
+            assert_eq!(matches!(waiting.await, Timed::InTime(_)), is_in_time, "{frozen:?}");
+        }
     }
 }
