@@ -30,8 +30,6 @@ use crate::store::shared::net::server::KnownServer;
 
 mod state;
 
-/// A server counts as slow if an answer has lately taken longer than this.
-const SLOW_ANSWER: Duration = Duration::from_secs(1);
 /// How long the request that cancels a statement may take.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -154,8 +152,7 @@ impl Pool {
         self.process.check()?;
         let (sender, receiver) = oneshot::channel();
         let ticket = self.report(|shared, now| {
-            let is_slow = self.health.slowest(now) > SLOW_ANSWER;
-            let ticket = shared.state.reserve(class, is_slow, now);
+            let ticket = shared.state.reserve(class, self.health.slowest(now), now);
             shared.waiters.insert(ticket, sender);
             ticket
         });

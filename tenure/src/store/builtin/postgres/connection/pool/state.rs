@@ -26,6 +26,8 @@ pub(crate) const SUSPECT: Duration = Duration::from_millis(500);
 pub(crate) const ROW_WAIT: Duration = Duration::from_secs(3);
 /// How long a statement may go on after its connection is silent and its caller has gone.
 const CANCEL_AFTER: Duration = Duration::from_secs(5);
+/// A server counts as slow if an answer has lately taken longer than this.
+const SLOW_ANSWER: Duration = Duration::from_secs(1);
 /// The pause between attempts to connect that fail.
 const CONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// While statements wait, another attempt to connect begins when the youngest one is this old.
@@ -113,8 +115,8 @@ pub(super) struct State {
     is_direct: bool,
     /// A client uses the store. Otherwise a connection only stays while a caller needs it.
     keeps_idle: bool,
-    /// The server has lately been slow to answer.
-    is_slow: bool,
+    /// The time of the slowest recent answer.
+    slowest: Duration,
     queue: Queue,
     /// When a waiter last got a connection.
     granted_at: Moment,
@@ -215,7 +217,7 @@ impl State {
             limits,
             is_direct: false,
             keeps_idle: true,
-            is_slow: false,
+            slowest: Duration::ZERO,
             queue: Queue::default(),
             granted_at: Moment::default(),
             attempts: Vec::new(),
@@ -245,13 +247,13 @@ impl State {
         }
     }
 
-    /// A statement needs a connection. On a server that `is_slow`, it shares none, because slow commits would add up.
-    pub(super) fn reserve(&mut self, class: Class, is_slow: bool, now: Moment) -> Ticket {
-        self.is_slow = is_slow;
+    /// A statement needs a connection. On a slow server it shares none, because slow commits would add up.
+    pub(super) fn reserve(&mut self, class: Class, slowest: Duration, now: Moment) -> Ticket {
+        self.slowest = slowest;
         let ticket = Ticket {
             rank: if class.is_renewal { Rank::Renewal } else { Rank::Other },
             number: self.next_number(),
-            is_alone: class.may_wait || is_slow || !self.is_direct,
+            is_alone: class.may_wait || self.is_slow() || !self.is_direct,
         };
         if self.idle.is_empty() && !self.busy.is_empty() {
             self.collisions.note(now);
@@ -392,7 +394,7 @@ impl State {
 
     /// When something is due next without an event. `now` is the time of the last event.
     pub(super) fn next_wake(&self, now: Moment) -> Option<Moment> {
-        let of_busy = self.busy.iter().filter_map(|busy| busy.deadline(self.keeps_idle));
+        let of_busy = self.busy.iter().filter_map(|busy| busy.deadline(self.cancel_after()));
         let of_idle = self.idle.iter().map(|idle| idle.replied_at + self.limits.idle_timeout);
         let of_queue = self.stuck_since.map(|since| since + self.limits.stuck_timeout);
         let of_first = self.first_waiter().into_iter().flat_map(|first| {
@@ -407,8 +409,9 @@ impl State {
 impl State {
     /// Moves each connection that owes a reply to the phase that is due.
     fn watch_busy(&mut self, now: Moment) {
+        let cancel_after = self.cancel_after();
         for busy in &mut self.busy {
-            while busy.deadline(self.keeps_idle).is_some_and(|deadline| deadline <= now) {
+            while busy.deadline(cancel_after).is_some_and(|deadline| deadline <= now) {
                 match busy.phase {
                     Phase::Shared | Phase::Exclusive => {
                         busy.phase = Phase::Silent;
@@ -446,7 +449,7 @@ impl State {
             let oldest = self.attempts_for(first).map(|attempt| attempt.since).min();
             // On a slow server, each statement makes the idle connections doubtful, and a new one is slow to come. A renewal still
             // waits, because a dead connection would cost it a whole attempt.
-            let prefers_new = !self.is_slow || first.ticket.rank == Rank::Renewal;
+            let prefers_new = !self.is_slow() || first.ticket.rank == Rank::Renewal;
             let expects_connection = prefers_new && oldest.is_some_and(|since| now < since + SUSPECT);
             if expects_connection || !self.grant_next(Choice::Any, now) {
                 return;
@@ -622,6 +625,23 @@ impl State {
         self.collisions.count <= RARE_COLLISIONS && self.connections() == 1 && self.busy.iter().any(is_replying)
     }
 
+    /// For how long a silent statement goes on without a caller. On a slow server its connection is hard to replace, so it gets the time
+    /// to answer, unless a new connection needs its room.
+    fn cancel_after(&self) -> Duration {
+        let is_full = self.idle.len() + self.busy.len() >= 2 * self.limits.size;
+        if !self.keeps_idle {
+            Duration::ZERO
+        } else if is_full {
+            CANCEL_AFTER
+        } else {
+            CANCEL_AFTER.max(self.slowest * 3 / 2)
+        }
+    }
+
+    fn is_slow(&self) -> bool {
+        self.slowest > SLOW_ANSWER
+    }
+
     fn is_doubtful(&self, idle: &Idle) -> bool {
         self.doubt.is_some_and(|doubt| idle.replied_at <= doubt)
     }
@@ -654,7 +674,7 @@ impl State {
 
 impl Busy {
     /// When it moves to its next phase, unless it replies before.
-    fn deadline(&self, keeps_idle: bool) -> Option<Moment> {
+    fn deadline(&self, cancel_after: Duration) -> Option<Moment> {
         let silent_at = self.quiet_since + SUSPECT;
         // A renewal is tried again while its caller waits for the late reply. That needs a place.
         let is_retried =
@@ -663,8 +683,7 @@ impl Busy {
             Phase::Shared | Phase::Exclusive => Some(silent_at),
             Phase::Silent if self.statements.iter().any(is_retried) => Some(silent_at),
             Phase::Silent => Some(silent_at + ROW_WAIT),
-            Phase::WrittenOff if keeps_idle => Some(self.abandoned_at()?.max(silent_at) + CANCEL_AFTER),
-            Phase::WrittenOff => Some(self.abandoned_at()?.max(silent_at)),
+            Phase::WrittenOff => Some(self.abandoned_at()?.max(silent_at) + cancel_after),
             Phase::Lent | Phase::Cancelled => None,
         }
     }

@@ -6,6 +6,8 @@ use crate::base::error::ErrorKind;
 mod random;
 
 const RENEWAL: Class = Class { is_renewal: true, may_wait: false };
+/// The slowest answer of a slow server.
+const SLOW: Duration = Duration::from_secs(8);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const STUCK_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -68,7 +70,7 @@ impl Pool {
     }
 
     fn reserve(&mut self, class: Class) -> Ticket {
-        self.report(|state, now| state.reserve(class, false, now))
+        self.report(|state, now| state.reserve(class, Duration::ZERO, now))
     }
 
     fn finish(&mut self, ticket: Ticket, condition: Condition) {
@@ -157,7 +159,7 @@ fn the_youngest_of_several_attempts_that_hang_starts_again() {
 #[test]
 fn on_a_slow_server_a_doubtful_connection_serves_at_once_while_a_new_one_opens() {
     let (mut pool, _) = Pool::in_doubt();
-    let waiter = pool.report(|state, now| state.reserve(Class::QUICK, true, now));
+    let waiter = pool.report(|state, now| state.reserve(Class::QUICK, SLOW, now));
     assert!(pool.has(waiter));
     assert_eq!(pool.attempts.len(), 1);
 }
@@ -165,7 +167,7 @@ fn on_a_slow_server_a_doubtful_connection_serves_at_once_while_a_new_one_opens()
 #[test]
 fn on_a_slow_server_a_renewal_still_prefers_a_new_connection() {
     let (mut pool, _) = Pool::in_doubt();
-    let renewal = pool.report(|state, now| state.reserve(RENEWAL, true, now));
+    let renewal = pool.report(|state, now| state.reserve(RENEWAL, SLOW, now));
     let new = pool.open();
     assert_eq!(pool.granted[&renewal], new);
 }
@@ -249,8 +251,8 @@ fn a_doubtful_connection_serves_if_the_attempt_hangs_or_fails_or_the_silent_one_
 fn a_silent_connection_loses_its_place_also_on_a_slow_server() {
     for (class, millis) in [(RENEWAL, 500), (Class::SLOW, 3_500)] {
         let mut pool = Pool::new(1, 1);
-        pool.report(|state, now| state.reserve(class, true, now));
-        pool.report(|state, now| state.reserve(RENEWAL, true, now));
+        pool.report(|state, now| state.reserve(class, SLOW, now));
+        pool.report(|state, now| state.reserve(RENEWAL, SLOW, now));
         pool.pass(millis - 1);
         assert!(pool.attempts.is_empty());
         pool.pass(1);
@@ -313,6 +315,19 @@ fn an_abandoned_statement_is_cancelled_after_five_seconds_or_at_close() {
         pool.pass(4_999);
         assert!(pool.cancelled.is_empty());
         cause(&mut pool);
+        assert_eq!(pool.cancelled, [pool.granted[&silent]]);
+    }
+}
+
+#[test]
+fn on_a_slow_server_an_abandoned_statement_gets_the_time_to_answer_unless_the_pool_is_full() {
+    for (size, millis) in [(2, 12_500), (1, 5_500)] {
+        let mut pool = Pool::new(size, 2);
+        let silent = pool.report(|state, now| state.reserve(RENEWAL, SLOW, now));
+        pool.report(|state, now| state.abandon(silent, now));
+        pool.pass(millis - 1);
+        assert!(pool.cancelled.is_empty());
+        pool.pass(1);
         assert_eq!(pool.cancelled, [pool.granted[&silent]]);
     }
 }

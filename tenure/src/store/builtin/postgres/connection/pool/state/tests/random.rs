@@ -165,7 +165,7 @@ impl World {
 
     fn call(&mut self, class: Class) -> Ticket {
         let is_slow = self.round_trip > Duration::from_secs(1);
-        let ticket = self.state.reserve(class, is_slow, self.now);
+        let ticket = self.state.reserve(class, self.round_trip, self.now);
         let call = Call {
             is_renewal: class.is_renewal,
             is_alone: class.may_wait || is_slow || !self.state.is_direct,
