@@ -45,6 +45,7 @@ impl Child {
         if is_daemon || has_terminal {
             process.env(limit_mark::VARIABLE, limit_mark::value(&request.to_string()).to_string());
         }
+        folder::check().map_err(io::Error::other)?;
         if let Some(folder) = folder::followed() {
             process.current_dir(folder);
         }

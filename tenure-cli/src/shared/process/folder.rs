@@ -10,7 +10,13 @@ use std::sync::OnceLock;
 
 use crate::shared::store::Choice;
 
-static PATH: OnceLock<PathBuf> = OnceLock::new();
+static GIVEN: OnceLock<Given> = OnceLock::new();
+
+struct Given {
+    path: PathBuf,
+    /// Whether the path had a link at our start.
+    has_link: bool,
+}
 
 /// Follows the path from now on, if we can find it. Returns the store, with a URL that means the same in each release.
 pub(crate) fn follow(store: &Choice) -> Choice {
@@ -18,7 +24,8 @@ pub(crate) fn follow(store: &Choice) -> Choice {
     if !store.has_relative_nodes()
         && let Some(path) = given_path()
     {
-        PATH.get_or_init(|| path);
+        let has_link = path.canonicalize().is_ok_and(|resolved| resolved != path);
+        GIVEN.get_or_init(|| Given { path, has_link });
     }
     store.resolved(followed())
 }
@@ -37,9 +44,26 @@ pub(crate) fn is_working_directory(path: &Path) -> bool {
     }
 }
 
-/// The path in which commands start. `None` if we follow none, or if it leads nowhere: then they start in our own folder.
+/// The path in which commands start. `None` if we follow none, or if a plain folder was renamed or removed: then they start in our
+/// own folder.
 pub(crate) fn followed() -> Option<&'static Path> {
-    PATH.get().map(PathBuf::as_path).filter(|path| path.is_dir())
+    let given = GIVEN.get()?;
+    (given.has_link || given.path.is_dir()).then_some(&given.path)
+}
+
+pub(crate) fn follows_link() -> bool {
+    GIVEN.get().is_some_and(|given| given.has_link)
+}
+
+/// Fails if the link leads nowhere. Our own folder cannot stand in for it, because that may be an old release.
+pub(crate) fn check() -> Result<(), String> {
+    match GIVEN.get() {
+        Some(Given { path, has_link: true }) if !path.is_dir() => Err(format!(
+            "the working directory {} leads to no folder. Let its link lead to a release that this user can enter",
+            path.display()
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// What a path of the user means now.

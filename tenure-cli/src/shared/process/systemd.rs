@@ -3,14 +3,34 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::pin::pin;
+use std::time::Duration;
 
+use crate::shared::clock;
+use crate::shared::exit::Result;
 use crate::shared::output::Output;
 
 /// The variable with systemd's socket.
 pub(crate) const VARIABLE: &str = "NOTIFY_SOCKET";
+/// How long a start waits for a store that does not answer.
+const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Call this when the options and the configuration are valid, and before waiting for the store.
-pub(crate) fn report_start(out: Output) {
+/// Runs the first attempt to open the store, and reports the start when it has succeeded or has taken a second.
+///
+/// The attempt must only fail for an error that ends the service.
+pub(crate) async fn report_start_after<T>(attempt: impl Future<Output = Result<T>>, out: Output) -> Result<T> {
+    let mut attempt = pin!(attempt);
+    let Some(ended) = clock::timeout(PATIENCE, &mut attempt).await else {
+        report_start(out);
+        return attempt.await;
+    };
+    if ended.is_ok() {
+        report_start(out);
+    }
+    ended
+}
+
+fn report_start(out: Output) {
     let Some(socket) = std::env::var_os(VARIABLE).filter(|socket| !socket.is_empty()) else { return };
     if let Err(error) = send(&socket, "READY=1") {
         let message = format!("cannot report the start to systemd: {error}. Check {VARIABLE}, or use Type=exec");

@@ -28,6 +28,8 @@ pub(crate) struct Choice {
     /// May contain a password.
     url: String,
     source: Source,
+    /// Whether commands must get this URL, because their own search could lead to another SQLite file.
+    is_pinned: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +78,10 @@ impl fmt::Display for StoreName {
 }
 
 impl Choice {
+    fn new(url: String, source: Source) -> Self {
+        Self { url, source, is_pinned: false }
+    }
+
     /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's, a SQLite file of this user.
     pub(crate) fn of(given: Option<&str>) -> Result<Self> {
         match Self::configured(given)? {
@@ -99,7 +105,7 @@ impl Choice {
                 None => return Ok(None),
             },
         };
-        let choice = Self { url, source };
+        let choice = Self::new(url, source);
         if scheme(&choice.url) == "memory" {
             return Err(choice.with_source(tenure::Error::new(ErrorKind::Invalid,
                 "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the processes of \
@@ -122,7 +128,7 @@ impl Choice {
             ));
         }
         let ignored = config_files().iter().find_map(|path| config::why_ignored(path));
-        Ok(Self { url: format!("sqlite:{}", encoded(&default_path()?)), source: Source::Default { ignored } })
+        Ok(Self::new(format!("sqlite:{}", encoded(&default_path()?)), Source::Default { ignored }))
     }
 
     fn check_url(&self) -> Result<()> {
@@ -272,6 +278,7 @@ impl Choice {
     /// password the command fails with an error, while without the URL it would silently use another store.
     pub(crate) fn url_for_command(&self) -> Option<String> {
         match self.source {
+            _ if self.is_pinned => Some(self.url.clone()),
             Source::Default { .. } | Source::File { .. } => None,
             Source::Variable => Some(self.absolute_url()),
             Source::Option => Some(without_secrets(&self.absolute_url())),
@@ -297,13 +304,16 @@ impl Choice {
     /// The same store for a daemon, which may outlive its working directory and any link to it.
     ///
     /// A SQLite file is the store, so its path loses all links. Passwords and certificates may change with each release, so their
-    /// paths begin with `folder`, which may be a link.
+    /// paths begin with `folder`, which may be a link. The path of a node keeps its links, because it is also the name by which all
+    /// clients know the node. If such a link moves, the open store refuses that node as a replaced file.
     pub(crate) fn resolved(&self, folder: Option<&Path>) -> Self {
-        let url = match self.resolved_sqlite() {
-            Some(url) => url,
-            None => with_absolute_files(&self.url, folder.unwrap_or(Path::new("."))),
-        };
-        Self { url, source: self.source.clone() }
+        let source = self.source.clone();
+        if let Some(url) = self.resolved_sqlite() {
+            // With TENURE_STORE, a command would no longer warn that no store is configured.
+            let is_pinned = !self.is_default() || url != self.url;
+            return Self { url, source, is_pinned };
+        }
+        Self::new(with_absolute_files(&self.url, folder.unwrap_or(Path::new("."))), source)
     }
 
     fn resolved_sqlite(&self) -> Option<String> {
@@ -432,6 +442,18 @@ mod tests {
     }
 
     #[test]
+    fn a_root_certificate_must_exist_if_postgres_is_verified_with_it() {
+        for (url, is_missing) in [
+            ("postgres://al@db1/shop?sslmode=verify-full&sslrootcert=missing", true),
+            ("postgres://al@db1/shop?sslmode=verify-full&sslrootcert=system", false),
+            ("postgres://al@db1/shop?sslmode=disable&sslrootcert=missing", false),
+            ("postgres://al@%2Frun/shop?sslmode=verify-full&sslrootcert=missing", false),
+        ] {
+            assert_eq!(Choice::new(url.to_owned(), Source::Option).check().is_err(), is_missing, "{url}");
+        }
+    }
+
+    #[test]
     fn a_store_is_named_without_its_password() {
         let here = std::env::current_dir().unwrap();
         for (url, expected) in [
@@ -441,7 +463,7 @@ mod tests {
             ("ring:?node=redis%3A%2F%2F%3Ahunter2%40a&node=redis%3A%2F%2Fb", "ring:redis://a,redis://b"),
             ("hunter2@db1", "an invalid URL"),
         ] {
-            let named = |by| Choice { url: url.to_owned(), source: by }.name().to_string();
+            let named = |by| Choice::new(url.to_owned(), by).name().to_string();
             assert_eq!(named(Source::Option), format!("{expected} (from --store)"));
             let file = Source::File { path: "/etc/tenure/config.toml".into(), is_public: true, skipped: None };
             assert_eq!(named(file), format!("{expected} (from /etc/tenure/config.toml)"));
@@ -450,7 +472,7 @@ mod tests {
 
     #[test]
     fn the_command_gets_the_store_without_the_password() {
-        let told = |url: &str, by| Choice { url: url.to_owned(), source: by }.url_for_command();
+        let told = |url: &str, by| Choice::new(url.to_owned(), by).url_for_command();
         for (url, expected) in [
             ("redis://db1", "redis://db1"),
             (
@@ -473,7 +495,7 @@ mod tests {
             assert_eq!(told(url, Source::Option).as_deref(), Some(expected));
             assert_eq!(told(url, Source::Variable).as_deref(), Some(url), "unchanged");
             let source = Source::File { path: PathBuf::new(), is_public: true, skipped: None };
-            let is_public = Choice { url: url.to_owned(), source }.public_password().is_some();
+            let is_public = Choice::new(url.to_owned(), source).public_password().is_some();
             assert_eq!(is_public, url.contains("hunter"), "{url}");
         }
         let here = std::env::current_dir().unwrap();

@@ -67,9 +67,16 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, given: Option<&str
     let store = folder::follow(&chosen);
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
     let socket = Socket::listen(&log);
-    systemd::report_start(out);
-    let reloader = Reloader { options, root, log: &log, given, store: &chosen, url_in_crontab: crontab.store_url() };
-    let end = serve(options, crontab, reloader, &store, &log, &socket, &mut signals).await;
+    let reloader = Reloader {
+        options,
+        root,
+        log: &log,
+        given,
+        store: &chosen,
+        resolved: &store,
+        url_in_crontab: crontab.store_url(),
+    };
+    let end = serve(options, crontab, reloader, &log, &socket, &mut signals, out).await;
     log.finish().await;
     end
 }
@@ -78,11 +85,12 @@ async fn serve(
     options: &Cron,
     crontab: Crontab,
     mut reloader: Reloader<'_>,
-    store: &Choice,
     log: &Log,
     socket: &Socket,
     signals: &mut Signals,
+    out: Output,
 ) -> Result<()> {
+    let store = reloader.resolved;
     if store.is_default() {
         let why = store.ignored().map(|why| format!(", because {why}")).unwrap_or_default();
         let advice = store.how_to_choose();
@@ -92,7 +100,7 @@ async fn serve(
     let (alerts, mut hooks, begun) = (Alerts::new(store, log), FuturesUnordered::new(), clock::now());
     let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
     let (failure, mut last_failure) = watch::channel(String::new());
-    let mut opening = pin!(open(store, log, &failure));
+    let mut opening = pin!(open(store, log, &failure, out));
     let client = loop {
         tokio::select! {
             client = &mut opening => break client?,
@@ -150,19 +158,30 @@ async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order 
     }
 }
 
-/// Opens the store, and waits for it as long as it is down.
-async fn open(store: &Choice, log: &Log, last_failure: &watch::Sender<String>) -> Result<Client> {
-    let mut is_reported = false;
-    loop {
+/// Opens the store, reports our start to systemd, and waits for the store as long as it is down.
+async fn open(store: &Choice, log: &Log, last_failure: &watch::Sender<String>, out: Output) -> Result<Client> {
+    let first_attempt = async {
         match store.open().await {
-            Err(failure) if failure.is_transient && !std::mem::replace(&mut is_reported, true) => {
+            Err(failure) if failure.is_transient => {
                 log.say("store-down", None, &format!("waiting for the store: {}", failure.message));
+                Ok(None)
+            }
+            opened => opened.map(Some),
+        }
+    };
+    if let Some(client) = systemd::report_start_after(first_attempt, out).await? {
+        return Ok(client);
+    }
+    loop {
+        clock::sleep(RECONNECT).await;
+        match store.open().await {
+            Ok(client) => {
+                opened_after_outage(&client);
+                return Ok(client);
             }
             Err(failure) if failure.is_transient => _ = last_failure.send_replace(failure.message),
-            opened if is_reported => return opened.inspect(opened_after_outage),
-            opened => return opened,
+            Err(failure) => return Err(failure),
         }
-        clock::sleep(RECONNECT).await;
     }
 }
 

@@ -137,12 +137,12 @@ fn hide_service(command: &mut Command) {
     command.env_remove(systemd::VARIABLE).env_remove(reload_socket::VARIABLE);
 }
 
-/// For a hook that has to report even a missing HOME or SHELL. The crontab's variables only add to ours, and replace none.
+/// For a hook that has to report even a missing HOME, SHELL or release. The crontab's variables only add to ours, and replace none.
 fn set_own_surroundings<'a>(hook: &'a mut Command, job: &Job, store: &Choice) -> &'a mut Command {
     let is_new =
         |(name, _): &(&str, &str)| std::env::var_os(name).is_none() && !["HOME", "SHELL", "PATH"].contains(name);
     let usual = usual_variables();
-    if let Some(folder) = own_folder(&usual) {
+    if let Some(folder) = own_folder(&usual).filter(|folder| folder.is_dir()) {
         hook.current_dir(folder);
     }
     hook.envs(usual).envs(job.variables().filter(is_new)).envs(store.variables())
@@ -182,7 +182,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
     let context = kubernetes::context_variable();
     run.envs(op_timeout::variable());
     for (name, value) in job.variables() {
-        if name == "TENURE_STORE" && value.starts_with("sqlite:") {
+        if name == "TENURE_STORE" && url.starts_with("sqlite:") {
             // The path as it is written may mean another file in each release.
             hidden.insert(name, Some(&url));
         } else if chooses_store(name) || (context.is_some() && may_change_login(name)) {
@@ -220,7 +220,11 @@ fn may_change_login(name: &str) -> bool {
 
 /// The folder of the command; `None` for ours.
 fn folder_of(job: &Job, usual: &[(&str, OsString)]) -> io::Result<Option<PathBuf>> {
-    if let Some(home) = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from) {
+    let home = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
+    if home.as_ref().is_none_or(|home| home.is_relative()) {
+        folder::check().map_err(io::Error::other)?;
+    }
+    if let Some(home) = home {
         let missing = || io::Error::other(format!("the crontab's HOME, {}, is no folder", home.display()));
         let path = folder::join(&home);
         return if path.is_dir() { Ok(Some(path)) } else { Err(missing()) };

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use tenure::internals::has_secrets;
+
 use super::Cron;
 use super::crontab::{self, Crontab, Job};
 use super::log::Log;
@@ -46,6 +48,8 @@ pub(super) struct Reloader<'a> {
     pub(super) given: Option<&'a str>,
     /// The store as it was chosen at the start.
     pub(super) store: &'a Choice,
+    /// The same store as the jobs get it.
+    pub(super) resolved: &'a Choice,
     /// TENURE_STORE in the crontab whose jobs we keep.
     pub(super) url_in_crontab: Option<String>,
 }
@@ -78,6 +82,7 @@ impl Reloader<'_> {
 
     fn read(&mut self) -> Result<Reloaded, String> {
         let file = self.options.file().display();
+        folder::check()?;
         // A pipe would now be empty, and that would remove all jobs.
         if folder::join(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
@@ -86,7 +91,7 @@ impl Reloader<'_> {
         let crontab = crontab.map_err(|failure| failure.message)?;
         let has_new_url = crontab.store_url() != self.url_in_crontab;
         let store_problem = match store_of(&crontab, self.given, self.options) {
-            Ok(store) if store.url() == self.store.url() => None,
+            Ok(store) if store.url() == self.store.url() => self.overruled_password(&crontab),
             // These jobs are meant for another store.
             Ok(_) if has_new_url => return Err(format!("{file}: TENURE_STORE has changed, which needs a restart")),
             Err(failure) if has_new_url => return Err(failure.message),
@@ -98,7 +103,28 @@ impl Reloader<'_> {
             Err(failure) => Some(format!("kept the old store, but the next start would fail: {}", failure.message)),
         };
         self.url_in_crontab = crontab.store_url();
-        Ok(Reloaded { jobs: crontab.jobs, store_problem })
+        Ok(Reloaded { jobs: crontab.jobs, store_problem: store_problem.or_else(|| self.missing_file()) })
+    }
+
+    /// The problem if the crontab has a new URL with a password, while we use the configured URL of the same store.
+    fn overruled_password(&self, crontab: &Crontab) -> Option<String> {
+        let (url, line) = crontab.store.as_ref()?;
+        let is_new = self.url_in_crontab.as_ref() != Some(url);
+        if !is_new || url == self.store.url() || !has_secrets(url) {
+            return None;
+        }
+        Some(format!(
+            "kept the old login: the new TENURE_STORE of {}:{line} only reaches the commands, because tenure itself uses {}. \
+             Change the password there too, which needs a restart",
+            self.options.file().display(),
+            self.store.name()
+        ))
+    }
+
+    /// The problem if a password or a certificate is missing, as in a new release.
+    fn missing_file(&self) -> Option<String> {
+        let failure = self.resolved.check().err()?;
+        Some(format!("the jobs cannot use the store: {}", failure.message))
     }
 
     fn log_success(&self, jobs: usize) {
@@ -112,6 +138,6 @@ impl Reloader<'_> {
 
 struct Reloaded {
     jobs: Vec<Job>,
-    /// Why a restart would not use our store.
+    /// A change of the store that has not taken effect, or why the jobs cannot use the store.
     store_problem: Option<String>,
 }

@@ -32,6 +32,8 @@ struct Answer {
     problem: Option<String>,
     /// The working directory of the jobs; `None` if it has been removed.
     folder: Option<String>,
+    #[serde(default)]
+    follows_link: bool,
     store_variable_hash: Option<u64>,
 }
 
@@ -78,7 +80,12 @@ pub(super) struct Request(UnixStream);
 impl Request {
     pub(super) fn answer(mut self, problem: Option<String>) {
         let folder = folder::current().map(|folder| folder.to_string_lossy().into_owned());
-        let answer = Answer { problem, folder, store_variable_hash: store_variable_hash() };
+        let answer = Answer {
+            problem,
+            folder,
+            follows_link: folder::follows_link(),
+            store_variable_hash: store_variable_hash(),
+        };
         // The stream does not block. If the write fails, the other end reports that.
         let _ = self.0.write_all(output::json(&answer).as_bytes());
     }
@@ -105,7 +112,9 @@ pub(super) fn ask() -> Result<()> {
     let Some(theirs) = answer.folder else {
         return Err(Failure::usage("the service's working directory has been removed, which needs a restart"));
     };
-    if let Some(ours) = chosen_folder()
+    // A daemon that follows a link is always in the current release, even if a script has taken it there from our folder.
+    if !answer.follows_link
+        && let Some(ours) = chosen_folder()
         && !Path::new(&theirs).starts_with(&ours)
     {
         return Err(Failure::usage(format!(

@@ -80,10 +80,9 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
     let access = Access::new(options)?;
     let server = Server::bind(options.listen).await?;
     store.check()?;
-    systemd::report_start(out);
     let (pause, timeout) = (interval, options.timeout);
     let plan = Plan { pattern: &options.pattern, max_locks: Some(usize::MAX), jobs: true, pause, timeout };
-    let reader = Reader::open(store, plan, out).await?;
+    let reader = systemd::report_start_after(Reader::open(store, plan, out), out).await?;
     announce(server.address, &access, out);
 
     let ((sender, board), changed) = (watch::channel(Board::default()), &Notify::new());

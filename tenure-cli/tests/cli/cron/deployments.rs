@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
@@ -88,6 +89,36 @@ fn a_sqlite_file_stays_the_same_in_each_release() {
 }
 
 #[test]
+fn jobs_and_hooks_get_the_sqlite_file_of_a_configuration() {
+    for in_crontab in ["", "TENURE_STORE="] {
+        let store = Store::sqlite();
+        let here = store.dir.path().canonicalize().unwrap().display().to_string();
+        configure(&store, &format!("sqlite:{here}/current/locks.db"));
+        let crontab = format!("{in_crontab}\n# tenure: x\n@every 1s ./work job $TENURE_STORE; false");
+        deploy(&store, "one", &crontab);
+        let mut command = configured(&store, "cron shop --on-failure");
+        command.arg("./work hook $TENURE_STORE").current_dir(store.path("current")).env("PWD", store.path("current"));
+        let daemon = start(&store, command);
+        deploy(&store, "two", &crontab);
+        daemon.wait_for(&format!("x: two job sqlite:{here}/releases/one/locks.db\n"));
+        daemon.wait_for(&format!("x: two hook sqlite:{here}/releases/one/locks.db\n"));
+    }
+}
+
+#[test]
+fn a_daemon_refuses_the_file_of_a_node_after_a_link_has_moved_it() {
+    for scheme in ["ring", "redlock"] {
+        let store = Store::sqlite();
+        write(&store, "# tenure: x\n@every 1s true");
+        store.deploy("one");
+        let url = format!("{scheme}:?node=sqlite%3A{}", store.path("current/locks.db").display());
+        let daemon = start(&store, store.line(&format!("cron shop --store {url}")));
+        store.deploy("two");
+        daemon.wait_for("was removed or replaced while it was in use");
+    }
+}
+
+#[test]
 fn a_relative_store_in_the_crontab_outlives_the_first_release() {
     let store = Store::sqlite();
     let crontab = "TENURE_STORE=sqlite:../../locks.db\n# tenure: x\n@every 1s ./work";
@@ -130,6 +161,19 @@ fn a_password_file_comes_from_the_current_release() {
 }
 
 #[test]
+fn a_reload_fails_if_the_release_lacks_a_file_of_the_store() {
+    let redis = testkit::Redis::start_with(&["--requirepass", "hunter2"]);
+    let store = Store::at(format!("{}?password_file=secret", redis.url()));
+    deploy(&store, "one", "@yearly true");
+    fs::write(store.path("current/secret"), "hunter2").unwrap();
+    let _daemon = start(&store, store.line_in_current("cron shop"));
+    assert_eq!(reload(&store, store.line_in_current("cron --reload")), Ok(()));
+    deploy(&store, "two", "@yearly true");
+    let said = reload(&store, store.line_in_current("cron --reload")).unwrap_err();
+    assert!(said.contains("cannot read the file of password_file"), "{said}");
+}
+
+#[test]
 fn without_a_true_pwd_a_reload_asks_for_a_restart() {
     let store = Store::sqlite();
     let line = |line| {
@@ -154,9 +198,54 @@ fn without_a_true_pwd_a_reload_asks_for_a_restart() {
 fn jobs_go_on_in_a_working_directory_that_was_renamed() {
     let store = Store::sqlite();
     deploy(&store, "one", "# tenure: x\n@every 1s ./work $(pwd -P)");
-    let daemon = start(&store, store.line_in_current("cron shop"));
-    fs::rename(store.path("releases/one"), store.path("renamed")).unwrap();
+    let folder = store.path("releases/one").canonicalize().unwrap();
+    let mut command = store.line("cron shop");
+    command.current_dir(&folder).env("PWD", &folder);
+    let daemon = start(&store, command);
+    fs::rename(folder, store.path("renamed")).unwrap();
     daemon.wait_for("/renamed\n");
+}
+
+#[test]
+fn jobs_and_reloads_fail_while_the_link_leads_nowhere_and_the_hook_says_so() {
+    let store = Store::sqlite();
+    let crontab = "# tenure: x\n@every 1s ./work";
+    deploy(&store, "one", crontab);
+    let mut command = store.line_in_current("cron shop --on-failure");
+    command.arg("echo hook: $TENURE_CAUSE");
+    let daemon = start(&store, command);
+    deploy(&store, "two", crontab);
+    fs::remove_dir_all(store.path("releases/two")).unwrap();
+    let said = reload(&store, store.line("cron --reload")).unwrap_err();
+    assert!(said.contains("kept the old jobs") && said.contains("leads to no folder"), "{said}");
+    daemon.wait_for("cannot start x: the working directory");
+    daemon.wait_for("x: hook: ");
+    deploy(&store, "three", crontab);
+    daemon.wait_for("x: three");
+}
+
+#[test]
+fn a_reload_succeeds_if_a_wrapper_has_entered_the_link() {
+    let store = Store::sqlite();
+    deploy(&store, "one", "@yearly true");
+    let _daemon = start(&store, store.line_in_current("cron shop"));
+    fs::create_dir(store.path("service")).unwrap();
+    let mut command = store.line("cron --reload");
+    command.current_dir(store.path("service"));
+    assert_eq!(reload(&store, command), Ok(()));
+}
+
+/// A shell that gets no PWD sets it to the release itself.
+#[test]
+fn a_reload_asks_for_a_restart_if_pwd_names_the_release_instead_of_the_link() {
+    let store = Store::sqlite();
+    deploy(&store, "one", "@yearly true");
+    let mut command = store.line_in_current("cron shop");
+    command.env("PWD", store.path("current").canonicalize().unwrap());
+    let _daemon = start(&store, command);
+    deploy(&store, "two", "@yearly true");
+    let said = reload(&store, store.line_in_current("cron --reload")).unwrap_err();
+    assert!(said.contains("needs a restart"), "{said}");
 }
 
 #[test]
@@ -213,6 +302,21 @@ fn a_new_password_needs_a_restart_wherever_it_is() {
     configure(&store, "");
     assert!(reload(&store, configured(&store, "cron --reload")).unwrap_err().contains("the next start would fail"));
     assert!(!daemon.stderr().contains("hunter"));
+}
+
+#[test]
+fn a_reload_says_that_the_configured_password_overrules_a_new_one_in_the_crontab() {
+    let store = Store::sqlite();
+    let redis = testkit::Redis::start_with(&["--requirepass", "hunter2"]);
+    let [old, new] = ["hunter2", "hunter3"].map(|password| format!("redis://:{password}@127.0.0.1:{}", redis.port()));
+    configure(&store, &old);
+    write(&store, &format!("TENURE_STORE={old}\n@yearly true"));
+    let daemon = start(&store, configured(&store, "cron shop"));
+    write(&store, &format!("TENURE_STORE={new}\n@yearly true"));
+    let said = reload(&store, configured(&store, "cron --reload")).unwrap_err();
+    assert!(said.contains("only reaches the commands") && said.contains("config.toml"), "{said}");
+    daemon.wait_for("only reaches the commands");
+    assert!(!said.contains("hunter") && !daemon.stderr().contains("hunter"));
 }
 
 #[test]
@@ -274,6 +378,47 @@ fn a_start_is_not_reported_if_the_crontab_or_the_configuration_has_an_error() {
         process.wait_for_message(says);
         assert_eq!(process.code(), 64, "{line}");
         assert!(!systemd.has_seen_start(), "{line}");
+    }
+}
+
+#[test]
+fn a_start_is_not_reported_if_opening_the_store_ends_the_daemon_at_once() {
+    let redis = testkit::Redis::start_with(&["--requirepass", "hunter2"]);
+    let without_password = format!("cron shop --store {}", redis.url());
+    let postgres = "postgres://al@127.0.0.1:1/shop?sslmode=verify-full&sslrootcert=missing";
+    for (line, says) in [
+        ("cron shop --store sqlite:missing/locks.db", "there is no folder"),
+        ("cron shop --store sqlite:folder", "it is a folder"),
+        (&format!("cron shop --store {postgres}"), "sslrootcert"),
+        (&without_password, "password"),
+        (&format!("ui --listen 127.0.0.1:0 --store {postgres}"), "No such file"),
+        ("ui --listen 127.0.0.1:0 --timeout 0", "must not be zero"),
+    ] {
+        let store = Store::sqlite();
+        write(&store, "@yearly true");
+        fs::create_dir(store.path("folder")).unwrap();
+        let mut command = store.line(line);
+        let systemd = Systemd::of(&store, &mut command);
+        let began = Instant::now();
+        let mut process = Running::start(command.stderr(Stdio::piped()));
+        process.wait_for_message(says);
+        assert_ne!(process.code(), 0, "{line}");
+        // On a busy machine, the attempt can take the second after which a start is always reported.
+        assert!(!systemd.has_seen_start() || began.elapsed() >= Duration::from_secs(1), "{line}");
+    }
+}
+
+#[test]
+fn a_start_is_reported_if_the_store_is_up_or_refuses_connections() {
+    for url in ["sqlite:locks.db", "redis://127.0.0.1:1"] {
+        for line in ["cron shop", "ui --listen 127.0.0.1:0"] {
+            let store = Store::at(url.to_owned());
+            write(&store, "@yearly true");
+            let mut command = store.line(line);
+            let systemd = Systemd::of(&store, &mut command);
+            let _daemon = Daemon::of(&store, "web1", command);
+            eventually("it reports its start", || systemd.has_seen_start());
+        }
     }
 }
 

@@ -103,6 +103,41 @@ fn a_standby_starts_the_release_to_which_the_link_leads_then() {
 }
 
 #[test]
+fn a_standby_starts_no_old_release_while_the_link_leads_nowhere() {
+    let store = Store::sqlite();
+    store.deploy("one");
+    let holder = store.hold(&["x"]);
+    let mut command = store.line_in_current("lead x -- ./work");
+    command.stdout(File::create(store.path("said")).unwrap());
+    let mut standby = Running::start(command.stderr(Stdio::piped()));
+    standby.wait_for_message("standing by");
+    store.deploy("two");
+    std::fs::remove_dir_all(store.path("releases/two")).unwrap();
+    holder.signal(Signal::TERM);
+    standby.wait_for_message("leads to no folder");
+    store.deploy("three");
+    eventually("it runs its program", || !lines(&store, "said").is_empty());
+    assert_eq!(lines(&store, "said")[0], "three");
+}
+
+#[test]
+fn the_program_gets_the_sqlite_file_of_a_configuration_or_of_the_default_without_links() {
+    for (configuration, file) in [("store = 'sqlite:HERE/current/locks.db'", "locks.db"), ("", "tenure/locks.db")] {
+        let store = Store::sqlite();
+        store.deploy("one");
+        let here = store.dir.path().canonicalize().unwrap().display().to_string();
+        std::fs::create_dir(store.path("tenure")).unwrap();
+        std::fs::write(store.path("tenure/config.toml"), configuration.replace("HERE", &here)).unwrap();
+        let mut command = store.line_in_current("lead x -- sh -c");
+        command.env_remove("TENURE_STORE").env("XDG_CONFIG_HOME", &here).env("XDG_STATE_HOME", store.path("current"));
+        command.arg("./work $TENURE_STORE; exec sleep 3600").stdout(File::create(store.path("said")).unwrap());
+        let _leader = Running::start(&mut command);
+        eventually("it runs its program", || !lines(&store, "said").is_empty());
+        assert_eq!(lines(&store, "said"), [format!("one sqlite:{here}/releases/one/{file}")]);
+    }
+}
+
+#[test]
 fn a_candidate_that_cannot_follow_a_link_says_so() {
     let store = Store::sqlite();
     store.deploy("one");

@@ -61,10 +61,22 @@ pub fn with_absolute_files(text: &str, folder: &Path) -> String {
 /// some files of its own options, so those are left out.
 pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
     let Ok(url) = parse_url(url) else { return Vec::new() };
-    let is_needed =
-        |name: &str| ["ca", "cert", "key", "ssl_ca_certs"].contains(&name) || name.ends_with("password_file");
+    let is_needed = |name: &str| match name {
+        "ca" | "cert" | "key" | "ssl_ca_certs" => true,
+        "sslrootcert" => needs_root_file(&url),
+        _ => name.ends_with("password_file"),
+    };
     let options = url.options.left.iter().filter(|option| is_needed(&option.name) && !option.value.is_empty());
     options.map(|option| (option.name.to_string(), PathBuf::from(&*option.value))).collect()
+}
+
+/// Whether a Postgres URL verifies its server with a file. A Unix socket has no TLS.
+fn needs_root_file(url: &Url<'_>) -> bool {
+    let option = |name: &str| url.options.left.iter().rfind(|pair| pair.name == name).map(|pair| pair.value.as_str());
+    let may_be_socket =
+        url.hosts.is_none_or(|hosts| hosts.is_empty() || hosts.contains('%')) || option("host").is_some();
+    let is_verified = matches!(option("sslmode"), Some("verify-ca" | "verify-full"));
+    is_verified && !may_be_socket && option("sslrootcert") != Some("system")
 }
 
 fn user_may_be_password(url: &Url<'_>) -> bool {
