@@ -15,7 +15,7 @@ use super::schedule::Schedule;
 use super::slot::Slot;
 use super::source::Source;
 use super::state::State;
-use super::wake::Sleeper;
+use super::wake::{OnFailure, Sleeper};
 use super::zone_data;
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
@@ -104,13 +104,17 @@ impl<'a> Scheduler<'a> {
     ///
     /// The schedule may have been stored. The next call reads the store at once.
     pub async fn due(&mut self, mut notify: impl FnMut(Notice)) -> Result<Slot<'a>> {
+        let mut on_failure = OnFailure::Sleep;
         loop {
-            self.sleeper.sleep(&self.plan.client, &self.plan.key, std::mem::take(&mut self.pause)).await;
+            let pause = std::mem::take(&mut self.pause);
+            self.sleeper.sleep(&self.plan.client, &self.plan.key, pause, on_failure).await;
             self.asked = self.plan.env().now();
             let step = Box::pin(self.step(&mut notify)).await;
-            if self.obstacle.is_none() && std::mem::take(&mut self.is_in_outage) {
-                notify(Notice::Recovered);
+            if self.obstacle.is_none() {
+                self.end_outage(&mut notify);
             }
+            // An idle job would notice an outage only at its next look, which may be a minute away.
+            on_failure = if matches!(step, Ok(None)) { OnFailure::Wake } else { OnFailure::Sleep };
             match step {
                 Ok(Some(due)) => return Ok(due),
                 Ok(None) => self.was_served(),
@@ -157,7 +161,10 @@ impl<'a> Scheduler<'a> {
     ///
     /// As [`due`](Self::due).
     pub async fn watch(&mut self, after: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
-        let (plan, since, mut pause) = (self.plan, self.plan.env().now(), after);
+        let plan = self.plan;
+        let since = plan.env().now();
+        // We have to see that the outage has ended, or we would take the next one for a part of it.
+        let mut pause = if self.is_in_outage { Duration::ZERO } else { after };
         loop {
             plan.env().sleep(pause.max(Duration::from_secs(1))).await;
             if reason != GapReason::Busy {
@@ -289,12 +296,20 @@ impl<'a> Scheduler<'a> {
             new.time.start = old.time.start;
         }
         let lasted = self.plan.env().now() - new.time.start;
-        let is_outage = new.reason == GapReason::StoreFailed
-            && lasted >= longest_outage(&self.plan.schedule, time(self.plan.env().wall()));
-        if is_outage && !std::mem::replace(&mut self.is_in_outage, true) {
+        if new.reason != GapReason::StoreFailed {
+            self.end_outage(notify);
+        } else if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, time(self.plan.env().wall())) {
+            self.is_in_outage = true;
             notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
         }
         self.obstacle = Some(new);
+    }
+
+    fn end_outage(&mut self, mut notify: impl FnMut(Notice)) {
+        if self.is_in_outage {
+            self.is_in_outage = false;
+            notify(Notice::Recovered);
+        }
     }
 
     /// Reports that another machine has the job's lock, or has taken the attempt.
@@ -323,7 +338,11 @@ impl<'a> Scheduler<'a> {
         if !self.may_pass(&error) {
             return Err(error);
         }
-        if error.kind() != ErrorKind::Mismatch {
+        if error.kind() == ErrorKind::Mismatch {
+            // The store has answered.
+            self.obstacle.take_if(|obstacle| obstacle.reason == GapReason::StoreFailed);
+            self.end_outage(&mut notify);
+        } else {
             self.meet(Obstacle::new(self.plan, since, GapReason::StoreFailed, Some(error.to_string())), &mut notify);
         }
         if self.backoff.failures() == 0 {

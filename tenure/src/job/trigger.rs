@@ -32,6 +32,7 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     let (before, give_up_at) = (state.run.as_ref().map_or(0, |run| run.fence), store.env.now() + WAIT_FOR_MACHINE);
     let skew = if store.properties.wall_clock == WallClock::Common { Duration::ZERO } else { MAX_SKEW };
     let mark = Some(clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros);
+    let mut announced = Ok(());
     while store.env.now() < give_up_at {
         // The mark is missing at first, after the run has begun, and after another write has dropped it.
         if state.trigger < mark {
@@ -39,17 +40,20 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
                 return Ok(run);
             }
             State { trigger: mark, ..state }.revise(client, key).await?;
-            wake::announce(client, key).await;
+            announced = wake::try_announce(client, key).await;
         }
         store.env.sleep(POLL).await;
         state = State::existing(client, key).await?;
     }
     withdraw(client, key, state, mark).await?;
-    let advice = match holder::until_recorded(client, key).await {
-        true => {
-            "Check that `tenure cron` or a program of version 0.1.3 or later keeps its schedule, and that the job is idle"
-        }
-        false => "Somebody holds its lock. See `tenure show` and the job's history before you try again",
+    let advice = if !holder::until_recorded(client, key).await {
+        "Somebody holds its lock. See `tenure show` and the job's history before you try again".to_owned()
+    } else if let Err(error) = announced {
+        format!("The machines could not be notified: {error}. Try again")
+    } else {
+        "Check that a program or `tenure cron` keeps its schedule, and that --parallel leaves room for it. If your own cron starts \
+         the job, use `tenure jobs retry`, and then run the job's line"
+            .to_owned()
     };
     let message = format!("no machine has taken the trigger of the job {key:?} within {WAIT_FOR_MACHINE:?}. {advice}");
     run_after(client, key, before).await?.ok_or_else(|| Error::new(ErrorKind::Timeout, message))

@@ -5,8 +5,11 @@
 
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use super::companion::{Companion, Part, Purpose, data_of, hash};
 use super::state::notes_of;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::leader::work::rest;
@@ -15,6 +18,8 @@ use crate::store::{Note, ask, attempt};
 const POLL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
 const LISTED: usize = 64;
+/// How long we write the note again while others come first. All jobs share it, so a fixed number of rounds is not enough.
+const LONGEST_WRITE: Duration = Duration::from_secs(5);
 
 /// The hashes of the changed jobs, the newest first.
 type Changes = Vec<u32>;
@@ -26,16 +31,31 @@ fn all_jobs() -> Key {
 
 /// Tells the job's schedulers to read its state. The change itself is stored already, so an error is only logged.
 pub(super) async fn announce(client: &Client, key: &Key) {
-    let add = |old: &Changes| Some([hash(key) as u32].into_iter().chain(old.iter().copied()).take(LISTED).collect());
-    let write = async {
-        let mut changes = Companion::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
-        changes.update(client, key, add).await?;
-        changes.note()
-    };
-    match write.await {
-        Ok(note) => client.client.store.note_watch.set(Some(note)),
-        Err(error) => tracing::warn!(lock = key.as_str(), %error, "the job's machines may need a minute to notice"),
+    if let Err(error) = try_announce(client, key).await {
+        tracing::warn!(lock = key.as_str(), %error, "the job's machines may need a minute to notice");
     }
+}
+
+/// The same for a caller that needs the error.
+pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
+    let store = &client.client.store;
+    let mut stored = Companion::<Changes>::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
+    let give_up_at = store.env.now() + LONGEST_WRITE;
+    while store.env.now() < give_up_at {
+        let changes = [hash(key) as u32].into_iter().chain(stored.data.iter().copied()).take(LISTED).collect();
+        if stored.replace(client, &changes).await? {
+            store.note_watch.set(Some(stored.note()?));
+            return Ok(());
+        }
+    }
+    Err(Error::new(ErrorKind::Unavailable, "too many jobs were changed at the same time"))
+}
+
+/// What a sleeper does if it cannot read the note.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum OnFailure {
+    Sleep,
+    Wake,
 }
 
 /// Lets one scheduler sleep until its job is changed.
@@ -47,7 +67,8 @@ pub(super) struct Sleeper {
 
 impl Sleeper {
     /// Sleeps for that long, unless the job is changed or the client is closed.
-    pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration) {
+    pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
+        let failure = Notify::new();
         let (store, name) = (&client.client.store, Part::Changes.key(&all_jobs()));
         let read = || async {
             client.client.check_open()?;
@@ -55,7 +76,11 @@ impl Sleeper {
             let peeked = ask::read_or_write(store, attempt::Purpose::Hint, &name, limit, |store, name| {
                 Box::pin(async move { notes_of(store)?.peek(name).await })
             });
-            peeked.await
+            let note = peeked.await;
+            if note.is_err() {
+                failure.notify_one();
+            }
+            note
         };
         let poll = async {
             // A scheduler that reads its job soon would only drop the request.
@@ -69,6 +94,7 @@ impl Sleeper {
             biased;
             () = async { drop(latest.wait_for(|note| self.concerns(key, note.as_ref())).await) } => {}
             () = rest(client, pause) => {}
+            () = failure.notified(), if on_failure == OnFailure::Wake => {}
             never = poll => match never {},
         }
     }

@@ -236,6 +236,7 @@ async fn a_trigger_that_no_machine_takes_is_an_error_and_starts_nothing_later() 
     once(job.clone()).await.unwrap();
     let error = job.trigger().await.unwrap_err();
     assert!(error.is_timeout() && error.to_string().contains("no machine has taken"), "{error}");
+    assert!(error.to_string().contains("`tenure jobs retry`"), "the error has no way out for an outside cron: {error}");
     // This caller dies.
     assert!(tokio::time::timeout(secs(1), job.trigger()).await.is_err());
     sleep(10).await;
@@ -280,4 +281,23 @@ async fn a_trigger_wakes_its_job_after_the_store_has_come_back_empty() {
             world.memory.remove(&key).await.unwrap();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_of_many_jobs_at_the_same_moment_all_wake_their_machine() {
+    let world = World::new(1);
+    let (client, logs) = (world.client(), [(); 40].map(|()| Starts::new()));
+    let job = |client: &tenure::Client, n: usize| client.job(format!("job-{n}")).every(secs(3_600));
+    let _tasks: Vec<_> = logs.iter().enumerate().map(|(n, log)| schedule(job(&client, n), log, 0)).collect();
+    let operators: Vec<_> = (0..logs.len()).map(|n| job(&world.client(), n)).collect();
+    sleep(1).await;
+    for triggered in join_all(operators.iter().map(|job| job.trigger())).await {
+        triggered.unwrap();
+    }
+    sleep(10).await;
+    for retried in join_all(operators.iter().map(|job| job.retry())).await {
+        retried.unwrap();
+    }
+    sleep(5).await;
+    assert!(logs.iter().all(|log| log.all().len() == 2));
 }
