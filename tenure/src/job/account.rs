@@ -11,13 +11,16 @@ use super::info::is_running;
 use super::pause::Pause;
 use super::plan::Plan;
 use super::schedule::Schedule;
-use super::state::State;
+use super::state::{Record, State};
 use crate::base::env::Moment;
 use crate::base::error::Result;
-use crate::record::Micros;
+use crate::record::{Micros, RequestId};
 
 /// A machine tries again within this time, unless it is frozen. So an obstacle explains nothing after that.
 const NEXT_TRY: Duration = Duration::from_secs(70);
+
+/// A run releases its lock within this time after its end, unless the store fails.
+const RELEASE: Duration = Duration::from_secs(2);
 
 const LATE: &str = "the latest slot was already older than the job allows";
 
@@ -27,20 +30,42 @@ pub(super) struct Obstacle {
     pub(super) time: Range<Moment>,
     pub(super) reason: GapReason,
     pub(super) detail: Option<String>,
+    /// The request that holds the job's lock, and when we saw it.
+    holder: Option<(RequestId, Moment)>,
 }
 
 impl Obstacle {
     pub(super) fn new(plan: &Plan, since: Moment, reason: GapReason, detail: Option<String>) -> Self {
-        Self { time: since..plan.env().now() + NEXT_TRY, reason, detail }
+        Self { time: since..plan.env().now() + NEXT_TRY, reason, detail, holder: None }
     }
 
     /// The holder of the job's lock, if it has one.
     pub(super) async fn holder(plan: &Plan, since: Moment) -> Result<Option<Self>> {
-        Ok(lock_info(&plan.client, &plan.key).await?.holders.pop().map(|holder| {
-            let detail = holder.pid.zip(holder.host).map(|(pid, host)| format!("the process {pid} on {host:?}"));
-            Self::new(plan, since, GapReason::Busy, detail)
-        }))
+        let asked = plan.env().now();
+        let Some(holder) = lock_info(&plan.client, &plan.key).await?.holders.pop() else { return Ok(None) };
+        let seen = Some((holder.id.without_attempt(), asked));
+        let detail = holder.pid.zip(holder.host).map(|(pid, host)| format!("the process {pid} on {host:?}"));
+        Ok(Some(Self { holder: seen, ..Self::new(plan, since, GapReason::Busy, detail) }))
     }
+
+    /// Its cause for the slots of that time. `run` is the latest attempt.
+    fn cause(&self, time: Range<Micros>, run: Option<&Record>, clock: &Clock) -> Entry {
+        let Some(run) = run.filter(|run| self.is_left_by(run, clock)) else {
+            return Entry::cause(time, self.reason, self.detail.as_deref());
+        };
+        let detail = format!("{} has ended, but could not release the job's lock", describe(run));
+        Entry::cause(time, GapReason::StoreFailed, Some(&detail))
+    }
+
+    /// Whether it is the lock of that run, which should have been released by then.
+    fn is_left_by(&self, run: &Record, clock: &Clock) -> bool {
+        let (Some((holder, seen)), Some(ended)) = (self.holder, run.ended) else { return false };
+        run.holder() == Some(holder) && clock.time_of(seen) > ended.saturating_add(RELEASE.as_micros() as Micros)
+    }
+}
+
+fn describe(run: &Record) -> String {
+    format!("the run that began at {:.0} on {:?}", text(run.started), run.host)
 }
 
 /// The facts from which a machine decides, at the slot `at`, which earlier slots were missed or skipped.
@@ -76,27 +101,29 @@ impl Visit<'_> {
             // The slot in which a run has ended could still have been caught up, unless that was too late.
             let ended = run.ended.unwrap_or(run.started);
             let end = plan.late.map_or(0, |late| ended.saturating_sub(late.as_micros() as Micros)).max(slot_of(ended)?);
-            let end = if is_running(client, key, run).await? { next } else { end };
-            let detail = format!("the run that began at {:.0} on {:?}", text(run.started), run.host);
-            causes.push(Entry::cause(run.started..end, GapReason::Busy, Some(&detail)));
+            if is_running(client, key, run).await? {
+                causes.push(self.cause_during(run, first, next));
+            } else {
+                causes.push(Entry::cause(run.started..end, GapReason::Busy, Some(&describe(run))));
+            }
         }
         let (mut end, mut tried) = (if other.is_some() || skipped.is_some() { next } else { present }, None);
-        if let Some(Obstacle { time, reason, detail }) = obstacle {
+        if let Some(obstacle @ Obstacle { time, reason, .. }) = obstacle {
             let (since, until) = (clock.time_of(time.start), clock.time_of(time.end));
-            causes.push(Entry::cause(slot_of(since)?..until + 1, *reason, detail.as_deref()));
+            causes.push(obstacle.cause(slot_of(since)?..until + 1, state.run.as_ref(), clock));
             // A daily job must not wait a day for its alert. After an outage, the slot is about to start.
             let is_stuck =
                 until >= now && clock.since(since.max(present)) >= MAX_SKEW && pause.leaves_overdue(state, now);
             end = if is_stuck && *reason != GapReason::StoreFailed { next } else { end };
             tried = (first.max(end) <= present && until >= now)
-                .then(|| Entry::cause(present..next, *reason, detail.as_deref()));
+                .then(|| obstacle.cause(present..next, state.run.as_ref(), clock));
         }
 
         let complete = |gaps: &mut Gaps| {
             *gaps = std::mem::take(gaps).without(state.run.as_ref());
             gaps.cut_at(next.max(now).saturating_add(MAX_SKEW.as_micros() as Micros));
             // The calendar has answered for both ends of the range.
-            let _ = gaps.add(schedule, first..present, &causes, None);
+            let _ = gaps.add(schedule, first..present, state.run.as_ref(), &causes, None);
             // `late` excuses no slot after one that was left out. Otherwise a job could be too late for ever, and nobody would know.
             let late = is_late.then(|| match gaps.latest_reason() {
                 _ if first > before => (GapReason::TooLate, None),
@@ -104,7 +131,7 @@ impl Visit<'_> {
                 Some(GapReason::NotStarted) => (GapReason::NotStarted, None),
                 _ => (GapReason::CannotStart, Some(LATE)),
             });
-            let _ = gaps.add(schedule, first..end, &causes, late);
+            let _ = gaps.add(schedule, first..end, state.run.as_ref(), &causes, late);
             tried.iter().for_each(|cause| gaps.keep_cause(cause.clone()));
         };
         let known = alerts.gaps.get();
@@ -113,5 +140,23 @@ impl Visit<'_> {
             alerts.look_again();
         }
         written.map(drop)
+    }
+
+    /// The cause for the slots from `first` until `end`, while a run holds the lock and has recorded no end.
+    ///
+    /// While the store fails, a run that has ended looks the same. So the run only keeps the blame if it has had it before.
+    fn cause_during(&self, run: &Record, first: Micros, end: Micros) -> Entry {
+        let gaps = &self.plan.alerts.gaps;
+        let failure = match self.obstacle {
+            Some(Obstacle { reason: GapReason::StoreFailed, detail, .. }) => detail.clone(),
+            // A machine that waits for the lock only writes the gaps.
+            _ => gaps.latest_error(),
+        };
+        match failure {
+            Some(error) if gaps.get().reason_of(first) != Some(GapReason::Busy) => {
+                Entry::cause(run.started..end, GapReason::StoreFailed, Some(&error))
+            }
+            _ => Entry::cause(run.started..end, GapReason::Busy, Some(&describe(run))),
+        }
     }
 }

@@ -189,7 +189,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         (self.version, self.is_damaged, self.data) = (note.version, data.is_none(), data.unwrap_or_default());
     }
 
-    /// The note that [`update`](Self::update) has written.
+    /// The note that [`replace`](Self::replace) has written.
     pub(super) fn note(&self) -> Result<Note> {
         Note::new(self.version, encode(self.version as u32, &self.data))
     }
@@ -220,13 +220,28 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     }
 }
 
-/// A companion's version, its data, and whether the store lacks our changes to that data. They stay until somebody writes the note.
+/// A companion with our changes to it. If the store refuses them, they stay until somebody writes the note.
 #[derive(Debug, Default)]
-pub(super) struct Kept<T>(Mutex<(u128, T, bool)>);
+pub(super) struct Kept<T>(Mutex<Local<T>>);
+
+#[derive(Debug, Default)]
+struct Local<T> {
+    version: u128,
+    data: T,
+    /// Whether the store lacks our changes.
+    is_unwritten: bool,
+    /// Why the latest change has failed.
+    error: Option<String>,
+}
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
     pub(super) fn get(&self) -> T {
-        self.lock().1.clone()
+        self.lock().data.clone()
+    }
+
+    /// Why the latest change has failed, if it has.
+    pub(super) fn latest_error(&self) -> Option<String> {
+        self.lock().error.clone()
     }
 
     /// Reads the note, changes it, and writes it if it differs. Of several calls of `change`, the last one counts.
@@ -235,28 +250,51 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
         client: &Client,
         job: &Key,
         part: Part,
+        change: impl FnMut(&mut T),
+    ) -> Result<()> {
+        let result = self.read_and_write(client, job, part, change).await;
+        if let Err(error) = &result {
+            self.lock().error = Some(error.to_string());
+        }
+        result
+    }
+
+    async fn read_and_write(
+        &self,
+        client: &Client,
+        job: &Key,
+        part: Part,
         mut change: impl FnMut(&mut T),
     ) -> Result<()> {
-        let stored = Companion::<T>::read(client, job, part, Purpose::Decide).await;
-        let mut stored = stored.inspect_err(|_| {
-            let (_, data, is_unwritten) = &mut *self.lock();
-            change(data);
-            *is_unwritten = true;
-        })?;
+        let mut stored = match Companion::<T>::read(client, job, part, Purpose::Decide).await {
+            Ok(stored) => stored,
+            Err(error) => {
+                let mut local = self.lock();
+                change(&mut local.data);
+                local.is_unwritten = true;
+                return Err(error);
+            }
+        };
         for _ in 0..ROUNDS {
-            let (version, ours, is_unwritten) = self.lock().clone();
-            let mut new = if is_unwritten && version == stored.version { ours } else { stored.data.clone() };
+            let mut new = self.unwritten(stored.version).unwrap_or_else(|| stored.data.clone());
             change(&mut new);
-            *self.lock() = (stored.version, new.clone(), true);
+            let error = self.latest_error();
+            *self.lock() = Local { version: stored.version, data: new.clone(), is_unwritten: true, error };
             if new == stored.data || stored.replace(client, &new).await? {
-                *self.lock() = (stored.version, new, false);
+                *self.lock() = Local { version: stored.version, data: new, is_unwritten: false, error: None };
                 return Ok(());
             }
         }
         Err(contended(job))
     }
 
-    fn lock(&self) -> MutexGuard<'_, (u128, T, bool)> {
+    /// Our data, if it has changes to that version which the store lacks.
+    fn unwritten(&self, version: u128) -> Option<T> {
+        let local = self.lock();
+        (local.is_unwritten && local.version == version).then(|| local.data.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Local<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -156,15 +156,19 @@ impl Gaps {
     }
 
     /// Adds the slots in a range that begins with one, unless they are there. Each gets the first of the causes that covers it.
+    /// `run` is the latest attempt.
     pub(super) fn add(
         &mut self,
         schedule: &Schedule,
         slots: Range<Micros>,
+        run: Option<&Record>,
         causes: &[Entry],
         otherwise: Option<(GapReason, Option<&str>)>,
     ) -> Result<()> {
         let (reason, detail) = otherwise.unwrap_or_default();
         let (tried, unknown) = (self.tried.clone(), Entry::cause(slots.clone(), reason, detail));
+        // A run outside the schedule uses up no slot. It still ends a gap, so that the next missed slot raises an alert.
+        let extra_run = run.filter(|run| run.retries > 0).map(|run| run.started);
         let causes = || causes.iter().chain(&tried);
         loop {
             let newest = self.entries.last().map(|newest| schedule.around(newest.last)).transpose()?;
@@ -179,8 +183,9 @@ impl Gaps {
             self.before_last = schedule.around(last.saturating_sub(1))?.0;
             // During a roll-out, the gap may end with a slot of another schedule. If that is in the range, nothing has run since.
             let is_continued = |gap: &Entry| gap.last >= slots.start || newest == Some((gap.last, first));
+            let is_ended = |gap: &Entry| extra_run.is_some_and(|started| (gap.last..first).contains(&started));
             match self.entries.last_mut() {
-                Some(gap) if gap.reason == entry.reason && is_continued(gap) => gap.extend(&entry),
+                Some(gap) if gap.reason == entry.reason && is_continued(gap) && !is_ended(gap) => gap.extend(&entry),
                 _ => self.entries.push(entry),
             }
             self.tried.take_if(|tried| tried.first <= last);
@@ -210,6 +215,12 @@ impl Gaps {
             }
             self.entries.remove(1);
         }
+    }
+
+    /// `None` if the slot is in no gap.
+    pub(super) fn reason_of(&self, slot: Micros) -> Option<GapReason> {
+        let gaps = self.clone().shown(None);
+        gaps.iter().find(|gap| (gap.first..=gap.last).contains(&time(slot))).map(|gap| gap.reason)
     }
 
     pub(super) fn latest_reason(&self) -> Option<GapReason> {

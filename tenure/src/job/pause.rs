@@ -123,7 +123,7 @@ async fn record_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()
     if let Some(schedule) = Schedule::of_text(&state.timetable.schedule).filter(has_slot) {
         let add = |gaps: &mut Gaps| {
             *gaps = std::mem::take(gaps).without(state.run.as_ref());
-            let _ = gaps.add(&schedule, slots.clone(), &cause, None);
+            let _ = gaps.add(&schedule, slots.clone(), state.run.as_ref(), &cause, None);
         };
         // The pause matters more than the history.
         let _ = Kept::default().change(client, key, Part::Gaps, add).await;

@@ -255,3 +255,32 @@ async fn a_run_that_records_its_success_just_after_an_outage_raises_no_alert() {
     assert!(info(&world).await.last_success.is_some());
     alerts.assert_are(&[]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_daily_job_reports_an_outage_after_a_minute_whenever_that_begins() {
+    for begins in [100, 120, 140] {
+        let (world, (alerts, _guard)) = (World::new(1), Alerts::collect());
+        let (client, link) = world.machine(0);
+        let _task = schedule(client.job("x").every(secs(86_400)).time_zone("UTC"), &Starts::new(), 0);
+        sleep(begins).await;
+        link.set(Fault::Refuse);
+        sleep(59).await;
+        alerts.assert_are(&[]);
+        sleep(6).await;
+        alerts.assert_are(&["the store fails"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_outage_does_not_take_the_blame_from_a_run_that_hangs() {
+    let world = World::new(1);
+    let (client, link) = world.machine(0);
+    let job = minutely(&client).ttl(secs(600));
+    let _task = tokio::spawn(async move { job.run(|_| std::future::pending()).await });
+    sleep(230).await;
+    link.set(Fault::Refuse);
+    sleep(20).await;
+    link.set(Fault::None);
+    sleep(60).await;
+    assert_eq!(gaps(&world).await, [(120, 240, 3, Busy)]);
+}
