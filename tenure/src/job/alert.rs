@@ -16,10 +16,13 @@ use crate::record::Micros;
 /// The pauses after each try but the last, if the hook fails.
 pub const RETRIES: [Duration; 4] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(180), Duration::from_secs(900)];
+const MAX_TRIES: usize = RETRIES.len() + 1;
 /// After so many microseconds, a hook without a result has died with its machine. It may run for a minute.
 const HOOK: Micros = 75_000_000;
 /// For so many microseconds, a failure is left to its own machine, whose hook may want to read local files.
 const HEAD_START: Micros = 15_000_000;
+/// For so many microseconds, a machine whose hook has failed leaves a further try to the others, whose hooks may work.
+const OTHERS_FIRST: Micros = 15_000_000;
 /// So many unfinished alerts fit into a note. Further ones wait in the history.
 const MAX_OPEN: usize = 16;
 
@@ -105,9 +108,50 @@ pub(super) struct Marks {
     open: Vec<Open>,
 }
 
-/// An alert, the number of tries that have begun, and the time of the next one.
+/// An alert that no hook has reported yet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Open(Id, usize, Micros);
+#[serde(from = "StoredOpen", into = "StoredOpen")]
+struct Open {
+    id: Id,
+    tries_begun: usize,
+    next_try_at: Micros,
+}
+
+type StoredOpen = (Id, usize, Micros);
+
+impl From<StoredOpen> for Open {
+    fn from((id, tries_begun, next_try_at): StoredOpen) -> Self {
+        Self { id, tries_begun, next_try_at }
+    }
+}
+
+impl From<Open> for StoredOpen {
+    fn from(open: Open) -> Self {
+        (open.id, open.tries_begun, open.next_try_at)
+    }
+}
+
+/// A machine that asks for an alert.
+pub(super) struct Reporter {
+    pub(super) host: String,
+    /// Whether its latest try has failed.
+    pub(super) has_failed: bool,
+}
+
+impl Reporter {
+    /// The time from which it may begin the next try.
+    fn may_try_at(&self, open: &Open, alert: &Alert) -> Micros {
+        let delay = if self.has_failed && open.tries_begun > 0 { OTHERS_FIRST } else { 0 };
+        open.next_try_at.saturating_add(delay).max(alert.free_at(&self.host))
+    }
+}
+
+/// The answer to a machine that asks for an alert.
+pub(super) enum Claim {
+    Due(Box<Alert>),
+    DueIn(Duration),
+    Nothing,
+}
 
 impl Marks {
     /// The attempts before that fence and the slots up to that time count as reported.
@@ -117,7 +161,7 @@ impl Marks {
 
     /// Whether this attempt or an earlier one may still need a report.
     pub(super) fn lacks(&self, run: &RunInfo) -> bool {
-        place(run) > self.seen[ATTEMPT] || self.open.iter().any(|open| open.0.0 == ATTEMPT)
+        place(run) > self.seen[ATTEMPT] || self.open.iter().any(|open| open.id.0 == ATTEMPT)
     }
 
     /// Whether the alert is about an attempt without an end, and no machine has seen it yet.
@@ -127,17 +171,17 @@ impl Marks {
 
     /// Opens the new alerts. It drops those that were open `before` the history was read, and that the history no longer has.
     pub(super) fn take_in(&mut self, alerts: &[Alert], before: &Self) {
-        self.open.retain(|open| !before.open.contains(open) || alerts.iter().any(|alert| alert.id == open.0));
+        self.open.retain(|open| !before.open.contains(open) || alerts.iter().any(|alert| alert.id == open.id));
         for (kind, place) in alerts.iter().map(|alert| alert.id) {
             if place <= self.seen[kind] {
                 continue;
             }
             if self.open.len() >= MAX_OPEN {
-                let Some(tried) = self.open.iter().position(|open| open.1 > 0) else { return };
+                let Some(tried) = self.open.iter().position(|open| open.tries_begun > 0) else { return };
                 self.open.remove(tried);
             }
             self.seen[kind] = place;
-            self.open.push(Open((kind, place), 0, 0));
+            self.open.push(Open { id: (kind, place), tries_begun: 0, next_try_at: 0 });
         }
     }
 
@@ -148,29 +192,33 @@ impl Marks {
         }
     }
 
-    /// Begins a try at the alert that has had the fewest. Otherwise it returns the time at which one is due, if any is open.
+    /// Of the alerts that are due, it begins a try at the one that has had the fewest.
     /// `salt` is a random number of microseconds, so that two machines never write the same note.
-    pub(super) fn claim(
-        &mut self,
-        alerts: &[Alert],
-        host: &str,
-        now: Micros,
-        salt: Micros,
-    ) -> Result<Alert, Option<Micros>> {
-        self.open.retain(|open| open.1 <= RETRIES.len() || open.2 > now);
-        let alert = |open: &Open| alerts.iter().find(|alert| alert.id == open.0);
-        let time = |open: &Open| alert(open).map_or(now + HOOK, |alert| open.2.max(alert.free_at(host)));
-        let soonest = self.open.iter().map(time).min();
-        let open = self.open.iter_mut().filter(|open| time(open) <= now).min_by_key(|open| open.1).ok_or(soonest)?;
-        (open.1, open.2) = (open.1 + 1, now + HOOK + salt);
-        alert(open).cloned().ok_or(soonest)
+    pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, salt: Micros) -> Claim {
+        self.open.retain(|open| open.tries_begun < MAX_TRIES || open.next_try_at > now);
+        let alert = |open: &Open| alerts.iter().find(|alert| alert.id == open.id);
+        let time = |open: &Open| alert(open).map_or(now + HOOK, |alert| reporter.may_try_at(open, alert));
+        let Some(soonest) = self.open.iter().map(time).min() else { return Claim::Nothing };
+        let due = self.open.iter_mut().filter(|open| time(open) <= now).min_by_key(|open| open.tries_begun);
+        if let Some(open) = due
+            && let Some(alert) = alert(open)
+        {
+            open.tries_begun += 1;
+            open.next_try_at = now + HOOK + salt;
+            return Claim::Due(Box::new(alert.clone()));
+        }
+        Claim::DueIn(Duration::from_micros(soonest.saturating_sub(now)))
     }
 
     /// Ends a try, which has failed at that time or has succeeded.
     pub(super) fn settle(&mut self, alert: &Alert, failed_at: Option<Micros>) {
-        self.open.retain_mut(|Open(id, tries, next)| {
-            let retry = failed_at.zip(RETRIES.get(tries.saturating_sub(1)));
-            *id != alert.id || retry.map(|(now, pause)| *next = now + pause.as_micros() as Micros).is_some()
-        });
+        let Some(index) = self.open.iter().position(|open| open.id == alert.id) else { return };
+        let open = &mut self.open[index];
+        match (failed_at, RETRIES.get(open.tries_begun.saturating_sub(1))) {
+            (Some(failed_at), Some(pause)) => open.next_try_at = failed_at + pause.as_micros() as Micros,
+            _ => {
+                self.open.remove(index);
+            }
+        }
     }
 }

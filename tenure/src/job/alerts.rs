@@ -4,13 +4,13 @@
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::alert::{Alert, Marks};
+use super::alert::{Alert, Claim, Marks, Reporter};
 use super::clock::{Clock, MAX_SKEW};
 use super::companion::{Companion, Kept, Part, Purpose, unless_its_server_is_down};
 use super::gaps::Gaps;
@@ -42,12 +42,14 @@ pub struct Alerts {
     news: Notify,
     /// The [`Moment`] at which an open alert is due, or zero.
     due: AtomicU64,
+    /// Whether our latest try has failed.
+    has_failed: AtomicBool,
 }
 
 impl Alerts {
     pub(super) fn new(client: Client, key: Key, attempts: u32) -> Self {
-        let (by_hook, gaps, marks, news, due) = Default::default();
-        Self { client, key, attempts, by_hook, gaps, marks, news, due }
+        let (by_hook, gaps, marks, news, due, has_failed) = Default::default();
+        Self { client, key, attempts, by_hook, gaps, marks, news, due, has_failed }
     }
 
     /// Says that the history may have a new entry.
@@ -80,9 +82,14 @@ impl Alerts {
     /// The alert may have used up a try.
     pub async fn next(&self) -> Result<Option<Alert>> {
         let claimed = Box::pin(self.claim(false)).await;
-        let pause = claimed.as_ref().map_or(Some(AFTER_ERROR), |claimed| *claimed.as_ref().err()?);
+        let (alert, pause) = match claimed {
+            Ok(Claim::Due(alert)) => (Ok(Some(*alert)), None),
+            Ok(Claim::DueIn(pause)) => (Ok(None), Some(pause)),
+            Ok(Claim::Nothing) => (Ok(None), None),
+            Err(error) => (Err(error), Some(AFTER_ERROR)),
+        };
         self.due.store(pause.map_or(0, |pause| (self.client.client.store.env.now() + pause).0), Relaxed);
-        claimed.map(Result::ok)
+        alert
     }
 
     /// Records the result of a report.
@@ -91,6 +98,7 @@ impl Alerts {
     ///
     /// The alert may be reported again.
     pub async fn settle(&self, alert: &Alert, has_succeeded: bool) {
+        self.has_failed.store(!has_succeeded, Relaxed);
         let failed_at = if has_succeeded { None } else { Some(self.now().await) };
         self.change(|marks| marks.iter_mut().for_each(|marks| marks.settle(alert, failed_at))).await;
     }
@@ -117,10 +125,9 @@ impl Alerts {
         self.change(|marks| _ = marks.get_or_insert_with(|| first.clone())).await.unwrap_or(first)
     }
 
-    /// An alert, or the time until one is due.
-    async fn claim(&self, has_waited: bool) -> Result<Result<Alert, Option<Duration>>> {
+    async fn claim(&self, has_waited: bool) -> Result<Claim> {
         let Self { client, key, .. } = self;
-        let Some(seen) = observe(client, key).await? else { return Ok(Err(None)) };
+        let Some(seen) = observe(client, key).await? else { return Ok(Claim::Nothing) };
         let (before, now) = (self.marks(&seen.0).await, self.now().await);
         let (is_blocked, latest_run) = (seen.0.is_blocked(now), seen.0.run.as_ref().map_or(0, Record::slot));
         let attempts = || async {
@@ -150,18 +157,19 @@ impl Alerts {
             }
         }
 
-        let (host, salt) = (Meta::here(None).host, client.client.store.env.bits() as Micros % 1_000_000);
+        let reporter = Reporter { host: Meta::here(None).host, has_failed: self.has_failed.load(Relaxed) };
+        let salt = client.client.store.env.bits() as Micros % 1_000_000;
         let claim = |marks: &mut Marks| {
             marks.cut_at(horizon.max(latest_run), latest_run);
             marks.take_in(&alerts, &known);
-            marks.claim(&alerts, &host, now, salt)
+            marks.claim(&alerts, &reporter, now, salt)
         };
         let mut after = before.clone();
         let mut claimed = claim(&mut after);
         if after != before {
-            self.change(|marks| claimed = marks.as_mut().map_or(Err(None), claim)).await;
+            self.change(|marks| claimed = marks.as_mut().map_or(Claim::Nothing, claim)).await;
         }
-        Ok(claimed.map_err(|due| due.map(|due| Duration::from_micros(due.saturating_sub(now)))))
+        Ok(claimed)
     }
 
     async fn change(&self, change: impl FnMut(&mut Option<Marks>)) -> Option<Marks> {
