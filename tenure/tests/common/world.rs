@@ -24,6 +24,7 @@ pub(crate) fn second(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap().as_secs() - 1_735_689_600
 }
 
+#[derive(Clone)]
 pub(crate) struct World {
     pub(crate) env: Env,
     pub(crate) memory: Memory,

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use tenure::internals::Env;
 use tenure::job::GapReason;
 use tenure::job::internals::{Alert, Notice, Plan, Schedule, Scheduler, Slot};
 use tenure::{Client, Guard, Lock, Result};
 use tokio::task::JoinSet;
 
-use crate::world::{Link, World, second, secs, sleep};
+use crate::world::{Fault, Link, World, second, secs, sleep};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) period: u64,
     pub(crate) has_scheduler: bool,
+    pub(crate) late: Option<Duration>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -23,6 +23,8 @@ pub(crate) enum Work {
     Takes(u64),
     Fails,
     Crashes,
+    /// It succeeds, but the release fails. Its lock has that ttl.
+    LeavesItsLock(u64),
 }
 
 /// The behaviour of the hook for each alert.
@@ -32,6 +34,8 @@ pub(crate) enum Hook {
     Fails(usize),
     /// Its first call never reports a result.
     Dies,
+    /// It always fails on the machine that gets the first call, and works on the others.
+    BrokenOnOneMachine,
 }
 
 impl Default for Hook {
@@ -52,6 +56,7 @@ struct State {
     work: BTreeMap<u64, Work>,
     hook: Hook,
     calls: Vec<Call>,
+    broken_machine: Option<usize>,
     outages: usize,
 }
 
@@ -61,7 +66,13 @@ impl Script {
     }
 
     pub(crate) fn set_hook(&self, hook: Hook) {
-        self.state().hook = hook;
+        let mut state = self.state();
+        state.hook = hook;
+        state.broken_machine = None;
+    }
+
+    fn work(&self, slot: SystemTime) -> Work {
+        self.state().work.get(&second(slot)).copied().unwrap_or(Work::Takes(2))
     }
 
     pub(crate) fn take_calls(&self) -> Vec<Call> {
@@ -73,13 +84,14 @@ impl Script {
     }
 
     /// Whether the hook has succeeded; `None` if it has died.
-    fn call(&self, Alert { slot, attempt, cause, .. }: &Alert) -> Option<bool> {
+    fn call(&self, machine: usize, Alert { slot, attempt, cause, .. }: &Alert) -> Option<bool> {
         let mut state = self.state();
         let earlier = state.calls.iter().filter(|call| (call.0, call.1) == (second(*slot), *attempt)).count();
         state.calls.push((second(*slot), *attempt, cause.clone()));
         match state.hook {
             Hook::Fails(times) => Some(earlier >= times),
             Hook::Dies => (earlier > 0).then_some(true),
+            Hook::BrokenOnOneMachine => Some(*state.broken_machine.get_or_insert(machine) != machine),
         }
     }
 
@@ -95,10 +107,11 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn boot(world: &World, Options { period, has_scheduler }: Options, script: &Arc<Script>) -> Self {
+    pub(crate) fn boot(world: &World, number: usize, options: Options, script: &Arc<Script>) -> Self {
+        let Options { period, has_scheduler, late } = options;
         let ((client, link), mut processes) = (world.machine(0), JoinSet::new());
         let lock = client.lock("x").ttl(secs(period / 8)).local_queue(false).build().unwrap();
-        let line = Line { client, lock, period, env: world.env.clone(), script: script.clone() };
+        let line = Line { machine: number, client, lock, period, late, world: world.clone(), script: script.clone() };
         processes.spawn(async move { if has_scheduler { line.schedule().await } else { line.start_by_cron().await } });
         Self { link, _processes: processes }
     }
@@ -106,28 +119,31 @@ impl Machine {
 
 #[derive(Clone)]
 struct Line {
+    machine: usize,
     client: Client,
     lock: Lock,
     period: u64,
-    env: Env,
+    late: Option<Duration>,
+    world: World,
     script: Arc<Script>,
 }
 
 impl Line {
     fn plan(&self) -> Plan {
         let schedule = Schedule::every(secs(self.period), Some("UTC")).unwrap();
-        Plan::new(&self.client, "x", schedule, 1, None).unwrap().with_hook(true)
+        Plan::new(&self.client, "x", schedule, 1, self.late).unwrap().with_hook(true)
     }
 
     fn now(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_micros(self.env.wall())
+        self.world.now()
     }
 
     /// Cron starts the line one to three seconds after each slot.
     async fn start_by_cron(self) {
         let (mut processes, period) = (JoinSet::new(), self.period * 1_000_000);
         loop {
-            let delay = period - (self.env.wall() - 1_000_000) % period + self.env.bits() as u64 % 2_000_000;
+            let env = &self.world.env;
+            let delay = period - (env.wall() - 1_000_000) % period + env.bits() as u64 % 2_000_000;
             tokio::time::sleep(Duration::from_micros(delay)).await;
             let line = self.clone();
             processes.spawn(async move { line.run().await });
@@ -140,14 +156,15 @@ impl Line {
         let skipped = slot.check(patience, drop).await?;
         self.report(&plan).await;
         if skipped.is_none() {
+            let (lock, link) = self.lock_of_run(&slot);
             let guard = tokio::select! {
                 biased;
-                guard = self.lock.lock().timeout(secs(self.period.min(400))) => guard?,
+                guard = lock.lock().timeout(secs(self.period.min(400))) => guard?,
                 never = slot.wait_for_lock() => match never {},
                 () = self.keep_reporting(&plan) => unreachable!(),
             };
             slot.catch_up(self.now())?;
-            if self.attempt(&slot, guard).await? != Some(Work::Crashes) {
+            if self.attempt(&slot, guard, link).await? != Some(Work::Crashes) {
                 self.report(&plan).await;
             }
         }
@@ -162,8 +179,9 @@ impl Line {
             loop {
                 let slot = scheduler.due_and_free(notify).await.unwrap();
                 let attempt = async {
-                    let Some(guard) = self.lock.try_lock().await? else { return Ok(None) };
-                    self.attempt(&slot, guard).await
+                    let (lock, link) = self.lock_of_run(&slot);
+                    let Some(guard) = lock.try_lock().await? else { return Ok(None) };
+                    self.attempt(&slot, guard, link).await
                 };
                 let ended = tokio::select! {
                     biased;
@@ -172,7 +190,7 @@ impl Line {
                 };
                 match ended {
                     Ok(None) => scheduler.busy(&slot),
-                    Ok(Some(Work::Takes(_))) => scheduler.ended(&slot),
+                    Ok(Some(Work::Takes(_) | Work::LeavesItsLock(_))) => scheduler.ended(&slot),
                     Ok(Some(_)) => scheduler.failed(&slot),
                     Err(error) => scheduler.not_started(&slot, GapReason::StoreFailed, &error.to_string(), notify),
                 }
@@ -181,13 +199,23 @@ impl Line {
         tokio::join!(runs, self.keep_reporting(&plan));
     }
 
+    /// A run that is to leave its lock has a link of its own, which fails before the release.
+    fn lock_of_run(&self, slot: &Slot<'_>) -> (Lock, Option<Arc<Link>>) {
+        let Work::LeavesItsLock(ttl) = self.script.work(slot.time()) else { return (self.lock.clone(), None) };
+        let (client, link) = self.world.machine(0);
+        (client.lock("x").ttl(secs(ttl)).local_queue(false).build().unwrap(), Some(link))
+    }
+
     /// Returns the work, if the attempt was ours.
-    async fn attempt(&self, slot: &Slot<'_>, guard: Guard) -> Result<Option<Work>> {
+    async fn attempt(&self, slot: &Slot<'_>, guard: Guard, own_link: Option<Arc<Link>>) -> Result<Option<Work>> {
         let Ok(attempt) = slot.begin(&guard).await? else { return Ok(None) };
-        let work = self.script.state().work.get(&second(attempt.slot())).copied().unwrap_or(Work::Takes(2));
+        let work = self.script.work(attempt.slot());
         sleep(if let Work::Takes(time) = work { time } else { 2 }).await;
         if work != Work::Crashes {
-            attempt.end((work == Work::Fails).then_some("no luck"), None, None).await?;
+            let _ = attempt.end((work == Work::Fails).then_some("no luck"), None, None).await;
+        }
+        if let Some(link) = own_link {
+            link.set(Fault::Refuse);
         }
         Ok(Some(work))
     }
@@ -201,7 +229,7 @@ impl Line {
 
     async fn report(&self, plan: &Plan) {
         while let Ok(Some(alert)) = plan.alerts().next().await {
-            if let Some(has_succeeded) = self.script.call(&alert) {
+            if let Some(has_succeeded) = self.script.call(self.machine, &alert) {
                 plan.alerts().settle(&alert, has_succeeded).await;
             }
         }

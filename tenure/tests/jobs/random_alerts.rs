@@ -17,16 +17,66 @@ use crate::world::{Fault, World, second, secs, sleep};
 const PERIODS: [u64; 6] = [60, 240, 900, 3_600, 86_400, 604_800];
 const UNKNOWN: &str = "unknown";
 const BUSY: &str = "had the job's lock";
+const STORE: &str = "the store failed";
+const OUTAGES: [Fault; 3] = [Fault::Refuse, Fault::Hang, Fault::RefuseWrites];
 const TRIES: usize = 5;
 
 #[test]
 fn the_alerts_are_exactly_the_failures_and_the_missed_slots_and_each_cause_is_true() {
     seeds(12, async |seed| {
-        let mut site = Site::open(seed).await;
+        let (start, periods) =
+            if seed % 4 == 3 { (Start::Scheduler, &PERIODS[..3]) } else { (Start::Cron, &PERIODS[..]) };
+        let mut site = Site::open(seed, start, periods).await;
         for _ in 0..6 {
-            site.episode().await;
+            site.random_episode().await;
         }
     });
+}
+
+#[test]
+fn a_second_outage_is_reported_although_the_job_was_not_idle_since_the_first() {
+    for fault in OUTAGES {
+        each_trouble(Start::Scheduler, &[Trouble::OutagesAroundRun(fault)], Hook::default());
+        each_trouble(Start::Scheduler, &[Trouble::OutagesAroundHeldLock(fault)], Hook::default());
+    }
+}
+
+#[test]
+fn a_slot_that_is_missed_after_a_triggered_run_raises_its_own_alert() {
+    each_trouble(Start::Scheduler, &[Trouble::MissesAroundTrigger], Hook::default());
+}
+
+#[test]
+fn a_machine_with_a_broken_hook_leaves_tries_to_the_others() {
+    each_trouble(Start::Scheduler, &[Trouble::Failure, Trouble::Crash, Trouble::HeldLock], Hook::BrokenOnOneMachine);
+}
+
+#[test]
+fn the_store_is_the_cause_if_a_run_cannot_release_its_lock() {
+    each_trouble(Start::Scheduler, &[Trouble::FailedRelease], Hook::default());
+    each_trouble(Start::Cron, &[Trouble::FailedRelease], Hook::default());
+}
+
+#[test]
+fn the_store_is_the_cause_if_a_run_can_neither_record_its_end_nor_release_its_lock() {
+    each_trouble(Start::Scheduler, &OUTAGES.map(Trouble::OutageDuringRun), Hook::default());
+}
+
+/// The random operator may need many seeds until it chooses these.
+fn each_trouble(start: Start, troubles: &[Trouble], hook: Hook) {
+    seeds(2, async |seed| {
+        let mut site = Site::open(seed, start, &PERIODS[..1]).await;
+        for &trouble in troubles {
+            site.episode(trouble, hook).await;
+        }
+    });
+}
+
+/// Who starts the job's runs.
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    Scheduler,
+    Cron,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +90,29 @@ enum Trouble {
     /// So many pauses follow each other.
     Pause(u64),
     NewSchedule,
+    /// A run records its end, but its lock stays until it expires.
+    FailedRelease,
+    /// The same, but the store fails for all machines, and before the end is recorded.
+    OutageDuringRun(Fault),
+    /// A second outage begins while the job catches up after the first.
+    OutagesAroundRun(Fault),
+    /// Somebody holds the job's lock from the end of one outage until the next begins.
+    OutagesAroundHeldLock(Fault),
+    /// A held lock costs two slots in a row, and a triggered run succeeds between them.
+    MissesAroundTrigger,
+}
+
+impl Trouble {
+    /// How the store fails, and how many outages a scheduler reports.
+    fn outages(self) -> (Fault, usize) {
+        match self {
+            // While the lock is held, a scheduler needs no write. It only reports the missed slots.
+            Self::OutageDuringRun(Fault::RefuseWrites) => (Fault::RefuseWrites, 0),
+            Self::Outage(fault) | Self::OutageDuringRun(fault) => (fault, 1),
+            Self::OutagesAroundRun(fault) | Self::OutagesAroundHeldLock(fault) => (fault, 2),
+            _ => (Fault::None, 0),
+        }
+    }
 }
 
 struct Site {
@@ -53,10 +126,11 @@ struct Site {
 }
 
 impl Site {
-    async fn open(seed: u64) -> Self {
-        let (world, has_scheduler) = (World::new(seed), seed % 4 == 3);
-        let base = PERIODS[world.below(if has_scheduler { 3 } else { 6 })];
-        let (job, options) = (world.client().job("x"), Options { period: base, has_scheduler });
+    async fn open(seed: u64, start: Start, periods: &[u64]) -> Self {
+        let world = World::new(seed);
+        let has_scheduler = start == Start::Scheduler;
+        let base = periods[world.below(periods.len())];
+        let (job, options) = (world.client().job("x"), Options { period: base, has_scheduler, late: None });
         let mut site = Self { world, job, script: Arc::default(), options, machines: Vec::new(), base };
         site.boot();
         site.pass(2).await;
@@ -64,7 +138,13 @@ impl Site {
     }
 
     fn boot(&mut self) {
-        self.machines = (0..2).map(|_| Machine::boot(&self.world, self.options, &self.script)).collect();
+        self.machines = (0..2).map(|number| Machine::boot(&self.world, number, self.options, &self.script)).collect();
+    }
+
+    fn set_links(&self, fault: Fault) {
+        for machine in &self.machines {
+            machine.link.set(fault);
+        }
     }
 
     fn now(&self) -> u64 {
@@ -87,14 +167,32 @@ impl Site {
         self.until(self.slot(slots) + self.options.period / 2).await;
     }
 
-    async fn episode(&mut self) {
+    async fn random_episode(&mut self) {
         use Trouble::*;
-        let outages = [Fault::Refuse, Fault::Hang, Fault::RefuseWrites].map(Outage);
-        let all =
-            [&[Failure, Crash, Downtime, HungRun, HeldLock, Pause(1), Pause(2), NewSchedule][..], &outages].concat();
-        let (trouble, slots) = (all[self.world.below(all.len())], 1 + self.world.below(3) as u64);
-        let hook =
-            [Hook::Fails(2), Hook::Fails(usize::MAX), Hook::Dies].get(self.world.below(9)).copied().unwrap_or_default();
+        let mut troubles = vec![Failure, Crash, Downtime, HungRun, HeldLock, Pause(1), Pause(2), NewSchedule];
+        troubles.extend(OUTAGES.map(Outage));
+        // A ttl has at most seven days.
+        if self.options.period <= 86_400 {
+            troubles.push(FailedRelease);
+        }
+        let mut hooks = vec![Hook::Fails(2), Hook::Fails(usize::MAX), Hook::Dies];
+        if self.options.has_scheduler {
+            let fault = OUTAGES[self.world.below(OUTAGES.len())];
+            troubles.extend([
+                OutageDuringRun(fault),
+                OutagesAroundRun(fault),
+                OutagesAroundHeldLock(fault),
+                MissesAroundTrigger,
+            ]);
+            hooks.push(Hook::BrokenOnOneMachine);
+        }
+        let trouble = troubles[self.world.below(troubles.len())];
+        let hook = hooks.get(self.world.below(9)).copied().unwrap_or_default();
+        self.episode(trouble, hook).await;
+    }
+
+    async fn episode(&mut self, trouble: Trouble, hook: Hook) {
+        let slots = 1 + self.world.below(3) as u64;
         let (begun, case) = (self.now(), format!("{trouble:?} for {slots} slots, {hook:?}, {:?}", self.options));
         self.script.set_hook(hook);
         let expected = self.cause(trouble, slots).await;
@@ -113,18 +211,21 @@ impl Site {
             assert!(cause.contains(truth.2), "a wrong cause after {case}: {cause}");
             *found.entry((*slot, *attempt)).or_default() += count;
         }
-        let tries = match hook {
-            Hook::Fails(times) => times.min(TRIES - 1) + 1,
-            Hook::Dies => 2,
+        let (fewest, most) = match hook {
+            Hook::Fails(times) => (times.min(TRIES - 1) + 1, times.min(TRIES - 1) + 1),
+            Hook::Dies => (2, 2),
+            // The other machine may learn of the alert only after the third try. Only a success ends the tries before the fifth.
+            Hook::BrokenOnOneMachine => (1, TRIES - 1),
         };
         // While the store takes no writes, each of the two machines reports for itself.
-        let most = if matches!(trouble, Outage(Fault::RefuseWrites)) { usize::MAX } else { tries };
+        let (fault, outages) = trouble.outages();
+        let most = if fault == Fault::RefuseWrites { usize::MAX } else { most };
         for (slot, attempt, _) in &expected {
             let count = found.get(&(*slot, *attempt)).copied().unwrap_or(0);
-            assert!((tries..=most).contains(&count), "{count} calls for {slot} after {case}: {calls:?}");
+            assert!((fewest..=most).contains(&count), "{count} calls for {slot} after {case}: {calls:?}");
         }
-        let outages = if matches!(trouble, Outage(_)) && self.options.has_scheduler { 2 } else { 0 };
-        assert_eq!(self.script.take_outages(), outages, "{case}");
+        let schedulers = if self.options.has_scheduler { self.machines.len() } else { 0 };
+        assert_eq!(self.script.take_outages(), outages * schedulers, "the reports of outages after {case}");
     }
 
     /// Returns the slot, the attempt and a part of the cause of each alert that must follow.
@@ -156,12 +257,12 @@ impl Site {
                 vec![(first, 0, BUSY)]
             }
             Trouble::Outage(fault) => {
-                self.machines.iter().for_each(|machine| machine.link.set(fault));
+                self.set_links(fault);
                 self.until(end).await;
                 // A scheduler reports an outage that has lasted for a minute. A line that cron starts forgets it with its process.
                 sleep(if self.options.has_scheduler { 20 } else { 0 }).await;
-                self.machines.iter().for_each(|machine| machine.link.set(Fault::None));
-                vec![(first, 0, if self.options.has_scheduler { "the store failed" } else { UNKNOWN })]
+                self.set_links(Fault::None);
+                vec![(first, 0, if self.options.has_scheduler { STORE } else { UNKNOWN })]
             }
             Trouble::Pause(count) => {
                 let is_down = self.world.below(3) > 0;
@@ -182,7 +283,65 @@ impl Site {
                 self.boot();
                 Vec::new()
             }
+            Trouble::FailedRelease => {
+                self.script.plan(first, Work::LeavesItsLock((slots + 1) * period + 10));
+                self.until(end + period).await;
+                vec![(first + period, 0, STORE)]
+            }
+            Trouble::OutageDuringRun(fault) => {
+                self.script.plan(first, Work::LeavesItsLock((slots + 1) * period + 45));
+                self.until(first + 1).await;
+                self.set_links(fault);
+                self.until(end + period + 20).await;
+                self.set_links(Fault::None);
+                vec![(first + period, 0, STORE), (first, 1, "died")]
+            }
+            Trouble::OutagesAroundRun(fault) => {
+                self.script.plan(end, Work::Takes(30));
+                self.set_links(fault);
+                self.until(end + 20).await;
+                self.interrupt_outage(fault).await;
+                // If only writes fail, the machine of the run notices that after it has given up recording the end.
+                self.until(end + 3 * period + 20).await;
+                self.set_links(Fault::None);
+                vec![(first, 0, STORE), (end + period, 0, STORE), (end, 1, "died")]
+            }
+            Trouble::OutagesAroundHeldLock(fault) => {
+                self.set_links(fault);
+                self.until(end + 20).await;
+                let by_hand = self.world.client().lock("x").await.unwrap();
+                self.interrupt_outage(fault).await;
+                by_hand.release().await.unwrap();
+                self.until(end + 2 * period + 20).await;
+                self.set_links(Fault::None);
+                vec![(first, 0, STORE)]
+            }
+            Trouble::MissesAroundTrigger => {
+                self.options.late = Some(secs(period / 8));
+                self.boot();
+                self.hold_lock_until(first + period / 4).await;
+                self.job.trigger().await.unwrap();
+                sleep(5).await;
+                self.hold_lock_until(first + period + period / 4).await;
+                self.pass(1).await;
+                self.options.late = None;
+                self.boot();
+                vec![(first, 0, BUSY), (first + period, 0, BUSY)]
+            }
         }
+    }
+
+    /// Lets the store work for a short time.
+    async fn interrupt_outage(&self, fault: Fault) {
+        self.set_links(Fault::None);
+        sleep(22).await;
+        self.set_links(fault);
+    }
+
+    async fn hold_lock_until(&self, time: u64) {
+        let by_hand = self.world.client().lock("x").await.unwrap();
+        self.until(time).await;
+        by_hand.release().await.unwrap();
     }
 
     /// The history has the same failures and missed slots, and the listing shows that the job has recovered.
