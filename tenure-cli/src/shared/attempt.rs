@@ -3,7 +3,7 @@
 //! The announcement is the first line of the run's stdout. So `tenure run --from-cron` must start no command before it.
 //! A run that fails before its attempt writes its error there, as a JSON string.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,9 @@ pub(crate) struct Began {
     pub(crate) slot: SystemTime,
     pub(crate) attempt: u32,
     pub(crate) attempts: u32,
+    /// How long after its slot it has begun.
+    #[serde(default)]
+    pub(crate) delay: Duration,
 }
 
 /// RFC 3339, in UTC.

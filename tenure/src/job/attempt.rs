@@ -47,6 +47,12 @@ impl Attempt<'_> {
         self.run.is_triggered()
     }
 
+    /// How long after its slot it has begun.
+    #[cfg(feature = "internals")]
+    pub fn delay(&self) -> Duration {
+        Duration::from_micros(self.run.started.saturating_sub(self.run.shown().0))
+    }
+
     /// The attempt before this one, if it recorded no end.
     pub fn interrupted(&self) -> Option<RunInfo> {
         self.interrupted.clone().map(|run| RunInfo::new(run, true))

@@ -134,12 +134,13 @@ fn kind(info: &LockInfo) -> &'static str {
     }
 }
 
-pub(crate) fn kind_text(info: &LockInfo) -> String {
+/// `permits` is the word for the permits of a semaphore.
+pub(crate) fn kind_text(info: &LockInfo, permits: &str) -> String {
     if tenure::leader::Leader::of(info).is_some() {
         return "leader".to_owned();
     }
     let in_use = info.holders.iter().map(|holder| holder.permits).fold(0, u32::saturating_add);
-    info.limit.map_or_else(|| kind(info).to_owned(), |limit| format!("{in_use} of {limit} slots"))
+    info.limit.map_or_else(|| kind(info).to_owned(), |limit| format!("{in_use} of {limit} {permits}"))
 }
 
 /// A table with a row for each lock.
@@ -167,7 +168,7 @@ pub(crate) fn row(info: &LockInfo) -> Vec<String> {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     vec![
         info.name.clone(),
-        kind_text(info),
+        kind_text(info, "slots"),
         info.holders.len().to_string(),
         info.waiters.len().to_string(),
         or_dash(since.map(|since| between(since, info.read_at))),
@@ -183,7 +184,8 @@ fn between(from: SystemTime, to: SystemTime) -> String {
 /// One lock with its holders and waiters.
 pub(crate) fn details(info: &LockInfo) -> String {
     let fence = if info.fence == Fence::NONE { "none remembered".to_owned() } else { info.fence.to_string() };
-    let about = [("kind", Some(kind_text(info))), ("fence", Some(fence)), ("read at", Some(timestamp(info.read_at)))];
+    let about =
+        [("kind", Some(kind_text(info, "slots"))), ("fence", Some(fence)), ("read at", Some(timestamp(info.read_at)))];
     let mut shown = paint(BOLD, &printable(&info.name)) + "\n" + &fields(about) + &stale(info.stale);
     for (title, holders) in [("holder", &info.holders), ("waiter", &info.waiters)] {
         for (holder, number) in holders.iter().zip(1..) {

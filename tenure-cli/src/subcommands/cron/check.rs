@@ -10,10 +10,13 @@ use crate::shared::exit::Result;
 use crate::shared::output::{Output, table};
 
 const TIMES: usize = 3;
+/// The tasks of Laravel, Crunz, Yii, Magento and Symfony's bundles that start whatever is due in their minute.
+const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 
 pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
     let (mut rows, mut values) = (Vec::new(), Vec::new());
     for job in jobs {
+        warn_of_dispatcher(job, out);
         let (schedule, times) = (job.schedule.to_string(), next_times(job)?);
         let zone = TimeZone::get(&job.zone).or_else(|_| TimeZoneDatabase::bundled().get(&job.zone));
         let zone = zone.unwrap_or(TimeZone::UTC);
@@ -33,6 +36,22 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
         }));
     }
     out.print(&values, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
+}
+
+fn warn_of_dispatcher(job: &Job, out: Output) {
+    // This leaves out a comment at the end of the line.
+    let command = shlex::split(&job.command).map_or_else(|| job.command.clone(), |words| words.join(" "));
+    if command.ends_with('&') {
+        return;
+    }
+    let mut words = command.split(|letter: char| letter.is_whitespace() || ";&|<>()".contains(letter));
+    let Some(dispatcher) = words.find(|word| DISPATCHERS.contains(word)) else { return };
+    let Job { file, line, .. } = job;
+    let message = format!(
+        "{file}:{line}: {dispatcher} starts the tasks that are due in its minute. Each run waits for the previous one, so a long \
+         task makes it lose the next minutes. End the line with `&`, so that the run ends at once"
+    );
+    out.report(&json!({ "event": "warning", "line": line, "message": message }), &message);
 }
 
 fn next_times(job: &Job) -> Result<Vec<Timestamp>> {

@@ -64,8 +64,10 @@ impl<'a> Jobs<'a> {
         for (name, line) in &self.lines {
             let new = jobs.remove(name);
             if let (None, Some(old)) = (&new, &*line.borrow()) {
-                let message =
-                    format!("{name} has left the file. When no machine has it, run `tenure jobs forget {name}`");
+                let message = format!(
+                    "{name} has left the file. When no machine has it, run `tenure jobs forget {name}`. Otherwise it becomes \
+                     overdue, and catches up its latest slot if its line returns"
+                );
                 self.shared.log.say("removed", Some(name), &message);
                 removed.push(old.clone());
             }
@@ -374,7 +376,7 @@ impl<'a> Shared<'a> {
             reload_zones();
         }
         // The job was forgotten during the run, or the store has lost it.
-        if let Some(Began { slot, attempt, attempts }) = end.began.filter(|_| !end.status.success())
+        if let Some(Began { slot, attempt, attempts, .. }) = end.began.filter(|_| !end.status.success())
             && let Some(Ok(None)) = clock::timeout(2 * PROBE, self.client.job(&**name).info()).await
         {
             let cause = Ending::from(end.status).to_string();

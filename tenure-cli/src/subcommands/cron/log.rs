@@ -28,6 +28,8 @@ const QUEUE: usize = 256;
 const DROP_AFTER: Duration = Duration::from_secs(10);
 /// How long the last lines may take at the end. A process in the background can keep its pipe open for ever.
 const LAST_LINES: Duration = Duration::from_secs(2);
+/// A first attempt that begins later than this after its slot is a catch-up.
+const ON_TIME: Duration = Duration::from_secs(5);
 
 /// An attempt with the time of its start, or the error that has prevented it.
 type Announced = Result<(Began, Instant), String>;
@@ -147,17 +149,24 @@ impl Printer {
     }
 
     /// Prints the start or the end of a run among the lines of the jobs. So these messages do not pile up if nobody reads them.
-    fn report_run(&self, name: &str, Began { slot, attempt, attempts }: Began, mut event: Value, text: &str) {
+    fn report_run(&self, name: &str, began: Began, mut event: Value, text: &str) {
         if self.is_quiet {
             return;
         }
-        let (time, slot) = (clock::timestamp(clock::wall()), slot_name(slot));
-        let message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
+        let Began { slot, attempt, attempts, delay } = began;
+        let time = clock::timestamp(clock::wall());
+        let slot = slot_name(slot);
+        let mut message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
+        let is_catch_up = attempt == 1 && delay > ON_TIME;
+        if is_catch_up {
+            message += &format!(" as a catch-up, {} late", duration::text(Duration::from_secs(delay.as_secs())));
+        }
         event["time"] = json!(time);
         event["name"] = json!(name);
         event["slot"] = json!(slot);
         event["attempt"] = json!(attempt);
         event["attempts"] = json!(attempts);
+        event["catch_up"] = json!(is_catch_up);
         event["message"] = json!(message);
         let line = (Stream::Stderr, (self.out.line(&event, &message) + "\n").into_bytes());
         if let Err(TrySendError::Full(line)) = self.lines.try_send(line) {

@@ -123,6 +123,7 @@ pub(super) fn announce(attempt: Result<&Attempt<'_>, &str>) {
         slot: attempt.slot(),
         attempt: attempt.number(),
         attempts: attempt.last_number(),
+        delay: attempt.delay(),
     };
     let _ = writeln!(
         stdout(),

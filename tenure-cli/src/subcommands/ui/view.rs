@@ -129,7 +129,8 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
     };
     json!({
         "name": info.name,
-        "kind": kind_text(info),
+        // The page also shows jobs, whose slots are times.
+        "kind": kind_text(info, "permits"),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(brief),
         "holders": list(&info.holders, entries, None, entry),

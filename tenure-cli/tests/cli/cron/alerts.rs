@@ -12,7 +12,7 @@ use crate::support::{Running, Store, eventually, text};
 const HOOK: &str = "--on-failure=echo $TENURE_NAME $TENURE_ATTEMPT $TENURE_CAUSE >> hooks";
 
 /// Runs the job `x`, whose period is 366 days, so many periods ago. SQLite has no clock that would refuse this.
-fn run_earlier(store: &Store, periods: i64) {
+pub(super) fn run_earlier(store: &Store, periods: i64) {
     let mut clock = testkit::Clock::new();
     clock.set(-periods * 366 * 86_400_000_000, 1.0);
     assert!(store.line("run --every 366d --tz UTC x -- true").envs(clock.environment()).status().unwrap().success());
@@ -300,4 +300,39 @@ fn a_clock_that_is_behind_for_a_while_loses_no_alert() {
             .unwrap();
     }
     assert!(read(&store, "hooks").contains("did not begin in time"));
+}
+
+#[test]
+#[ignore = "ci: it waits for twenty seconds"]
+fn each_outage_runs_the_hook_although_a_job_was_blocked_between_them() {
+    let mut store = Store::durable_redis();
+    let site = Store::at(store.url.clone());
+    let _holder = site.hold(&["blocked", "--ttl=1h"]);
+    write(&site, "# tenure: x\n@every 1s echo >> runs\n# tenure: blocked\n@every 1s true");
+    let _daemon = start(&site, "web1");
+    let count = |start: &str, cause: &str| {
+        read(&site, "hooks").lines().filter(|line| line.starts_with(start) && line.contains(cause)).count()
+    };
+    for round in 1..=2 {
+        wait_for_lines(&site, "runs", read(&site, "runs").lines().count() + 2);
+        eventually("the held lock is reported", || count("blocked 0 overdue", "had the job's lock") >= round);
+        store.kill();
+        eventually("the outage is reported", || count("", "cannot run, because the store fails") >= round);
+        // Both jobs have to notice the outage.
+        std::thread::sleep(Duration::from_secs(2));
+        store.restart();
+    }
+}
+
+#[test]
+fn a_hook_that_is_put_back_reports_the_failures_since_it_was_removed() {
+    let store = Store::sqlite();
+    let run = |options: &[&str], script: &str| {
+        store.line("run --every=366d --tz=UTC --attempts=4 x").args(options).args(["-c", script]).output().unwrap();
+    };
+    run(&[], "exit 1");
+    run(&[HOOK], "exit 2");
+    run(&[], "exit 3");
+    run(&[HOOK], "true");
+    assert_eq!(read(&store, "hooks"), "x 2 exit code 2\nx 3 exit code 3\n");
 }

@@ -7,6 +7,7 @@ mod daemon;
 mod debian;
 mod deployments;
 mod files;
+mod recipes;
 
 use std::fs::{self, File};
 use std::process::Command;

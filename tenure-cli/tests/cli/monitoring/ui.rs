@@ -96,6 +96,14 @@ fn names(rows: &Value) -> Vec<&str> {
     rows.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect()
 }
 
+/// On the page, a slot is a time of a schedule.
+#[test]
+fn the_page_counts_the_permits_of_a_semaphore() {
+    let store = Store::sqlite();
+    let _holder = store.hold(&["x", "--slots=3"]);
+    assert_eq!(Ui::start(&store, &[ONCE]).picture("")["locks"]["rows"][0]["kind"], "1 of 3 permits");
+}
+
 #[test]
 fn the_page_shows_who_blocks_whom_and_remembers_it() {
     let store = Store::sqlite();
