@@ -171,8 +171,8 @@ impl Site {
         use Trouble::*;
         let mut troubles = vec![Failure, Crash, Downtime, HungRun, HeldLock, Pause(1), Pause(2), NewSchedule];
         troubles.extend(OUTAGES.map(Outage));
-        // A ttl has at most seven days.
-        if self.options.period <= 86_400 {
+        // A failed release is repeated until the lock expires, which takes too long to simulate for days.
+        if self.options.period <= 3_600 {
             troubles.push(FailedRelease);
         }
         let mut hooks = vec![Hook::Fails(2), Hook::Fails(usize::MAX), Hook::Dies];
