@@ -68,6 +68,7 @@ const SERVERS: &[Server] = &[
         package: "python3-redis",
         service: "",
     },
+    Server { program: "curl", version: &["--version"], variable: "", oldest: (7, 0), package: "curl", service: "" },
     Server { program: "openssl", version: &["version"], variable: "", oldest: (3, 0), package: "openssl", service: "" },
     Server {
         program: "/usr/sbin/nutcracker",
