@@ -28,7 +28,9 @@ use crate::base::process::PerProcess;
 
 /// How many host names may be looked up at once. Each blocks a thread. A file that hangs must not use up this room.
 const LOOKUPS: usize = 32;
-/// How many files may be read, and futures of the program may run, at once. Each has a thread.
+/// The same for files.
+const FILES: usize = 128;
+/// How many futures of the program may run at once. Each has a thread.
 const CALLS: usize = 512;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
 const LINES: usize = 4_096;
@@ -94,10 +96,11 @@ impl Executor {
 /// Calls `work`, which may block, as each use of a file may. It gets another thread if the caller is on tenure's thread.
 #[allow(dead_code, reason = "only stores with files or servers use it")]
 pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN.get() {
         return work();
     }
-    in_thread(room_for_calls(), work).await.map_err(no_thread)?
+    in_thread(ROOM.get().get_or_init(|| Semaphore::new(FILES)), work).await.map_err(no_thread)?
 }
 
 /// Calls `work`, which looks up a host's name, on a new thread.
@@ -105,11 +108,6 @@ pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> Result<T> 
 pub(crate) async fn look_up<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     in_thread(ROOM.get().get_or_init(|| Semaphore::new(LOOKUPS)), work).await
-}
-
-fn room_for_calls() -> &'static Semaphore {
-    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
-    ROOM.get().get_or_init(|| Semaphore::new(CALLS))
 }
 
 /// Calls `work` on a new thread. Unlike tokio's `spawn_blocking`, it does not panic if that thread cannot start.
@@ -148,11 +146,13 @@ pub(crate) fn check_may_block() {
 pub(crate) async fn call_program<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
+    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN.get() {
         return work.await;
     }
     let (task, result) = with_result(Trace::carry(work));
-    spawn_in(room_for_calls(), "tenure-call", || super::block_on(task)).await.map_err(no_thread)?;
+    let room = ROOM.get().get_or_init(|| Semaphore::new(CALLS));
+    spawn_in(room, "tenure-call", || super::block_on(task)).await.map_err(no_thread)?;
     let panicked = |_| Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again"));
     AssertUnwindSafe(result).catch_unwind().await.unwrap_or_else(panicked)
 }
