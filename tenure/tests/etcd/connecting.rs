@@ -367,15 +367,19 @@ async fn no_option_delays_the_replacement_of_an_attempt_to_connect_that_hangs() 
 #[tokio::test]
 async fn close_ends_an_attempt_to_connect_that_hangs() {
     let server = testkit::Etcd::start();
-    let link = testkit::Link::to(server.port());
-    let store = within(Etcd::connect(&format!("etcd://127.0.0.1:{}?connect_timeout=1h", link.port()))).await.unwrap();
-    let client = patient_client(store);
-    link.hang_new(true);
-    link.close_present();
-    let hangs = async || tokio::time::timeout(ms(500), client.store().ping()).await.is_err();
-    until("an attempt to connect hangs", async || hangs().await && link.connections() == 1).await;
-    within(client.close()).await;
-    // By then, another attempt would have begun beside the first.
-    tokio::time::sleep(secs(6)).await;
-    assert_eq!(link.connections(), 0);
+    // With the shorter limit, the attempt is overdue when the client closes.
+    for limit in ["1h", "2s"] {
+        let link = testkit::Link::to(server.port());
+        let url = format!("etcd://127.0.0.1:{}?connect_timeout={limit}", link.port());
+        let client = patient_client(retry(async || Etcd::connect(&url).await).await);
+        link.hang_new(true);
+        link.close_present();
+        let hangs = async || tokio::time::timeout(ms(500), client.store().ping()).await.is_err();
+        until("an attempt to connect hangs", async || hangs().await && link.connections() >= 1).await;
+        tokio::time::sleep(secs(3)).await;
+        within(client.close()).await;
+        // By then, another attempt would have begun beside the first.
+        tokio::time::sleep(secs(6)).await;
+        assert_eq!(link.connections(), 0, "{limit}");
+    }
 }

@@ -115,6 +115,13 @@ pub(crate) fn connect<'a>(
     })
 }
 
+/// Ends the attempts that only go on to learn how slow a member is.
+pub(super) fn end_overdue_attempts(config: &Config) {
+    for address in &config.members {
+        KnownServer::named(&name(address)).straggler.give_up();
+    }
+}
+
 impl Cluster {
     /// Whether these members are of this cluster: they have its id, and either most addresses of the URL or its list of members.
     fn is(&self, config: &Config, group: &[Member]) -> bool {

@@ -205,6 +205,7 @@ impl Connection {
         let closed = std::future::ready(Err(Error::new(ErrorKind::Closed, "the connection to etcd was closed")));
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = closed.boxed().shared();
         *target.last() = None;
+        dial::end_overdue_attempts(&target.config);
     }
 
     /// Sends a request. `unclear` is the kind of an error after which nobody knows whether etcd has carried it out.
