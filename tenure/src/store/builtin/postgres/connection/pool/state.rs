@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use crate::base::env::Moment;
 use crate::base::error::Error;
+use crate::base::health::LONGEST_ANSWER;
 
 #[cfg(test)]
 mod tests;
@@ -542,10 +543,11 @@ impl State {
     fn restart_at(&self) -> Option<Moment> {
         let youngest = self.attempts.last()?;
         let has_room = self.attempts.len() > 1 || self.connections() < 2 * self.limits.size;
-        if !has_room || self.first_waiter().is_none() {
-            return None;
-        }
-        Some((youngest.since + RESTART_AFTER).max(self.paused_until))
+        let first = self.first_waiter().filter(|_| has_room)?;
+        // A renewal cannot wait behind attempts that seem to hang.
+        let is_urgent = first.ticket.rank == Rank::Renewal && self.attempts_for(first).next().is_none();
+        let due = if is_urgent { first.since } else { youngest.since + RESTART_AFTER };
+        Some(due.max(self.paused_until))
     }
 
     /// Whether an attempt may begin. If only the number of connections is in the way, [`connect`](Self::connect) closes a doubtful one.
@@ -634,7 +636,7 @@ impl State {
         } else if is_full {
             CANCEL_AFTER
         } else {
-            CANCEL_AFTER.max(self.slowest * 3 / 2)
+            (self.slowest * 3 / 2).clamp(CANCEL_AFTER, LONGEST_ANSWER)
         }
     }
 

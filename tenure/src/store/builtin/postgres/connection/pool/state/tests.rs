@@ -187,6 +187,18 @@ fn the_smallest_pools_make_a_second_attempt_beside_one_that_hangs() {
 }
 
 #[test]
+fn a_renewal_gets_an_attempt_of_its_own_at_once_even_without_a_place() {
+    let mut pool = Pool::new(2, 0);
+    pool.reserve(Class::QUICK);
+    pool.pass(2_600);
+    let renewal = pool.reserve(RENEWAL);
+    assert_eq!(pool.closed, [pool.attempts[1]]);
+    let third = pool.attempts[2];
+    pool.report(|state, now| state.opened(third, now));
+    assert!(pool.has(renewal));
+}
+
+#[test]
 fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
     let mut pool = Pool::new(8, 1);
     let tickets: Vec<_> = (0..20).map(|_| pool.reserve(Class::QUICK)).collect();
