@@ -97,6 +97,9 @@ async fn serve(
         let message = format!("no store configured{why}: every machine runs these jobs itself. {advice}");
         log.say("machine-only", None, &message);
     }
+    if let Some(warning) = folder::warning() {
+        log.say("folder-kept", None, &warning);
+    }
     let (alerts, mut hooks, begun) = (Alerts::new(store, log), FuturesUnordered::new(), clock::now());
     let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
     let (failure, mut last_failure) = watch::channel(String::new());

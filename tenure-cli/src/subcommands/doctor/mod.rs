@@ -73,7 +73,10 @@ impl<'a> Doctor<'a> {
     fn choice(&mut self) {
         let findings = self.findings.at("the choice of the store");
         if let Some(path) = self.store.public_password() {
-            let (found, fix) = (format!("every user can read the password in {path}"), format!("chmod o-r {path}"));
+            let (found, fix) = (
+                format!("every user can read the password in {path}"),
+                format!("chmod o-r {path}    and use a group for the other users who need it"),
+            );
             findings.warning("password", found, "With it, anybody can take and break all locks.", &[&fix]);
         }
         let name = self.store.name().to_string();

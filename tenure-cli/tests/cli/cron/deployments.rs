@@ -183,12 +183,12 @@ fn without_a_true_pwd_a_reload_asks_for_a_restart() {
     };
     deploy(&store, "one", "# tenure: x\n@every 1s ./work");
     let daemon = start(&store, line("cron shop"));
+    daemon.wait_for("needs a restart when a link to it moves");
     daemon.wait_for("x: one");
     assert_eq!(reload(&store, line("cron --reload")), Ok(()), "the link has not moved");
     deploy(&store, "two", "");
     let said = reload(&store, line("cron --reload")).unwrap_err();
     assert!(said.contains("releases/one and not in") && said.contains("needs a restart"), "{said}");
-    daemon.wait_for("needs a restart when a link to it moves");
     fs::remove_dir_all(store.path("releases/one")).unwrap();
     daemon.signal(Signal::HUP);
     daemon.wait_for("has been removed, so tenure needs a restart");

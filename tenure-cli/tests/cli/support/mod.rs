@@ -126,7 +126,7 @@ impl Store {
     /// The same in the test's folder, with arguments that are separated by spaces.
     pub(crate) fn line(&self, line: &str) -> Command {
         let mut command = self.tenure(&line.trim_end().split(' ').collect::<Vec<_>>());
-        command.current_dir(self.dir.path());
+        command.current_dir(self.dir.path()).env("PWD", self.dir.path());
         command
     }
 
