@@ -41,17 +41,34 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
 fn warn_of_dispatcher(job: &Job, out: Output) {
     // This leaves out a comment at the end of the line.
     let command = shlex::split(&job.command).map_or_else(|| job.command.clone(), |words| words.join(" "));
-    if command.ends_with('&') {
-        return;
-    }
     let mut words = command.split(|letter: char| letter.is_whitespace() || ";&|<>()".contains(letter));
     let Some(dispatcher) = words.find(|word| DISPATCHERS.contains(word)) else { return };
-    let Job { file, line, .. } = job;
+    if command.ends_with('&') && command.split_once(dispatcher).is_some_and(|(_, rest)| redirects_all_output(rest)) {
+        return;
+    }
+    let Job { file, line, name, .. } = job;
     let message = format!(
         "{file}:{line}: {dispatcher} starts the tasks that are due in its minute. Each run waits for the previous one, so a long \
-         task makes it lose the next minutes. End the line with `&`, so that the run ends at once"
+         task makes it lose the next minutes. If the line has no name, first write `# tenure: {name}` above it, because an edit \
+         would make it a new job. End the line with `>> /dev/null 2>&1 &`, so that the run ends at once. With --keep-output, a \
+         dispatcher in the background dies at its first output unless that is redirected"
     );
     out.report(&json!({ "event": "warning", "line": line, "message": message }), &message);
+}
+
+/// Whether these words redirect both stdout and stderr. `&>` does not count, because `/bin/sh` may read it as `&` and `>`.
+fn redirects_all_output(words: &str) -> bool {
+    let (mut has_stdout, mut has_stderr) = (false, false);
+    for word in words.split_whitespace() {
+        if word.starts_with("2>&1") {
+            has_stderr = has_stdout;
+        } else if word.starts_with("2>") {
+            has_stderr = true;
+        } else if word.contains('>') && !word.contains("&>") {
+            has_stdout = true;
+        }
+    }
+    has_stdout && has_stderr
 }
 
 fn next_times(job: &Job) -> Result<Vec<Timestamp>> {

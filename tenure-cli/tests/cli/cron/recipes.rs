@@ -22,7 +22,7 @@ fn dispatcher() -> String {
 }
 
 #[test]
-fn check_warns_of_a_dispatcher_unless_it_runs_in_the_background() {
+fn check_warns_of_a_dispatcher_unless_it_runs_in_the_background_with_its_output_redirected() {
     let store = Store::sqlite();
     for (command, is_warned) in [
         ("cd /app && php artisan schedule:run >> /dev/null 2>&1", true),
@@ -31,22 +31,31 @@ fn check_warns_of_a_dispatcher_unless_it_runs_in_the_background() {
         ("php yii schedule/run", true),
         ("php bin/magento cron:run 2>&1 | grep -v Ran", true),
         ("php artisan schedule:run-report", false),
-        ("php artisan schedule:run & # Laravel", false),
+        ("php artisan schedule:run &", true),
+        ("php artisan schedule:run 2>&1 &", true),
+        ("php artisan schedule:run > log &", true),
+        ("php artisan schedule:run 2>&1 > log &", true),
+        ("php artisan schedule:run &> log &", true),
+        ("cd /app > /dev/null 2>&1 && php artisan schedule:run &", true),
+        ("php artisan schedule:run >log 2>errors &", false),
+        ("php artisan schedule:run 1>>log 2>&1& # Laravel", false),
         (&dispatcher(), false),
     ] {
         write(&store, &format!("CRON_TZ=UTC\n* * * * * {command}"));
         let output = store.line("cron --check shop").output().unwrap();
         let said = text(&output.stderr);
         assert!(output.status.success(), "{output:?}");
-        assert_eq!(said.contains("shop:2: ") && said.contains("End the line with `&`"), is_warned, "{command}: {said}");
+        for part in ["shop:2: ", "End the line with `>> /dev/null 2>&1 &`", "`# tenure: shop/"] {
+            assert_eq!(said.contains(part), is_warned, "{command}: {said}");
+        }
     }
 }
 
 #[test]
 fn a_dispatcher_in_the_background_goes_on_beside_its_long_tasks() {
     let store = Store::sqlite();
-    store
-        .script("php", "echo $TENURE_SLOT >> began; while test -e shop -a ! -e end; do sleep 0.1; done; echo >> ended");
+    let task = "while test -e shop -a ! -e end; do sleep 0.1; done; echo output; echo error >&2";
+    store.script("php", &format!("echo $TENURE_SLOT >> began; {task}; echo >> ended"));
     let command = dispatcher().replace("/srv/shop", ".");
     write(&store, &format!("PATH=.:/usr/bin:/bin\n# tenure: x --keep-output\n@every 1s {command}"));
     let mut daemons = ["web1", "web2"].map(|machine| Daemon::of(&store, machine, store.line("cron shop")));
