@@ -101,11 +101,8 @@ impl Visit<'_> {
             // The slot in which a run has ended could still have been caught up, unless that was too late.
             let ended = run.ended.unwrap_or(run.started);
             let end = plan.late.map_or(0, |late| ended.saturating_sub(late.as_micros() as Micros)).max(slot_of(ended)?);
-            if is_running(client, key, run).await? {
-                causes.push(self.cause_during(run, first, next));
-            } else {
-                causes.push(Entry::cause(run.started..end, GapReason::Busy, Some(&describe(run))));
-            }
+            let end = if is_running(client, key, run).await? { next } else { end };
+            causes.push(Entry::cause(run.started..end, GapReason::Busy, Some(&describe(run))));
         }
         let (mut end, mut tried) = (if other.is_some() || skipped.is_some() { next } else { present }, None);
         if let Some(obstacle @ Obstacle { time, reason, .. }) = obstacle {
@@ -140,23 +137,5 @@ impl Visit<'_> {
             alerts.look_again();
         }
         written.map(drop)
-    }
-
-    /// The cause for the slots from `first` until `end`, while a run holds the lock and has recorded no end.
-    ///
-    /// While the store fails, a run that has ended looks the same. So the run only keeps the blame if it has had it before.
-    fn cause_during(&self, run: &Record, first: Micros, end: Micros) -> Entry {
-        let gaps = &self.plan.alerts.gaps;
-        let failure = match self.obstacle {
-            Some(Obstacle { reason: GapReason::StoreFailed, detail, .. }) => detail.clone(),
-            // A machine that waits for the lock only writes the gaps.
-            _ => gaps.latest_error(),
-        };
-        match failure {
-            Some(error) if gaps.get().reason_of(first) != Some(GapReason::Busy) => {
-                Entry::cause(run.started..end, GapReason::StoreFailed, Some(&error))
-            }
-            _ => Entry::cause(run.started..end, GapReason::Busy, Some(&describe(run))),
-        }
     }
 }

@@ -230,8 +230,6 @@ struct Local<T> {
     data: T,
     /// Whether the store lacks our changes.
     is_unwritten: bool,
-    /// Why the latest change has failed.
-    error: Option<String>,
 }
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
@@ -239,27 +237,8 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
         self.lock().data.clone()
     }
 
-    /// Why the latest change has failed, if it has.
-    pub(super) fn latest_error(&self) -> Option<String> {
-        self.lock().error.clone()
-    }
-
     /// Reads the note, changes it, and writes it if it differs. Of several calls of `change`, the last one counts.
     pub(super) async fn change(
-        &self,
-        client: &Client,
-        job: &Key,
-        part: Part,
-        change: impl FnMut(&mut T),
-    ) -> Result<()> {
-        let result = self.read_and_write(client, job, part, change).await;
-        if let Err(error) = &result {
-            self.lock().error = Some(error.to_string());
-        }
-        result
-    }
-
-    async fn read_and_write(
         &self,
         client: &Client,
         job: &Key,
@@ -278,10 +257,9 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
         for _ in 0..ROUNDS {
             let mut new = self.unwritten(stored.version).unwrap_or_else(|| stored.data.clone());
             change(&mut new);
-            let error = self.latest_error();
-            *self.lock() = Local { version: stored.version, data: new.clone(), is_unwritten: true, error };
+            *self.lock() = Local { version: stored.version, data: new.clone(), is_unwritten: true };
             if new == stored.data || stored.replace(client, &new).await? {
-                *self.lock() = Local { version: stored.version, data: new, is_unwritten: false, error: None };
+                *self.lock() = Local { version: stored.version, data: new, is_unwritten: false };
                 return Ok(());
             }
         }

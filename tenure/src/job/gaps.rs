@@ -217,12 +217,6 @@ impl Gaps {
         }
     }
 
-    /// `None` if the slot is in no gap.
-    pub(super) fn reason_of(&self, slot: Micros) -> Option<GapReason> {
-        let gaps = self.clone().shown(None);
-        gaps.iter().find(|gap| (gap.first..=gap.last).contains(&time(slot))).map(|gap| gap.reason)
-    }
-
     pub(super) fn latest_reason(&self) -> Option<GapReason> {
         self.clone().shown(None).first().map(|gap| gap.reason)
     }

@@ -296,11 +296,16 @@ impl<'a> Scheduler<'a> {
             new.time.start = old.time.start;
         }
         let lasted = self.plan.env().now() - new.time.start;
-        if new.reason != GapReason::StoreFailed {
-            self.end_outage(notify);
-        } else if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, time(self.plan.env().wall())) {
-            self.is_in_outage = true;
-            notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
+        match new.reason {
+            GapReason::StoreFailed => {
+                if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, time(self.plan.env().wall())) {
+                    self.is_in_outage = true;
+                    notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
+                }
+            }
+            // A machine finds that it has no room without an answer from the store, so the outage may still go on.
+            GapReason::NoRoom => {}
+            _ => self.end_outage(notify),
         }
         self.obstacle = Some(new);
     }

@@ -3,7 +3,8 @@
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
-use tenure::job::GapReason::{Busy, NotStarted, Paused, ScheduleChanged, StoreFailed, TooLate, Various};
+use tenure::job::GapReason::{Busy, NoRoom, NotStarted, Paused, ScheduleChanged, StoreFailed, TooLate, Various};
+use tenure::job::internals::{Notice, Plan, Schedule, Scheduler};
 use tracing::field::Field;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
@@ -283,4 +284,49 @@ async fn a_short_outage_does_not_take_the_blame_from_a_run_that_hangs() {
     link.set(Fault::None);
     sleep(60).await;
     assert_eq!(gaps(&world).await, [(120, 240, 3, Busy)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_outages_during_a_long_run_leave_one_gap_and_raise_one_alert() {
+    let (world, (alerts, _guard)) = (World::new(1), Alerts::collect());
+    let (client, link) = world.machine(0);
+    let job = client.job("x").every(secs(10)).ttl(secs(600));
+    let work = |_| async {
+        sleep(55).await;
+        Ok(())
+    };
+    sleep(15).await;
+    let _task = tokio::spawn(async move { job.run(work).await });
+    // The run begins at 20 s, and the outages at 39 s and 59 s.
+    for (before, after) in [(24, 0), (18, 17)] {
+        sleep(before).await;
+        link.set(Fault::Refuse);
+        sleep(2).await;
+        link.set(Fault::None);
+        sleep(after).await;
+    }
+    assert_eq!(gaps(&world).await, [(30, 60, 4, Busy)]);
+    alerts.assert_are(&["an earlier run"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_reported_once_although_the_job_waits_for_room_meanwhile() {
+    let world = World::new(1);
+    let (client, link) = world.machine(0);
+    let plan = Plan::new(&client, "x", Schedule::every(secs(10), Some("UTC")).unwrap(), 1, None).unwrap();
+    let mut scheduler = Scheduler::new(&plan);
+    let notices = Mutex::new(Vec::new());
+    let notify = |notice| match notice {
+        Notice::Outage(_) => notices.lock().unwrap().push("outage"),
+        Notice::Recovered => notices.lock().unwrap().push("recovered"),
+        _ => {}
+    };
+    link.set(Fault::Refuse);
+    tokio::time::timeout(secs(30), scheduler.due(notify)).await.unwrap_err();
+    tokio::time::timeout(secs(30), scheduler.watch(secs(1), NoRoom, notify)).await.unwrap_err();
+    assert_eq!(*notices.lock().unwrap(), ["outage"]);
+
+    link.set(Fault::None);
+    scheduler.due(notify).await.unwrap();
+    assert_eq!(*notices.lock().unwrap(), ["outage", "recovered"]);
 }

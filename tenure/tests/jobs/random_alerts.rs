@@ -58,7 +58,7 @@ fn the_store_is_the_cause_if_a_run_cannot_release_its_lock() {
 }
 
 #[test]
-fn the_store_is_the_cause_if_a_run_can_neither_record_its_end_nor_release_its_lock() {
+fn a_run_that_could_not_record_its_end_is_the_cause_while_its_lock_lasts() {
     each_trouble(Start::Scheduler, &OUTAGES.map(Trouble::OutageDuringRun), Hook::default());
 }
 
@@ -294,7 +294,8 @@ impl Site {
                 self.set_links(fault);
                 self.until(end + period + 20).await;
                 self.set_links(Fault::None);
-                vec![(first + period, 0, STORE), (first, 1, "died")]
+                // The run has recorded no end and still has its lock, so no machine can tell it from one that hangs.
+                vec![(first + period, 0, BUSY), (first, 1, "died")]
             }
             Trouble::OutagesAroundRun(fault) => {
                 self.script.plan(end, Work::Takes(30));
