@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use super::{BATCH, Holds};
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::hold::hold::SharedHold;
 use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, State};
@@ -29,6 +29,9 @@ use crate::telemetry::event::EventKind;
 const LATE_ATTEMPTS: u8 = 2;
 /// An answer that no hold needs any more keeps its connection open for no longer than this.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// The delays after attempts without an answer. They are no longer than a quorum waits for its nodes, so that a renewal is always under
+/// way when the store answers again.
+const AFTER_SILENCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
 /// Renews holds for which the renewal is due. It fails if none of them was renewed in time.
 pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
@@ -177,7 +180,8 @@ pub(crate) fn answered(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Atte
         // Somebody has replaced the record.
         Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
         Err(error) => {
-            let backoff = Backoff::default().after(hold.read(State::failures).into()).failed(&store.env);
+            let delays = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
+            let backoff = delays.after(hold.read(State::failures).into()).failed(&store.env);
             Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
         }
     };

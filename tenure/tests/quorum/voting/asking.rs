@@ -103,6 +103,21 @@ async fn a_late_answer_ends_the_rest_of_a_node() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_short_gap_between_two_silences_saves_the_holds() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    let mut guards = Vec::new();
+    for i in 0..8 {
+        guards.push(client.locks.lock(format!("lock {i}")).ttl(secs(9)).await.unwrap());
+    }
+    for (fault, time) in [(Fault::Hang, secs(7)), (Fault::None, LIMIT + ms(50)), (Fault::Hang, secs(4))] {
+        nodes.iter().for_each(|node| node.fault(fault));
+        sleep(time).await;
+    }
+    assert!(guards.iter().all(|guard| guard.is_held()), "{guards:?}");
+}
+
 /// With a majority for each holder, there could be more holders than permits.
 #[tokio::test(start_paused = true)]
 async fn a_semaphore_needs_more_votes_than_a_majority() {
