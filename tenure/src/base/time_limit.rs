@@ -127,8 +127,6 @@ impl Straggler {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -164,7 +162,11 @@ mod tests {
         for (frozen, is_in_time) in [(2 * SECOND, false), (5 * SECOND, true)] {
             let env = Env::steady(1);
             let due = env.now() + 2 * SECOND;
-            let answer = tokio::time::sleep(frozen + SECOND / 100).map(Ok);
+            let clock = env.clone();
+            let answer = async move {
+                clock.sleep(frozen + SECOND / 100).await;
+                Ok(())
+            };
             let mut waiting = Box::pin(wait(&env, None, || due, answer));
             assert!(futures_util::poll!(&mut waiting).is_pending());
             tokio::time::advance(frozen).await;

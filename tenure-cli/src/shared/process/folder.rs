@@ -66,7 +66,7 @@ pub(crate) fn check() -> Result<(), String> {
     }
 }
 
-/// What a path of the user means now.
+/// Resolves a relative path of the user in the present release.
 pub(crate) fn join(path: &Path) -> PathBuf {
     match followed() {
         Some(folder) => folder.join(path),

@@ -29,7 +29,7 @@ use crate::telemetry::event::EventKind;
 const LATE_ATTEMPTS: u8 = 2;
 /// An answer that no hold needs any more keeps its connection open for no longer than this.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
-/// The delays after attempts without an answer. They are no longer than a quorum waits for its nodes, so that a renewal is always under
+/// The delays after attempts without an answer. They are no longer than a quorum waits for its nodes, so that a renewal is usually under
 /// way when the store answers again.
 const AFTER_SILENCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
