@@ -21,7 +21,7 @@ fn faults(path: &Path) -> Vec<String> {
     let lines = text.lines().take_while(|line| *line != "mod tests {");
     let code: String = lines.map(str::trim).filter(|line| !line.starts_with("//")).collect();
     let is_moved = |statement: &str| {
-        ["env::log(", "unblock(", "in_thread(", "on_event callback"].iter().any(|to| statement.contains(to))
+        ["env::log(", "unblock(", "look_up(", "on_event callback"].iter().any(|to| statement.contains(to))
     };
     let blocks = |statement: &&str| BLOCKING.iter().any(|call| statement.contains(call)) && !is_moved(statement);
     code.split(';').filter(blocks).map(|statement| format!("{}: {statement}", path.display())).collect()
