@@ -417,7 +417,7 @@ mod tests {
         assert!(message("redis://localhost?connect_timeout=0s").contains("1ms to 1h"));
         assert!(message("redis://localhost/one").contains("database"));
         assert!(message("redis://localhost/65536").contains("database"));
-        assert!(message("http://localhost").contains("redis://host, rediss://host"));
+        assert!(message("http://localhost").contains("redis://host, redlock://host"));
         assert!(message("redis:///0").contains("host"));
         assert!(message("redis+unix://host/path").contains("three slashes"));
     }
