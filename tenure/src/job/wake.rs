@@ -51,7 +51,7 @@ pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
     Err(Error::new(ErrorKind::Unavailable, "too many jobs were changed at the same time"))
 }
 
-/// What a sleeper does if it cannot read the note.
+/// Whether a sleeper wakes up when it cannot read the note.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum OnFailure {
     Sleep,
