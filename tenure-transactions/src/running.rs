@@ -1,10 +1,10 @@
 //! The transactions and sagas that this process is running. Recovery leaves them alone.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tenure::Guard;
 use tenure::internals::client_address;
+use tenure::internals::{Mutex, MutexGuard};
 
 /// For each, the address of the client that holds its lock, and its id.
 static ALL: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
@@ -31,5 +31,5 @@ impl Drop for Running {
 }
 
 fn all() -> MutexGuard<'static, BTreeSet<(usize, String)>> {
-    ALL.lock().unwrap_or_else(PoisonError::into_inner)
+    ALL.lock()
 }

@@ -4,9 +4,10 @@
 //! for those that this process is running, and settles those that were left unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
+use tenure::internals::Mutex;
 use tenure::internals::client_address;
 use tenure::{Error, ErrorKind, Fence, Guard, Result};
 use tokio::sync::OwnedMutexGuard;
@@ -34,7 +35,7 @@ pub(super) async fn turn(guard: &Guard, participants: BTreeSet<&str>) -> Vec<Own
 }
 
 fn mutex_of(place: Place) -> Arc<tokio::sync::Mutex<()>> {
-    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut running = RUNNING.lock();
     running.retain(|_, mutex| mutex.strong_count() > 0);
     let mutex = running.get(&place).and_then(Weak::upgrade).unwrap_or_default();
     running.insert(place, Arc::downgrade(&mutex));

@@ -1,9 +1,10 @@
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use tenure::Result;
 use tenure::internals::Env;
+use tenure::internals::Mutex;
 
 use super::{Entry, Journal, Keep, Written};
 use crate::micros;
@@ -33,7 +34,7 @@ impl MemoryJournal {
     /// Runs `work` on the entries that have not expired, with the time.
     fn with<T>(&self, work: impl FnOnce(&mut Entries, u64) -> T) -> T {
         let now = self.env.wall();
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         entries.retain(|_, (_, expires)| expires.is_none_or(|expires| now < expires));
         work(&mut entries, now)
     }

@@ -1,11 +1,11 @@
 //! What `close` wakes, and the leaders and jobs that it waits for.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use crate::base::env::Env;
+use crate::base::sync::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub(crate) struct Closing {
@@ -42,7 +42,7 @@ impl Closing {
     }
 
     fn limits(&self) -> MutexGuard<'_, Vec<Duration>> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
+        self.limits.lock()
     }
 }
 

@@ -4,14 +4,14 @@
 //! store. So an owner that writes and reads has two holds, and keeps only the smaller one when it ends its writing.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::request::Request;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::modelled::{Mutex, MutexGuard};
 use crate::hold::hold::{Hold, HoldState};
 use crate::record::{Owner, Permits, Refusal};
 
@@ -91,7 +91,7 @@ impl Sharing {
     }
 
     fn lock(&self) -> MutexGuard<'_, Holds> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,10 +2,10 @@
 //! again.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::base::env::Moment;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::RequestId;
 
 /// No network delays a request for so long.
@@ -34,6 +34,6 @@ impl UnansweredReleases {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<RequestId, Moment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -16,7 +16,7 @@ use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::ops::{Add, Sub};
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -37,6 +37,7 @@ pub use self::trace::Trace;
 pub(crate) use self::trace::has_subscriber;
 use super::process::{PerProcess, Process};
 use super::system;
+use crate::base::sync::Mutex;
 
 /// The clocks and the randomness of a client: those of the system, or simulated ones.
 #[derive(Clone, Debug)]
@@ -200,7 +201,7 @@ impl Env {
         match &self.0 {
             Kind::System => fill_randomly(&mut bytes),
             Kind::Simulated(simulated) => {
-                simulated.random.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(&mut bytes);
+                simulated.random.lock().fill_bytes(&mut bytes);
             }
         }
         u128::from_ne_bytes(bytes)

@@ -19,15 +19,14 @@
 //! their delays take at most 14/3 of `attempt`, for which the formula has 5. If `attempt` is longer than a sixth of the ttl, three
 //! attempts do not fit. But the late answer to an attempt counts too.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::env::Moment;
 use crate::base::margin::certain_for;
-use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::modelled::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use crate::base::sync::modelled::{Mutex, MutexGuard};
 
 /// The health of one node of a store, as this client measured it; see [`Client::health`](crate::Client::health).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -236,7 +235,7 @@ impl Health {
     }
 
     fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        self.samples.lock()
     }
 }
 

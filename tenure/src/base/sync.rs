@@ -1,72 +1,43 @@
-//! Mutexes, atomics and notifications for code that loom checks. With `--cfg loom` they are those of
-//! [loom](https://docs.rs/loom), which runs a test once for each order in which its threads may run and see each other's writes.
-//!
-//! `cargo xtask ci loom` runs these tests on the real code. Channels of tokio are one step to loom. An `Arc` is always the one of
-//! the standard library, because nothing here depends on its count.
+//! The mutex of this project. Code that loom checks takes its mutex from [`modelled`].
 
-#[cfg(loom)]
-pub(crate) use loom::sync::{Mutex, MutexGuard, atomic};
-#[cfg(not(loom))]
-pub(crate) use std::sync::{Mutex, MutexGuard, atomic};
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 
-#[cfg(not(loom))]
-pub(crate) use {futures_util::task::AtomicWaker, tokio::sync::Notify};
+use std::fmt;
+pub use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
-/// The same as the `AtomicWaker` of `futures_util`. To loom, each call is one step.
-#[cfg(loom)]
-#[derive(Debug, Default)]
-pub(crate) struct AtomicWaker(Mutex<Option<std::task::Waker>>);
+pub(crate) mod modelled;
 
-#[cfg(loom)]
-impl AtomicWaker {
-    /// Replaces the waker.
-    pub(crate) fn register(&self, waker: &std::task::Waker) {
-        *self.0.lock().unwrap() = Some(waker.clone());
+/// The mutex of the standard library, without poisoning.
+///
+/// A panic of one task must not keep all other tasks from renewing and releasing their locks.
+#[derive(Default)]
+pub struct Mutex<T>(std::sync::Mutex<T>);
+
+impl<T> Mutex<T> {
+    /// An unlocked mutex.
+    pub const fn new(value: T) -> Self {
+        Self(std::sync::Mutex::new(value))
     }
 
-    /// Wakes the last registered waker, once.
-    pub(crate) fn wake(&self) {
-        let waker = self.0.lock().unwrap().take();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-}
-
-/// The same as tokio's `Notify`. Loom cannot see its ordering guarantee, so an atomic provides it.
-#[cfg(loom)]
-#[derive(Debug, Default)]
-pub(crate) struct Notify {
-    inner: tokio::sync::Notify,
-    order: atomic::AtomicUsize,
-}
-
-#[cfg(loom)]
-impl Notify {
-    pub(crate) fn new() -> Self {
-        Self::default()
+    /// Blocks until the mutex is free.
+    pub fn lock(&self) -> MutexGuard<'_, T> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn notified(&self) -> tokio::sync::futures::Notified<'_> {
-        self.order.fetch_add(0, atomic::Ordering::SeqCst);
-        self.inner.notified()
+    /// The value, without locking.
+    pub fn get_mut(&mut self) -> &mut T {
+        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn notify_one(&self) {
-        self.order.fetch_add(1, atomic::Ordering::SeqCst);
-        self.inner.notify_one();
-    }
-
-    pub(crate) fn notify_waiters(&self) {
-        self.order.fetch_add(1, atomic::Ordering::SeqCst);
-        self.inner.notify_waiters();
+    /// Takes the value out.
+    pub fn into_inner(self) -> T {
+        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Checks every order with at most three preemptions. Nearly every bug shows with fewer.
-#[cfg(all(test, loom))]
-pub(crate) fn model(check: impl Fn() + Send + Sync + 'static) {
-    let mut builder = loom::model::Builder::new();
-    builder.preemption_bound = Some(3);
-    builder.check(check);
+impl<T: fmt::Debug> fmt::Debug for Mutex<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
 }

@@ -4,7 +4,7 @@
 //! An attempt of a client, a question to a node of a quorum and an attempt to connect all use this timer.
 //! `docs/design/time-limits.md` lists their limits.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, Result};
 use crate::base::health::{Health, LONGEST_ANSWER};
+use crate::base::sync::Mutex;
 
 /// If a timer is this late, the process was frozen.
 const FREEZE: Duration = Duration::from_millis(100);
@@ -110,7 +111,7 @@ pub(crate) struct Straggler(Mutex<Option<JoinHandle<()>>>);
 impl Straggler {
     /// Drops `answer` if an earlier one is still awaited.
     pub(crate) fn await_answer(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
-        let mut task = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut task = self.0.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             let env = env.clone();
             *task = executor.spawn(async move { _ = env.timeout(LONGEST_ANSWER, answer).await });
@@ -119,7 +120,7 @@ impl Straggler {
 
     /// Stops waiting, so that the connection of the answer can close.
     pub(crate) fn give_up(&self) {
-        if let Some(task) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(task) = self.0.lock().take() {
             task.abort();
         }
     }

@@ -1,11 +1,11 @@
 //! The API without async, on top of `block_on`.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::in_root::HoldInfo;
 use crate::base::env::spawn;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::{
     Client, Events, Fence, HoldState, LockBuilder, LockInfo, Loss, Metrics, NodeHealth, Result, Ticket, Txid, Wait,
     block_on,
@@ -149,11 +149,11 @@ pub struct Lease {
 
 impl Lease {
     fn new(lease: crate::Lease) -> Self {
-        Self { ticket: lease.ticket().clone(), lease: lease.into() }
+        Self { ticket: lease.ticket().clone(), lease: Mutex::new(lease) }
     }
 
     fn lease(&self) -> MutexGuard<'_, crate::Lease> {
-        self.lease.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lease.lock()
     }
 
     pub fn fence(&self) -> Fence {
@@ -169,7 +169,7 @@ impl Lease {
     }
 
     pub fn refresh(&mut self) -> Result<()> {
-        let lease = self.lease.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let lease = self.lease.get_mut();
         block_on(lease.refresh())?;
         self.ticket = lease.ticket().clone();
         Ok(())
@@ -180,7 +180,7 @@ impl Lease {
     }
 
     pub fn into_guard(self) -> Guard {
-        let lease = self.lease.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let lease = self.lease.into_inner();
         // Its renewals need a runtime.
         Guard(block_on(async { lease.into_guard() }))
     }

@@ -1,7 +1,7 @@
 //! A hold as its task sees it. The task only reads it: all changes go through [`Holds`](super::holds::Holds).
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tenure_fence::Fence;
@@ -10,7 +10,7 @@ use crate::base::env::{Env, ExitLimit, Moment, Trace};
 use crate::base::health::Estimate;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
-use crate::base::sync::{Mutex, MutexGuard, Notify};
+use crate::base::sync::modelled::{Mutex, MutexGuard, Notify};
 use crate::hold::state::{ClockReading, End, Granted, State};
 use crate::hold::terms::Terms;
 use crate::record::{Release, RequestId};
@@ -217,6 +217,6 @@ impl SharedHold {
     }
 
     fn lock(&self) -> MutexGuard<'_, Locked> {
-        self.locked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locked.lock()
     }
 }

@@ -22,7 +22,7 @@ mod task;
 use std::fmt::Debug;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -32,7 +32,7 @@ use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
 use self::schedule::{Running, Schedule};
 use crate::base::env::{Executor, Moment, NEVER, Trace};
 use crate::base::loss::Loss;
-use crate::base::sync::{Mutex, MutexGuard, Notify};
+use crate::base::sync::modelled::{Mutex, MutexGuard, Notify};
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::state::{Decision, End, Event, Granted};
 use crate::hold::terms::Terms;
@@ -231,7 +231,7 @@ impl Holds {
     }
 
     pub(crate) fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+        self.schedule.lock()
     }
 
     /// Wakes the renewal task if it has planned to sleep beyond `due`.

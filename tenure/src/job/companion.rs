@@ -3,8 +3,6 @@
 //! Their version counts their writes, so a write only succeeds if nobody has written since the note was read. Clients of 5b34e3f
 //! list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,6 +11,7 @@ use siphasher::sip128::SipHasher13;
 use super::state::{MAX_TEXT, ROUNDS, State, contended, raise, with_notes};
 use crate::base::error::{Error, Result};
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::client::client::Client;
 use crate::record::Micros;
 use crate::store::Note;
@@ -273,6 +272,6 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Local<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use loom::thread;
 
 use super::{Circuit, Open, Pass, Status};
-use crate::base::sync::Mutex;
+use crate::base::sync::modelled::Mutex;
 use crate::store::BreakerState;
 use crate::world::World;
 

@@ -9,7 +9,7 @@ use loom::thread;
 
 use super::{Health, NodeChange};
 use crate::base::env::Moment;
-use crate::base::sync::model;
+use crate::base::sync::modelled::model;
 
 #[test]
 fn model_requests_that_fail_together_count_as_one_failure() {

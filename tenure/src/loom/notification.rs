@@ -11,7 +11,7 @@ use loom::future::block_on;
 use loom::thread;
 
 use super::{Hub, Wakeup, Watch};
-use crate::base::sync::model;
+use crate::base::sync::modelled::model;
 use crate::record::{Inbox, Notification, NotificationKind, RequestId};
 
 fn grant(id: u128, fence: u64) -> Notification {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::acquire::ClientCore;
 use crate::acquire::request::Request;
 use crate::base::env::{Env, Moment};
-use crate::base::sync::model;
+use crate::base::sync::modelled::model;
 use crate::client::client::Client;
 use crate::client::lock::Lock;
 use crate::hold::hold::Hold;

@@ -11,11 +11,10 @@
 //!
 //! This layer uses `base` and `record`.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use crate::base::env::Trace;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::Permits;
 use crate::telemetry::event::{Callback, EventKind, Events, Listeners};
 use crate::telemetry::metrics::{Gauge, Measurement, Metrics};
@@ -143,7 +142,7 @@ impl Telemetry {
     }
 
     fn lock_metrics(&self) -> MutexGuard<'_, Metrics> {
-        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+        self.metrics.lock()
     }
 }
 

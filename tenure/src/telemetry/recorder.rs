@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key as Series, KeyName, Label, Level, Metadata, Unit};
@@ -14,6 +14,7 @@ use metrics::{Counter, Gauge, Histogram, Key as Series, KeyName, Label, Level, M
 use crate::base::env::Moment;
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
+use crate::base::sync::Mutex;
 use crate::record::Permits;
 use crate::telemetry::metrics::{
     COUNTERS, Counter::PassedOn, Definition, EVENTS_DROPPED, GAUGES, HANDED_ON, Measurement, TIMERS,
@@ -80,7 +81,7 @@ impl Recorder {
         if self.max_names == 0 {
             return self.by_kind[kind].clone();
         }
-        let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_name = self.by_name.lock();
         let is_known = by_name.contains_key(name.as_str()) || by_name.len() < self.max_names;
         let name = if is_known { name.as_str() } else { OTHER };
         let register = || Arc::new(self.register.handles(KINDS[kind], Some(name)));
@@ -114,7 +115,7 @@ impl Recorder {
 
     /// Reports the health of the nodes. The gauges of a node that is no longer a member become `NaN`: neither up nor down.
     pub(super) fn record_nodes(&self, healths: &[NodeHealth]) {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         nodes.retain(|node, gauges| {
             let is_member = healths.iter().any(|health| health.node == *node);
             if !is_member {

@@ -6,13 +6,15 @@
 use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write, stderr, stdout};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
+
+use tenure::internals::Mutex;
 
 use crate::shared::attempt::{Began, slot_name};
 use crate::shared::locking::report::start_writer;
@@ -179,7 +181,7 @@ impl Printer {
     /// Waits for room in the queue, unless our reader has stopped.
     fn print(&self, mut line: (Stream, Vec<u8>)) {
         while let Err(TrySendError::Full(unsent)) = self.lines.try_send(line) {
-            if let Some(writing) = &mut *self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+            if let Some(writing) = &mut *self.writing.lock()
                 && clock::now() - writing.since >= DROP_AFTER
             {
                 if !std::mem::replace(&mut writing.has_dropped_others, true) {
@@ -196,7 +198,7 @@ impl Printer {
 
 /// One thread writes to both streams, because they often lead to one pipe, where the long lines of two threads would mix.
 fn write_lines(queue: Receiver<(Stream, Vec<u8>)>, writing: &Mutex<Option<Writing>>) {
-    let set = |state| *writing.lock().unwrap_or_else(PoisonError::into_inner) = state;
+    let set = |state| *writing.lock() = state;
     for (stream, line) in queue {
         set(Some(Writing { since: clock::now(), has_dropped_others: false }));
         // Jobs go on if our output is closed.

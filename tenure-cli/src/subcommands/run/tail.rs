@@ -6,12 +6,14 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, poll};
 use rustix::io::ioctl_fionread;
+
+use tenure::internals::{Mutex, MutexGuard};
 
 use crate::shared::clock;
 
@@ -129,7 +131,7 @@ impl Shared {
     }
 
     fn end(&self) -> MutexGuard<'_, End> {
-        self.end.lock().unwrap_or_else(PoisonError::into_inner)
+        self.end.lock()
     }
 
     fn pass_on(&self, mut bytes: &[u8], to: &mut File) -> io::Result<()> {

@@ -14,7 +14,7 @@ mod pause;
 mod queue;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
@@ -26,7 +26,7 @@ use crate::acquire::sharing::FEW_READERS;
 use crate::acquire::store_request::StoreRequest;
 use crate::base::env::Moment;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::modelled::{Mutex, MutexGuard};
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::holds::{Holds, OnEnd, passing};
 use crate::record::Permits;
@@ -283,7 +283,7 @@ impl LocalQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -11,8 +11,8 @@ use std::future::{pending, poll_fn};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
 use futures_util::FutureExt;
 use tokio::runtime::{Builder, Handle};
@@ -25,6 +25,7 @@ use super::start::with_result;
 use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
+use crate::base::sync::Mutex;
 
 /// How many host names may be looked up at once. Each blocks a thread. A file that hangs must not use up this room.
 const LOOKUPS: usize = 32;
@@ -163,7 +164,7 @@ fn runtime() -> Result<&'static Handle> {
     if let Some(handle) = handle.get() {
         return Ok(handle);
     }
-    let _starting = starting.lock().unwrap_or_else(PoisonError::into_inner);
+    let _starting = starting.lock();
     if let Some(handle) = handle.get() {
         return Ok(handle);
     }

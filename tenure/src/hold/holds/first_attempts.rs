@@ -5,12 +5,13 @@
 //! its owner.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::Notify;
 
 use crate::base::env::{DelaysExit, Executor};
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub(crate) struct FirstAttempts {
@@ -64,7 +65,7 @@ impl FirstAttempts {
     }
 
     fn lock(&self) -> MutexGuard<'_, Releases> {
-        self.releases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.releases.lock()
     }
 }
 

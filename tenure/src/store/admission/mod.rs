@@ -6,7 +6,7 @@
 mod window;
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime;
@@ -16,6 +16,7 @@ use self::window::{Blocked, Sample, Window};
 use crate::base::env::{self, Env, Moment};
 use crate::base::health::Health;
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::shared::Load;
 
 /// Each lane has a limit of its own, so that a flood in one does not delay the others.
@@ -63,7 +64,7 @@ impl Admission {
         }
         gates.retain(|gate| gate.runtime == runtime || Arc::strong_count(gate) > 1);
         let window = Window::new(if lane == Lane::Others { load.reads } else { load.operations });
-        let gate = Arc::new(Gate { place, runtime, room: Semaphore::new(window.size), window: window.into() });
+        let gate = Arc::new(Gate { place, runtime, room: Semaphore::new(window.size), window: Mutex::new(window) });
         gates.push(gate.clone());
         gate
     }
@@ -149,5 +150,5 @@ impl Drop for Admitted {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

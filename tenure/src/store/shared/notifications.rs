@@ -9,11 +9,11 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
-use crate::base::sync::atomic::{AtomicU64, Ordering};
-use crate::base::sync::{AtomicWaker, Mutex, MutexGuard};
+use crate::base::sync::modelled::atomic::{AtomicU64, Ordering};
+use crate::base::sync::modelled::{AtomicWaker, Mutex, MutexGuard};
 use crate::record::{Notification, NotificationKind, RequestId};
 
 /// What a [`Watch`] reports.
@@ -135,17 +135,17 @@ impl Hub {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.waiting.lock()
     }
 
     fn listeners(&self) -> MutexGuard<'_, Vec<Weak<dyn HoldListener>>> {
-        self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.listeners.lock()
     }
 }
 
 impl Shared {
     fn each_listener(&self, mut tell: impl FnMut(&dyn HoldListener)) {
-        let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let listeners = self.listeners.lock().clone();
         listeners.iter().filter_map(Weak::upgrade).for_each(|listener| tell(&*listener));
     }
 }
@@ -199,7 +199,7 @@ pub(crate) struct Watches {
 impl Watches {
     /// Watches at that store too, if it does not yet.
     pub(crate) fn add(&self, store: usize, watch: impl FnOnce() -> Watch) {
-        if let Entry::Vacant(entry) = self.by_store.lock().unwrap_or_else(PoisonError::into_inner).entry(store) {
+        if let Entry::Vacant(entry) = self.by_store.lock().entry(store) {
             entry.insert(watch());
             self.waker.wake();
         }
@@ -233,7 +233,7 @@ impl Watch {
             Source::Hub(registration) => registration.slot.poll(context),
             Source::Stores(watches, fence) => {
                 watches.waker.register(context.waker());
-                let mut watches = watches.by_store.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut watches = watches.by_store.lock();
                 let mut notifications = watches.values_mut().map(|watch| watch.poll_next(context));
                 let Some(Poll::Ready(notification)) = notifications.find(Poll::is_ready) else { return Poll::Pending };
                 if let Wakeup::Granted(granted) = notification {

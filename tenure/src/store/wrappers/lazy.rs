@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,6 +13,7 @@ use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Notification, Op, Reply, RequestId, Txid};
 use crate::store::shared::{
     Capabilities, Commit, CommitStore, HoldListener, Hub, Note, NoteStore, Properties, Snapshot, Store, Verdict, Watch,
@@ -66,7 +67,7 @@ impl Lazy {
     }
 
     fn early(&self) -> MutexGuard<'_, Early> {
-        self.0.early.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.early.lock()
     }
 
     async fn store(&self) -> Result<&dyn Store> {

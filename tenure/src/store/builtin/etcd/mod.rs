@@ -12,7 +12,7 @@
 //! on tenure's own thread.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use etcd_client::{Client, Txn};
@@ -28,6 +28,7 @@ use crate::base::env::Env;
 use crate::base::error::ErrorKind;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::sync::Mutex;
 use crate::record::{Inbox, Micros, Notification, Op, Reply, RequestId};
 use crate::store::shared::net::listener::keep_listening;
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
@@ -128,7 +129,7 @@ impl Etcd {
     /// client has ended.
     fn connection(&self) -> &Arc<Connection> {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
-        let mut delivery = delivery.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut delivery = delivery.lock();
         if delivery.as_ref().is_none_or(JoinHandle::is_finished) {
             let (inbox, shared) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
             let listen = move |listener| shared.clone().listen(inbox.clone(), listener);
@@ -140,7 +141,7 @@ impl Etcd {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.delivery.get_mut().unwrap_or_else(PoisonError::into_inner).iter().for_each(JoinHandle::abort);
+        self.delivery.get_mut().iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -197,7 +198,7 @@ impl Store for Etcd {
 
     async fn flush(&self) {
         if self.0.hub.is_done() {
-            self.0.delivery.lock().unwrap_or_else(PoisonError::into_inner).take().inspect(JoinHandle::abort);
+            self.0.delivery.lock().take().inspect(JoinHandle::abort);
             self.0.connection.disconnect();
         }
     }

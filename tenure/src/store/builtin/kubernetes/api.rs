@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use http::Method;
@@ -15,6 +15,7 @@ use super::errors::{after_write, ambiguous, explain};
 use super::lease::{Kind, Lease};
 use crate::base::env::Env;
 use crate::base::error::{Error, Result};
+use crate::base::sync::Mutex;
 use crate::record::Micros;
 
 /// Each user who has logged in may read this path.
@@ -100,7 +101,7 @@ impl Api {
         self.trust_namespace();
         let metadata = &lease.json["metadata"];
         if metadata["managedFields"].as_array().into_iter().flatten().all(|entry| entry["time"].is_null()) {
-            let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut versions = self.versions.lock();
             let seen = versions.entry(lease.name().to_owned()).or_default();
             if seen.0 != metadata["resourceVersion"] {
                 *seen = (metadata["resourceVersion"].clone(), now);
@@ -189,7 +190,7 @@ impl Api {
     }
 
     fn turns(&self, name: &str) -> Arc<Turns> {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut turns = self.turns.lock();
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(name.to_owned()).or_default().clone()
     }

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Inbox, Micros, Notification, Op, Record, Reply, RequestId};
 use crate::store::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Watch};
 
@@ -58,7 +59,7 @@ impl Memory {
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.0.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.records.lock()
     }
 }
 

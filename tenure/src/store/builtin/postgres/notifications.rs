@@ -1,6 +1,6 @@
 //! Notifications: one connection listens on this client's channel.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -13,6 +13,7 @@ use super::errors::{explain, unexpected};
 use super::url::Options;
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Inbox, RequestId};
 use crate::store::shared::Hub;
 use crate::store::shared::net::listener::keep_listening;
@@ -45,7 +46,7 @@ impl Listener {
             return Ok(None);
         }
         let task = Executor::Thread.spawn(listen(connector.clone(), inbox.clone(), hub, Some(session)));
-        Ok(Some(Self { inbox, connector, task: task.into() }))
+        Ok(Some(Self { inbox, connector, task: Mutex::new(task) }))
     }
 
     pub(super) fn stop(&self) {
@@ -60,7 +61,7 @@ impl Listener {
     }
 
     fn task(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
-        self.task.lock().unwrap_or_else(PoisonError::into_inner)
+        self.task.lock()
     }
 }
 

@@ -1,6 +1,6 @@
 //! What a client does from time to time while it uses locks: it deletes unused rows, and notices a migration.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -10,6 +10,7 @@ use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment};
 use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::{Mutex, MutexGuard};
 
 const EVERY: Duration = Duration::from_secs(10);
 
@@ -53,7 +54,7 @@ impl Upkeep {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use super::locks::background::Background;
@@ -16,6 +16,7 @@ use super::{Inner, Quorum};
 use crate::base::duration::within;
 use crate::base::env::{Env, Executor, call_program};
 use crate::base::error::{Result, invalid};
+use crate::base::sync::Mutex;
 use crate::store::shared::{Hub, Store};
 
 /// The nodes and the options of a [`Quorum`]. Every client has to use the same names, weights, `longest_ttl`, `members_ttl` and

@@ -28,7 +28,7 @@
 use std::cmp::Reverse;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -46,6 +46,7 @@ use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Notification, Op, Permits, Reply, RequestId};
 use crate::store::shared::notifications::Watches;
 use crate::store::shared::{Capabilities, HoldListener, Hub, Load, NoteStore, Properties, Snapshot, Store, Watch};
@@ -203,7 +204,7 @@ impl Inner {
     }
 
     fn requests(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requests.lock()
     }
 
     /// The clock, for fences and epochs. A double holds it exactly, until the year 2112.

@@ -5,8 +5,8 @@
 //! while the others are too few without it. Such an answer also ends its rest.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -17,6 +17,7 @@ use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::base::time_limit::{self, Straggler, Timed};
 use crate::record::micros;
 use crate::store::shared::{Hub, Store};
@@ -243,7 +244,7 @@ impl Node {
     }
 
     fn last_failure(&self) -> MutexGuard<'_, Option<(Moment, Error)>> {
-        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_failure.lock()
     }
 
     pub(super) fn health(&self, holds: usize) -> NodeHealth {

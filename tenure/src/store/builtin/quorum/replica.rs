@@ -1,7 +1,7 @@
 //! Replicas of the nodes, which answer `info` and `list`. Votes, members and notes never depend on them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use super::Inner;
 use crate::base::env::Moment;
 use crate::base::error::Result;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::shared::Store;
 
 /// Opens a replica of the node with that name, if it has one.
@@ -38,7 +39,7 @@ impl Replicas {
     }
 
     fn found(&self) -> MutexGuard<'_, BTreeMap<usize, Found>> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+        self.found.lock()
     }
 }
 

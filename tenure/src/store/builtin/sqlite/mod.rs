@@ -11,7 +11,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 
 use async_trait::async_trait;
 use tokio::sync::oneshot;
@@ -27,6 +27,7 @@ use crate::base::env::unblock;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
+use crate::base::sync::Mutex;
 use crate::record::{Inbox, Notification, Op, Reply, RequestId};
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
@@ -171,7 +172,7 @@ impl Sqlite {
     fn start(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
         self.0.process.check()?;
         let worker = self.0.worker.clone();
-        self.0.thread.send(move || work(&worker.lock().unwrap_or_else(PoisonError::into_inner)));
+        self.0.thread.send(move || work(&worker.lock()));
         Ok(())
     }
 }

@@ -7,7 +7,6 @@ use std::io::ErrorKind::{AlreadyExists, NotFound, PermissionDenied, ReadOnlyFile
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{
     Access, AtFlags, CWD, FlockOperation, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, access, fcntl_lock, fstat,
@@ -18,6 +17,7 @@ use rustix::io::Errno;
 use crate::base::env::Micros;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
+use crate::base::sync::Mutex;
 use crate::store::shared::url::short;
 
 /// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so. Root creates it
@@ -31,7 +31,7 @@ pub fn create(path: &Path) -> Result<()> {
     // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of SQLite.
     // So this opens only a file that is new.
     static ONE_AT_A_TIME: PerProcess<Mutex<()>> = PerProcess::new();
-    let _only = ONE_AT_A_TIME.get().lock().unwrap_or_else(PoisonError::into_inner);
+    let _only = ONE_AT_A_TIME.get().lock();
 
     // In this order, because another process may create the file and then its shared memory just now.
     let [_, shared] = beside(path);

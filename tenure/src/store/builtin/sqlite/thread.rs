@@ -6,11 +6,12 @@
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 
 use crate::base::env::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
+use crate::base::sync::Mutex;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -21,7 +22,7 @@ pub(super) struct FileThread(Arc<mpsc::Sender<Job>>);
 impl FileThread {
     pub(super) fn of(path: &Path) -> Result<Self> {
         static THREADS: PerProcess<Mutex<HashMap<PathBuf, Weak<mpsc::Sender<Job>>>>> = PerProcess::new();
-        let mut threads = THREADS.get().lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = THREADS.get().lock();
         if let Some(jobs) = threads.get(path).and_then(Weak::upgrade) {
             return Ok(Self(jobs));
         }

@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use crate::base::error::{Error, ErrorKind};
+use crate::base::sync::Mutex;
 use crate::base::{env, system};
 
 pub(crate) mod dial;
@@ -32,7 +32,7 @@ pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
     env::check_may_block();
     let Some(id) = system::pipe_id(path)? else { return read(path, max) };
-    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pipes = PIPES.lock();
     if let Some(bytes) = pipes.get(&id) {
         return Ok(bytes.clone());
     }

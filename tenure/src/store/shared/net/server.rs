@@ -1,13 +1,14 @@
 //! The measured slowness of a server, and the time limit for connecting to it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::env::{Env, Executor};
 use crate::base::error::Result;
 use crate::base::health::Health;
 use crate::base::process::PerProcess;
+use crate::base::sync::Mutex;
 use crate::base::time_limit::{self, Straggler, Timed};
 
 /// All stores of the process share it. So the next attempt to open a store learns from the last one.
@@ -21,7 +22,7 @@ pub(crate) struct KnownServer {
 impl KnownServer {
     pub(crate) fn named(name: &str) -> Arc<Self> {
         static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
-        let mut servers = SERVERS.get().lock().unwrap_or_else(PoisonError::into_inner);
+        let mut servers = SERVERS.get().lock();
         let now = Env::system().now();
         servers.retain(|_, server| {
             // An attempt that is still awaited has a reference to the health.

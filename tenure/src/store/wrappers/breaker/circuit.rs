@@ -1,13 +1,12 @@
 //! The state machine of a breaker. It sends nothing itself.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 use tracing::Level;
 
 use super::BreakerState;
 use crate::base::env::{self, Env, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::modelled::{Mutex, MutexGuard};
 use crate::record::Op;
 
 /// The thresholds of a breaker, and its state.
@@ -69,7 +68,7 @@ impl Circuit {
     }
 
     fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status.lock()
     }
 
     /// Lets a request pass, or returns the error for it.

@@ -15,7 +15,7 @@
 //! a hold. There are few of them, and an answer to one closes the breaker before the cool-down is over.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,6 +27,7 @@ use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::shared::{
     Capabilities, CommitStore, HoldListener, Note, NoteStore, Properties, Snapshot, Store, Watch,
@@ -77,7 +78,7 @@ struct NodeCircuit {
 
 impl Inner {
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 
     fn present_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {

@@ -1,7 +1,7 @@
 //! The connection to one member, which is replaced when it fails or falls silent. Only reads are ever sent twice.
 //! `dial.rs` chooses the member and logs in. `raft_terms.rs` remembers under which leader each lease was granted.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_client::{Client, GetOptions, Txn, TxnOp, TxnResponse, WatchOptions};
@@ -20,6 +20,7 @@ use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::Micros;
 use crate::store::shared::net::dial::HEAD_START;
 use crate::store::shared::net::listener::Listener;
@@ -56,11 +57,11 @@ struct Target {
 
 impl Target {
     fn last(&self) -> MutexGuard<'_, Option<Arc<Session>>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock()
     }
 
     async fn connect(&self) -> Result<Arc<Session>> {
-        let known = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.cluster.lock();
         let before = known().clone();
         let last = self.last().clone();
         let answers_again = async {
@@ -125,7 +126,7 @@ impl Session {
     }
 
     fn unanswered(&self) -> MutexGuard<'_, Option<Moment>> {
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unanswered.lock()
     }
 
     fn is_usable(&self) -> bool {
@@ -148,7 +149,7 @@ impl Connection {
         let connection = Self::over(member.client, member.name, config.prefix.clone());
         Ok(Self {
             executor,
-            target: Some(Target { config, cluster: cluster.into(), last: Mutex::default() }.into()),
+            target: Some(Target { config, cluster: Mutex::new(cluster), last: Mutex::default() }.into()),
             ..connection
         })
     }
@@ -160,20 +161,20 @@ impl Connection {
             executor: Executor::Caller,
             process: Process::default(),
             target: None,
-            current: current.into(),
+            current: Mutex::new(current),
             raft_terms: Mutex::default(),
         }
     }
 
     fn raft_terms(&self) -> MutexGuard<'_, RaftTerms> {
-        self.raft_terms.lock().unwrap_or_else(PoisonError::into_inner)
+        self.raft_terms.lock()
     }
 
     fn session(&self) -> Connecting {
         if let Err(inherited) = self.process.check() {
             return std::future::ready(Err(inherited)).boxed().shared();
         }
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if let Some(target) = self.target.clone()
             && let Some(last) = current.clone().now_or_never()
             && !last.as_ref().is_ok_and(|session| session.is_usable())
@@ -203,7 +204,7 @@ impl Connection {
     pub(super) fn disconnect(&self) {
         let Some(target) = &self.target else { return };
         let closed = std::future::ready(Err(Error::new(ErrorKind::Closed, "the connection to etcd was closed")));
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = closed.boxed().shared();
+        *self.current.lock() = closed.boxed().shared();
         *target.last() = None;
         dial::end_overdue_attempts(&target.config);
     }

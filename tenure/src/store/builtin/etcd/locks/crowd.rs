@@ -1,7 +1,7 @@
 //! A read of a whole lock costs as much as the lock has requests. So the operations on one lock do the dear steps together.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -12,7 +12,7 @@ use crate::base::key::Key;
 
 /// Each connection has its own, so that an operation on a dead one holds up no others.
 #[derive(Default)]
-pub(crate) struct Crowds(std::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
+pub(crate) struct Crowds(crate::base::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
 
 /// The state that the operations on one lock share.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Crowd {
 
 impl Crowds {
     pub(crate) fn of(&self, key: &Key) -> Arc<Crowd> {
-        let mut crowds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut crowds = self.0.lock();
         crowds.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let crowd = Arc::default();
             crowds.retain(|_, crowd| crowd.strong_count() > 0);

@@ -1,12 +1,12 @@
 //! The free locks that a connection has taken in the last second. `docs/design/etcd.md` says how they save requests.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::stored::Lock;
 use crate::base::env::{Env, Moment};
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::RequestId;
 
 /// An operation allows guesses for so long from its beginning. So nobody guesses on a slow store, or over an idle connection.
@@ -56,6 +56,6 @@ impl Recent {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use super::super::url::Endpoint;
 use super::{Connection, collect};
 use crate::base::env::{Env, Executor, Moment, call_program};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::shared::net::{dial, read_file};
 
 /// How long a token is used before its file is read again, and how long a connection may rest.
@@ -174,5 +175,5 @@ fn read_token(file: &Path) -> Result<HeaderValue> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

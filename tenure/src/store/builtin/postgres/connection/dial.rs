@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::error::Error as _;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join, poll_fn};
@@ -21,6 +21,7 @@ use super::standby::is_cancelled_wait;
 use super::user_connection::{first_column, typed};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
+use crate::base::sync::Mutex;
 use crate::base::system::{self, libpq};
 use crate::store::builtin::postgres::errors::{cause, explain};
 use crate::store::builtin::postgres::schema;
@@ -109,7 +110,7 @@ impl Session {
 
     /// Runs a statement whose parameters are text, and keeps it prepared.
     pub(super) async fn query_prepared(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
-        let cache = || self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.prepared.lock();
         let cached = cache().get(statement).cloned();
         if let Some(prepared) = &cached {
             let parameters = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync));

@@ -13,7 +13,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::statement::{self, KEPT, Operation};
 use crate::base::env::{self, Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::connection::pool::{Class, ROW_WAIT, SUSPECT};
 
@@ -94,7 +95,7 @@ impl Lines {
 
     /// Notes the renewals of a statement. Returns those of them that a slow statement has under way already.
     fn begin_renewals(&self, holds: &Arc<Holds>) -> Holds {
-        let (mut renewals, now) = (self.renewals.lock().unwrap_or_else(PoisonError::into_inner), Env::system().now());
+        let (mut renewals, now) = (self.renewals.lock(), Env::system().now());
         renewals.retain(|(_, earlier)| earlier.strong_count() > 0);
         renewals.push((now, Arc::downgrade(holds)));
         let slow = renewals.iter().filter(|(sent, _)| now - *sent > 2 * SUSPECT);
@@ -102,7 +103,7 @@ impl Lines {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Name, Line>> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lines.lock()
     }
 }
 

@@ -4,7 +4,7 @@
 //! nothing. But the entries of two requests at different nodes can leave no majority free, and they last for a whole ttl.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Op, Release, RequestId};
 use crate::store::builtin::quorum::Inner;
 
@@ -69,7 +70,7 @@ impl Background {
     }
 
     fn releases(&self) -> MutexGuard<'_, Releases> {
-        self.releases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.releases.lock()
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::base::env::Moment;
 use crate::base::error::{Error, Result};
-use crate::base::sync::atomic::{AtomicU64, Ordering};
+use crate::base::sync::modelled::atomic::{AtomicU64, Ordering};
 use crate::record::{Acquire, Op, Outcome, Release, Reply, RequestId, Role};
 use crate::store::shared::notifications::Watches;
 

@@ -4,11 +4,11 @@
 //! took, in a table of a fixed size. If the lock has another value by now, the command changes nothing, and the script follows.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use redis::{Cmd, Value};
 
 use super::role::Identity;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::RequestId;
 
 /// A longer value is not remembered.
@@ -36,7 +36,7 @@ impl Delete {
 
     fn entry(&self, id: RequestId) -> Option<MutexGuard<'_, (Option<RequestId>, Vec<u8>)>> {
         let entry = self.values.get(usize::from(id.as_bytes()[15])).filter(|_| self.is_usable())?;
-        Some(entry.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(entry.lock())
     }
 
     /// Remembers the value with which a request takes a lock.

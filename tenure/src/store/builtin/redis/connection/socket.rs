@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use super::silence::{Silence, Standing};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::process::Process;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::base::time_limit::caller_has_timer;
 use crate::store::shared::net::server::KnownServer;
 
@@ -343,7 +344,7 @@ impl State {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn close(&self) {

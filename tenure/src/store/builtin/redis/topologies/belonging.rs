@@ -4,13 +4,14 @@
 //! created again. So the client accepts the node if most addresses of the URL agree with it, and none contradicts it.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use futures_util::future::join_all;
 use redis::Value;
 
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::socket::Socket;
 use crate::store::builtin::redis::errors;
@@ -40,7 +41,7 @@ impl KnownCluster {
     }
 
     pub(super) fn ids(&self) -> MutexGuard<'_, Option<BTreeSet<String>>> {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ids.lock()
     }
 
     /// Checks the node behind a new connection.

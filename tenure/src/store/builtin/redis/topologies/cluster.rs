@@ -12,7 +12,7 @@
 //! The `redis` crate's cluster client stops all commands while it reads the map, and sends commands twice. So it is not used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -27,6 +27,7 @@ use crate::base::env;
 use crate::base::env::Env;
 use crate::base::env::Executor;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::keys::{SLOTS, slot_of};
 use crate::store::builtin::redis::scripts;
@@ -109,7 +110,7 @@ impl Cluster {
 
     pub(super) fn disconnect(&self) {
         for master in self.masters() {
-            let replicas = master.replicas.lock().unwrap_or_else(PoisonError::into_inner);
+            let replicas = master.replicas.lock();
             replicas.iter().chain([&master.connection]).for_each(ServerConnection::disconnect);
         }
     }
@@ -300,13 +301,13 @@ impl Cluster {
     }
 
     fn map(&self) -> MutexGuard<'_, Map> {
-        self.map.lock().unwrap_or_else(PoisonError::into_inner)
+        self.map.lock()
     }
 }
 
 impl Master {
     fn replicas(&self) -> MutexGuard<'_, Vec<ServerConnection>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicas.lock()
     }
 }
 

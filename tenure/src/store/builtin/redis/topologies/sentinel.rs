@@ -10,7 +10,7 @@
 //! member, so as soon as one agrees on the new master, none agrees on the old one.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
+use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::socket::{Push, Socket};
 use crate::store::builtin::redis::errors;
@@ -173,7 +174,7 @@ impl Sentinels {
     }
 
     async fn exchange(&self, sentinel: &Sentinel, commands: &[Cmd]) -> Result<Vec<Value>> {
-        let kept = sentinel.socket.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let kept = sentinel.socket.lock().clone();
         if let Some(socket) = kept {
             match socket.send(commands).await {
                 Ok(values) => return Ok(values),
@@ -203,7 +204,7 @@ impl Sentinels {
 
 impl Sentinel {
     fn keep(&self, socket: Option<Arc<Socket>>) {
-        *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = socket;
+        *self.socket.lock() = socket;
     }
 }
 

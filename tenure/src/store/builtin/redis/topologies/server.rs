@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -23,6 +23,7 @@ use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::process::Process;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Inbox, Micros, Notification, NotificationKind, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
 use crate::store::builtin::redis::connection::delete::Delete;
@@ -156,7 +157,7 @@ impl ServerConnection {
 
     /// The role of the server behind a session, or behind the program's connection.
     fn role<'a>(&'a self, session: Option<&'a Session>) -> MutexGuard<'a, Role> {
-        session.map_or(&self.0.role_of_user, |session| &session.role).lock().unwrap_or_else(PoisonError::into_inner)
+        session.map_or(&self.0.role_of_user, |session| &session.role).lock()
     }
 
     async fn ask_role(&self, session: Option<&Session>) -> Result<Identity> {

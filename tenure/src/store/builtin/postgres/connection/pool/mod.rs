@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -24,6 +24,7 @@ use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::Health;
 use crate::base::process::Process;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::builtin::postgres::errors::{explain, is_away};
 use crate::store::builtin::postgres::url::Options;
 use crate::store::shared::net::server::KnownServer;
@@ -227,7 +228,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 }
 
