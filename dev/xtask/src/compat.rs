@@ -146,6 +146,11 @@ fn old_programs(release: &str) -> Result<usize, String> {
     for moved in ["compat", "tenure/src/store/redis"].into_iter().filter(|_| release == THIRD) {
         copy_tree(&old.join(moved), &copy.join(moved)).map_err(failed)?;
     }
+    // The testkit is not published and may change, so the tests of a release get the testkit of that release.
+    let old_testkit = if release == THIRD { "testkit/src" } else { "dev/testkit/src" };
+    let testkit = copy.join("dev/testkit/src");
+    fs::remove_dir_all(&testkit).map_err(failed)?;
+    copy_tree(&old.join(old_testkit), &testkit).map_err(failed)?;
     let mut targets = Vec::new();
     for (library, kind) in LIBRARIES.into_iter().flat_map(|library| [(library, "example"), (library, "test")]) {
         let folder = format!("{library}/{kind}s");
