@@ -134,16 +134,16 @@ impl<'a> Run<'a> {
                 self.on_links(|link| link.delay(USUAL_DELAY));
             }
             Fault::Stall => {
-                self.on_links(hold_replies);
+                self.on_links(Link::hold_replies);
                 self.pass(FAULT);
-                self.on_links(deliver);
+                self.on_links(Link::deliver);
             }
             Fault::Silent => self.on_links(Link::silence_present),
             Fault::Cut => self.on_links(Link::close_present),
             Fault::Hang => {
-                self.on_links(|link| link.hang_new(true));
+                self.on_links(|link| link.hang_new());
                 self.pass(FAULT);
-                self.on_links(|link| link.hang_new(false));
+                self.on_links(|link| link.accept_new());
             }
             Fault::Pause => {
                 let _paused = self.servers.pause_writes();
@@ -155,12 +155,12 @@ impl<'a> Run<'a> {
     }
 
     fn freeze(&mut self) {
-        self.on_links(hold_replies);
+        self.on_links(Link::hold_replies);
         let before = self.load.sent;
         self.pass_until(OP_TIMEOUT, |run| run.load.sent > before);
         self.pass(5 * TICK);
         self.service.freeze();
-        self.on_links(deliver);
+        self.on_links(Link::deliver);
         sleep(FAULT);
         self.service.thaw();
         // The tries of that time are left out, and do not all come at once.
@@ -230,7 +230,7 @@ impl<'a> Run<'a> {
 
     fn end_by_exit(&mut self) {
         self.take("exit-on-loss", LAST);
-        self.on_links(|link| link.cut(true, true));
+        self.on_links(Link::hold_all);
         self.wait_for_the_end();
         // Without a next holder, the witness could not see an overlap.
         let has_rival = |run: &Self| run.witness.seen().latest_start(Role::Rival, LAST).is_some();
@@ -278,12 +278,4 @@ impl<'a> Run<'a> {
             self.probed += 1;
         }
     }
-}
-
-fn hold_replies(link: &Link) {
-    link.cut(false, true);
-}
-
-fn deliver(link: &Link) {
-    link.cut(false, false);
 }

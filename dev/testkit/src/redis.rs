@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::patience::Patience;
-use crate::proxy::frame;
+use crate::resp::value_length;
 use crate::{Clock, TIMEOUT, eventually, free_port};
 
 /// Where `redis-server` is: `$REDIS_SERVER`, or as the shell would find it.
@@ -325,7 +325,7 @@ pub(crate) fn roundtrip_within(limit: Duration, port: u16, args: &[&str]) -> std
             read => read?,
         };
         reply.extend_from_slice(&chunk[..n]);
-        if n == 0 || frame(&reply).is_some() {
+        if n == 0 || value_length(&reply).is_some() {
             // To those who look at it, +OK alone says nothing.
             let reply = String::from_utf8_lossy(&reply).into_owned();
             return Ok(if reply == "+OK\r\n" { String::new() } else { reply });

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::patience::{ONCE_BROKEN, Patience, WHILE_WHOLE};
 use crate::redis::{in_memory, redis_server, roundtrip, roundtrip_within};
 use crate::tls::Certificates;
-use crate::{Proxy, Redis, TIMEOUT, eventually, free_port};
+use crate::{Link, Redis, TIMEOUT, eventually, free_port};
 
 /// A replica gets the master's data at once, and not by way of the disk.
 const DISKLESS: [&str; 2] = ["--repl-diskless-sync-delay", "0"];
@@ -33,8 +33,8 @@ pub struct SentinelGroup {
     /// The port of each node in the Sentinels.
     known_as: Vec<u16>,
     tls: Option<Certificates>,
-    /// The proxy in front of the first node, if there is one.
-    pub proxy: Option<Proxy>,
+    /// The link in front of the first node, if there is one.
+    pub link: Option<Link>,
 }
 
 /// One Sentinel.
@@ -56,11 +56,11 @@ impl SentinelGroup {
         Self::start_as(None, None)
     }
 
-    /// The same, with a proxy before the first node: replicas and Sentinels know it by that alone.
-    pub fn start_behind_proxy() -> Self {
+    /// The same, with a link before the first node: replicas and Sentinels know it by that alone.
+    pub fn start_behind_link() -> Self {
         let master = Redis::start_member(&DISKLESS);
-        let proxy = Proxy::raw_to(master.port());
-        Self::start_as(Some((master, proxy)), None)
+        let link = Link::to(master.port());
+        Self::start_as(Some((master, link)), None)
     }
 
     /// The same, where everyone speaks TLS to everyone; for commands of a test's own there are ports without.
@@ -68,7 +68,7 @@ impl SentinelGroup {
         Self::start_as(None, Some(Certificates::new()))
     }
 
-    fn start_as(behind: Option<(Redis, Proxy)>, tls: Option<Certificates>) -> Self {
+    fn start_as(behind: Option<(Redis, Link)>, tls: Option<Certificates>) -> Self {
         let start = |further: &[&str]| {
             let port = tls.as_ref().map(|_| free_port());
             let secure = tls.as_ref().zip(port).map(|(tls, port)| tls.options(port)).unwrap_or_default();
@@ -79,8 +79,8 @@ impl SentinelGroup {
             let known_as = port.unwrap_or(node.port());
             (node, known_as)
         };
-        let (master, proxy) = match behind {
-            Some((master, proxy)) => ((master, proxy.port()), Some(proxy)),
+        let (master, link) = match behind {
+            Some((master, link)) => ((master, link.port()), Some(link)),
             None => (start(&[]), None),
         };
         let port = master.1.to_string();
@@ -88,7 +88,7 @@ impl SentinelGroup {
         master.0.wait_for_replicas(2);
         let (nodes, known_as): (Vec<_>, Vec<_>) = [master].into_iter().chain(replicas).unzip();
         let sentinels = (0..3).map(|_| Sentinel::start(known_as[0], tls.as_ref())).collect();
-        let mut group = Self { nodes, sentinels, known_as, tls, proxy };
+        let mut group = Self { nodes, sentinels, known_as, tls, link };
         let patience = Patience::new(group.sentinels.iter().map(Sentinel::port).collect(), shorten_limit);
         group.nodes.iter_mut().for_each(|node| node.patience = Some(patience.clone()));
         group.sentinels.iter_mut().for_each(|sentinel| sentinel.patience = Some(patience.clone()));

@@ -200,9 +200,9 @@ async fn recovery_never_puts_an_earlier_value_of_a_hold_back() {
     let update = Statement::new("UPDATE orders SET state = $1 WHERE 1 / (nextval('runs') - 2) IS NOT NULL");
     let orders = PostgresParticipant::connect("orders", &testkit::patient(&postgres.url())).await.unwrap();
     orders.migrate().await.unwrap();
-    let proxy = testkit::Proxy::to(redis.port());
+    let link = testkit::Link::to_redis(redis.port());
     let cache = RedisParticipant::connect("cache", &testkit::patient(&redis.url())).await.unwrap();
-    let post = RedisParticipant::connect("post", &testkit::patient(&proxy.url())).await.unwrap();
+    let post = RedisParticipant::connect("post", &testkit::patient(&link.redis_url())).await.unwrap();
     let coordinator = Coordinator::new(Arc::new(MemoryJournal::new())).await.unwrap();
     let coordinator = coordinator.participant(orders).unwrap().participant(cache).unwrap().participant(post).unwrap();
     let client = tenure::open("memory:").await.unwrap();
@@ -221,14 +221,14 @@ async fn recovery_never_puts_an_earlier_value_of_a_hold_back() {
     let paid = set("paid").commit(RedisOp::Take { key: "stamps".into(), by: 1 });
     let reserving = RedisWork::new().reserve(RedisOp::Take { key: "stamps".into(), by: 1 });
     redis.command(&["SET", "stamps", "1"]);
-    proxy.hold_requests(true);
+    link.hold_requests();
     let commit = coordinator.begin(&guard).work("cache", paid).work("post", reserving);
     let id = commit.id().to_string();
     let after_the_first_prepare = async {
         while !redis.command(&["HEXISTS", "tenure:share:cache:l", &id]).starts_with(":1") {
             tokio::task::yield_now().await;
         }
-        proxy.hold_requests(false);
+        link.deliver();
     };
     let (outcome, ()) = tokio::join!(commit.commit(), after_the_first_prepare);
     assert!(matches!(&outcome, Ok(TransactionOutcome::Committed { pending, .. }) if pending.len() == 1), "{outcome:?}");

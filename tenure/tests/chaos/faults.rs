@@ -54,12 +54,12 @@ impl Field {
             KillKeep => self.kill(one, |_| ()),
             KillStale => self.kill_stale(one),
             KillEmpty => self.kill(one, clear),
-            PartitionFull => self.cut(&[one], |link| link.cut(true, true)),
+            PartitionFull => self.cut(&[one], Link::hold_all),
             PartitionOneway => {
-                let requests = self.chance.below(2) == 0;
-                self.cut(&[one], |link| link.cut(requests, !requests))
+                let hold = if self.chance.below(2) == 0 { Link::hold_requests } else { Link::hold_replies };
+                self.cut(&[one], hold)
             }
-            PartitionMinority => self.cut(&few, |link| link.cut(true, true)),
+            PartitionMinority => self.cut(&few, Link::hold_all),
             PartitionSplit => {
                 let part = self.chance.clone();
                 let every: Vec<usize> = (0..n).collect();

@@ -61,8 +61,8 @@ async fn tls_works_by_url_and_each_failure_has_its_own_advice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hold_survives_a_new_password_and_a_cut_connection() {
     let server = testkit::Etcd::start();
-    let (proxy, file) = (testkit::Proxy::raw_to(server.port()), tempfile::NamedTempFile::new().unwrap());
-    let (url, path) = (format!("etcd://root@127.0.0.1:{}", proxy.port()), file.path().to_owned());
+    let (link, file) = (testkit::Link::to(server.port()), tempfile::NamedTempFile::new().unwrap());
+    let (url, path) = (format!("etcd://root@127.0.0.1:{}", link.port()), file.path().to_owned());
     std::fs::write(&file, "first").unwrap();
     // The server asks for no password yet.
     let by_file = client(&format!("{url}?password_file={}", path.display())).await;
@@ -78,7 +78,7 @@ async fn a_hold_survives_a_new_password_and_a_cut_connection() {
         admin.unwrap().user_change_password("root", new).await.unwrap();
         std::fs::write(&file, new).unwrap();
         if is_cut {
-            proxy.cut();
+            link.close_present();
         }
         for guard in &guards {
             guard.refresh().await.unwrap();
@@ -93,7 +93,7 @@ async fn a_member_that_is_down_or_silent_defeats_nothing() {
     let [silent, first, second, third] = [0, 0, 1, 2].map(|n| testkit::Link::to(members[n].port()));
     let ports = [testkit::free_port(), silent.port(), first.port(), second.port(), third.port()];
     let url = format!("etcd://{}?connect_timeout=30s", ports.map(|port| format!("127.0.0.1:{port}")).join(","));
-    silent.cut(true, true);
+    silent.hold_all();
     futures_util::future::try_join_all((0..30).map(|_| Etcd::connect(&url))).await.unwrap();
 
     // A client uses the member that answers first.
@@ -103,7 +103,7 @@ async fn a_member_that_is_down_or_silent_defeats_nothing() {
         loop {
             let store = Etcd::connect(&url).await.unwrap();
             hold(&store, "a", 1).await;
-            first.cut(true, true);
+            first.hold_all();
             if tokio::time::timeout(ms(1_100), store.ping()).await.is_err() {
                 return store;
             }
@@ -144,7 +144,7 @@ async fn members_that_the_url_does_not_name_do_not_vouch_for_its_other_address()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_etcd_with_two_addresses_releases_its_locks() {
     let server = testkit::Etcd::start_small();
-    let alias = testkit::Proxy::raw_to(server.port());
+    let alias = testkit::Link::to(server.port());
     hold(&Etcd::connect(&patient(&server.url())).await.unwrap(), "a", 1).await;
     server.fill();
     let store = within(Etcd::connect(&format!("{},127.0.0.1:{}", server.url(), alias.port()))).await.unwrap();
@@ -155,26 +155,26 @@ async fn a_full_etcd_with_two_addresses_releases_its_locks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_may_have_a_twin_grants_nothing() {
     let servers = testkit::Etcd::start_twins();
-    let [one, alias, twin] = [0, 0, 1].map(|n| testkit::Proxy::raw_to(servers[n].port()));
-    let url = |all: &[&testkit::Proxy]| {
-        let hosts: Vec<_> = all.iter().map(|proxy| format!("127.0.0.1:{}", proxy.port())).collect();
+    let [one, alias, twin] = [0, 0, 1].map(|n| testkit::Link::to(servers[n].port()));
+    let url = |all: &[&testkit::Link]| {
+        let hosts: Vec<_> = all.iter().map(|link| format!("127.0.0.1:{}", link.port())).collect();
         format!("etcd://{}?connect_timeout=30s", hosts.join(","))
     };
-    twin.refuse(true);
+    twin.refuse_new();
     refused(&url(&[&one, &twin]), ErrorKind::Unavailable, "may be a separate etcd").await;
 
     // Two of three addresses lead to one server, so the third can never have a majority.
     let store = within(Etcd::connect(&url(&[&one, &alias, &twin]))).await.unwrap();
     hold(&store, "a", 1).await;
-    twin.refuse(false);
-    for proxy in [&one, &alias] {
-        proxy.refuse(true);
-        proxy.cut();
+    twin.accept_new();
+    for link in [&one, &alias] {
+        link.refuse_new();
+        link.close_present();
     }
     for _ in 0..3 {
         assert!(store.apply(&key("a"), &try_acquire(2)).await.unwrap_err().is_transient());
     }
-    alias.refuse(false);
+    alias.accept_new();
     until("it is back", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|it| is_held(it.outcome))).await;
 }
 
@@ -208,7 +208,7 @@ async fn a_first_member_that_is_installed_again_has_the_id_of_its_cluster_and_gr
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_was_replaced_at_most_addresses_is_used() {
     let mut members = testkit::Etcd::start_cluster(2);
-    let alias = testkit::Proxy::raw_to(members[0].port());
+    let alias = testkit::Link::to(members[0].port());
     let url = format!("{},127.0.0.1:{},127.0.0.1:{}", members[0].url(), alias.port(), members[1].port());
     let store = within(Etcd::connect(&url)).await.unwrap();
     members[1].kill();
@@ -239,9 +239,9 @@ async fn a_member_without_a_leader_says_so() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_learns_of_a_grant_that_came_while_it_did_not_listen() {
     let server = testkit::Etcd::start();
-    let (near, proxy) = (Etcd::connect(&patient(&server.url())).await.unwrap(), testkit::Proxy::raw_to(server.port()));
+    let (near, link) = (Etcd::connect(&patient(&server.url())).await.unwrap(), testkit::Link::to(server.port()));
     hold(&near, "a", 1).await;
-    let far = client(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
+    let far = client(&format!("etcd://127.0.0.1:{}", link.port())).await;
     // It would ask again by itself after 200 s.
     let wait = |name| tokio::spawn(far.lock(name).ttl(secs(600)).queue_ttl(secs(600)).into_future());
     let is_queued = async |name| !near.read(&key(name)).await.unwrap().record.queue.is_empty();
@@ -256,10 +256,10 @@ async fn a_waiter_learns_of_a_grant_that_came_while_it_did_not_listen() {
     until("it waits", async || is_queued("b").await).await;
     // The reply to the waiter was sent before this one.
     far.store().ping().await.unwrap();
-    proxy.refuse(true);
-    proxy.cut();
+    link.refuse_new();
+    link.close_present();
     done(&near, "b", release(2)).await;
-    proxy.refuse(false);
+    link.accept_new();
     within(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
@@ -303,9 +303,9 @@ fn a_store_outlives_the_runtime_that_opened_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lazy_store_starts_while_the_server_is_down() {
     let server = testkit::Etcd::start();
-    let proxy = testkit::Proxy::raw_to(server.port());
-    proxy.refuse(true);
-    let url = format!("etcd://127.0.0.1:{}", proxy.port());
+    let link = testkit::Link::to(server.port());
+    link.refuse_new();
+    let url = format!("etcd://127.0.0.1:{}", link.port());
     assert_eq!(Lazy::new(&format!("{url}?prefx=a")).unwrap_err().kind(), ErrorKind::Invalid);
     let by_url = Lazy::new(&url).unwrap();
     let by_function = Lazy::with("etcd", move || Etcd::builder(&url).open());
@@ -314,7 +314,7 @@ async fn a_lazy_store_starts_while_the_server_is_down() {
         assert_eq!(store.apply(&key("a"), &acquire(1)).await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
     let waiter = tokio::spawn(async move { patient_client(by_function).lock("a").await.unwrap() });
-    proxy.refuse(false);
+    link.accept_new();
     let guard = within(waiter).await.unwrap();
     assert!(!is_held(done(&by_url, "a", acquire(2)).await));
     guard.release().await.unwrap();
@@ -357,10 +357,10 @@ async fn no_option_delays_the_replacement_of_an_attempt_to_connect_that_hangs() 
     let store = within(Etcd::connect(&format!("etcd://127.0.0.1:{}?connect_timeout=1h", link.port()))).await.unwrap();
     let is_answered = async || tokio::time::timeout(ms(500), store.ping()).await.is_ok_and(|reply| reply.is_ok());
     link.silence_present();
-    link.hang_new(true);
+    link.hang_new();
     // The silent connection, the attempt that hangs, and one beside it.
     until("a second attempt begins", async || !is_answered().await && link.connections() >= 3).await;
-    link.hang_new(false);
+    link.accept_new();
     until("a new connection answers", is_answered).await;
 }
 
@@ -372,7 +372,7 @@ async fn close_ends_an_attempt_to_connect_that_hangs() {
         let link = testkit::Link::to(server.port());
         let url = format!("etcd://127.0.0.1:{}?connect_timeout={limit}", link.port());
         let client = patient_client(retry(async || Etcd::connect(&url).await).await);
-        link.hang_new(true);
+        link.hang_new();
         link.close_present();
         let hangs = async || tokio::time::timeout(ms(500), client.store().ping()).await.is_err();
         until("an attempt to connect hangs", async || hangs().await && link.connections() >= 1).await;

@@ -114,10 +114,10 @@ async fn a_far_client_does_not_starve_beside_near_ones() {
     // The far client stands still while the near one works. So it loses each race, also on a busy machine.
     let churn = async {
         for n in 100..1_000 {
-            link.cut(true, true);
+            link.hold_all();
             done(&near, "a", try_read(n)).await;
             done(&near, "a", release(id(n))).await;
-            link.cut(false, false);
+            link.deliver();
             tokio::time::sleep(ms(5)).await;
         }
     };
@@ -196,7 +196,7 @@ async fn a_grant_that_is_under_way_does_not_revive_a_cancelled_waiter() {
     for n in 1..=3 {
         done(&far, "a", wait(n)).await;
     }
-    link.cut(false, true);
+    link.hold_replies();
     let sent = server.bytes_sent();
     let cancel = async {
         until("the release has read the queue", async || server.bytes_sent() > sent + 300.0).await;

@@ -17,12 +17,12 @@ async fn fill(store: &Postgres) {
 #[tokio::test]
 async fn the_pool_keeps_to_its_size_and_closes_idle_connections() {
     let server = server();
-    let proxy = testkit::Proxy::raw_to(server.port());
+    let link = testkit::Link::to(server.port());
     let start = std::time::Instant::now();
-    let store = store(&format!("{}?pool_size=4&idle_timeout=2s", server.url_through(proxy.port()))).await;
+    let store = store(&format!("{}?pool_size=4&idle_timeout=2s", server.url_through(link.port()))).await;
     fill(&store).await;
     // Each time that the idle timeout passes, the pool may replace its connections.
-    let (accepted, most) = (proxy.accepted() as u64, 5 + 4 * (start.elapsed().as_secs() / 2));
+    let (accepted, most) = (link.accepted() as u64, 5 + 4 * (start.elapsed().as_secs() / 2));
     assert!((3..=most).contains(&accepted), "{accepted}");
     until("only the listener is left", async || server.psql(&format!("SELECT count(*) {OURS}")) == "1").await;
     hold(&store, "a", 1).await;
@@ -48,12 +48,12 @@ async fn renewals_and_releases_pass_a_backlog_of_requests() {
 #[tokio::test]
 async fn one_retry_is_enough_after_a_nat_has_forgotten_all_connections() {
     let server = server();
-    let proxy = testkit::Proxy::raw_to(server.port());
-    let store = store(&server.url_through(proxy.port())).await;
+    let link = testkit::Link::to(server.port());
+    let store = store(&server.url_through(link.port())).await;
     hold(&store, "a", 1).await;
     until_cleaned(&server).await;
     fill(&store).await;
-    proxy.strand_requests();
+    link.hold_present_requests();
     assert!(tokio::time::timeout(secs(1), store.apply(&key("a"), &renew(1))).await.is_err());
     assert!(is_held(done(&store, "a", renew(1)).await));
 }
@@ -63,12 +63,12 @@ async fn the_open_connection_serves_all_statements_while_new_ones_hang() {
     let server = server();
     let link = testkit::Link::to(server.port());
     let store = store(&format!("{}?pgbouncer=true&pool_size=1", server.url_through(link.port()))).await;
-    link.hang_new(true);
+    link.hang_new();
     // The silent renewal leaves the pool's only place to an attempt to connect.
-    link.cut(false, true);
+    link.hold_replies();
     let deliver = async {
         until("an attempt to connect hangs", async || link.connections() == 2).await;
-        link.cut(false, false);
+        link.deliver();
     };
     let pings = within(join_all((0..10).map(|_| store.ping())));
     let (_, replies, ()) = tokio::join!(done(&store, "a", renew(1)), pings, deliver);
@@ -83,7 +83,7 @@ async fn a_flush_ends_silent_connections_and_attempts_to_connect() {
     hold(&store, "a", 1).await;
     let working = link.connections();
     link.silence_present();
-    link.hang_new(true);
+    link.hang_new();
     let retries = async {
         loop {
             assert!(tokio::time::timeout(ms(600), store.apply(&key("a"), &renew(1))).await.is_err());

@@ -56,7 +56,7 @@ async fn a_statement_does_not_wait_for_the_reply_to_an_earlier_one() {
     hold(&store, "first", 1).await;
     until_cleaned(&server).await;
     store.ping().await.unwrap();
-    link.cut(false, true);
+    link.hold_replies();
     let pair = |names: [&str; 2]| names.map(|name| (key(name), acquire(1)));
     let (earlier, later) = (pair(["a", "b"]), pair(["c", "d"]));
     let second = async {

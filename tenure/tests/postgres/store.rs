@@ -186,14 +186,14 @@ async fn the_second_host_is_tried_if_the_first_is_silent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_that_hang_are_replaced() {
     let server = server();
-    let proxy = testkit::Proxy::raw_to(server.port());
-    let store = std::sync::Arc::new(within(Postgres::connect(&server.url_through(proxy.port()))).await.unwrap());
+    let link = testkit::Link::to(server.port());
+    let store = std::sync::Arc::new(within(Postgres::connect(&server.url_through(link.port()))).await.unwrap());
     let read = async || tokio::time::timeout(ms(200), store.read(&key("a"))).await.is_ok_and(|read| read.is_ok());
     let many = || futures_util::future::join_all((0..20).map(|_| read()));
     // More sessions hang in the end than may be open at once.
     for _ in 0..4 {
         many().await;
-        proxy.strand_requests();
+        link.hold_present_requests();
         many().await;
         super::until("new sessions answer", read).await;
     }
@@ -282,10 +282,10 @@ async fn a_small_fence_can_be_proposed_after_rows_were_deleted() {
 #[tokio::test]
 async fn a_waiter_hears_of_its_grant_right_after_opening_and_across_a_reconnect() {
     let server = server();
-    let (holder, proxy) = (super::store(&server.url()).await, testkit::Proxy::raw_to(server.port()));
+    let (holder, link) = (super::store(&server.url()).await, testkit::Link::to(server.port()));
     hold(&holder, "a", 1).await;
     hold(&holder, "b", 1).await;
-    let waiter = super::store(&server.url_through(proxy.port())).await;
+    let waiter = super::store(&server.url_through(link.port())).await;
     let mut watch = waiter.watch(&key("a"), RequestId::new(2));
     done(&waiter, "a", acquire(2)).await;
     done(&holder, "a", release(1)).await;
@@ -293,9 +293,9 @@ async fn a_waiter_hears_of_its_grant_right_after_opening_and_across_a_reconnect(
 
     let mut watch = waiter.watch(&key("b"), RequestId::new(3));
     done(&waiter, "b", acquire(3)).await;
-    proxy.refuse(true);
-    proxy.cut();
+    link.refuse_new();
+    link.close_present();
     done(&holder, "b", release(1)).await;
-    proxy.refuse(false);
+    link.accept_new();
     within(watch.next()).await;
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use tenure::{Client, ErrorKind, EventKind, Events, Guard, Lock, Loss};
-use testkit::{Proxy, Redis};
+use testkit::{Link, Redis};
 
 use crate::common::requests::{ms, secs, until_renewed, within};
 use crate::open;
@@ -84,8 +84,8 @@ async fn next(events: &mut Events, wanted: impl Fn(&EventKind) -> bool) -> Vec<E
 #[tokio::test(flavor = "multi_thread")]
 async fn short_disturbances_do_not_end_a_hold() {
     let server = Redis::start();
-    let proxy = Proxy::to(server.port());
-    let mut holder = Holder::new(open(&proxy.url()).await).await;
+    let link = Link::to_redis(server.port());
+    let mut holder = Holder::new(open(&link.redis_url()).await).await;
     for n in 0..5 {
         match n {
             0 => {
@@ -94,16 +94,16 @@ async fn short_disturbances_do_not_end_a_hold() {
                 server.resume();
             }
             1 => _ = server.command(&["CLIENT", "KILL", "TYPE", "normal"]),
-            2 => proxy.half_close(),
+            2 => link.half_close_present(),
             3 => {
                 // Otherwise the same attempt would succeed on a new connection.
-                proxy.refuse(true);
-                proxy.lose_reply(1);
+                link.refuse_new();
+                link.lose(1);
                 let error = holder.becomes_suspect().await;
-                proxy.refuse(false);
+                link.accept_new();
                 assert!(error.contains("may have been carried out"), "{error}");
             }
-            _ => proxy.delay(ms(100)),
+            _ => link.delay_each_reply(ms(100)),
         }
         holder.goes_on().await;
     }
@@ -114,13 +114,13 @@ async fn short_disturbances_do_not_end_a_hold() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_server_ends_the_hold_before_it_expires_there() {
     let server = Redis::start();
-    let proxy = Proxy::to(server.port());
-    let mut holder = Holder::new(open(&proxy.url()).await).await.with_short_ttl().await;
+    let link = Link::to_redis(server.port());
+    let mut holder = Holder::new(open(&link.redis_url()).await).await.with_short_ttl().await;
     // The renewals of this hold give up soon, and go on after the other hold has ended.
     let other = holder.locks.lock("b").ttl(secs(50)).watchdog_interval(ms(500)).op_timeout(ms(300));
     let other = within(other).await.unwrap();
     let (mut nodes, mut suspects) = (holder.locks.events(), holder.locks.events());
-    proxy.silence(true);
+    link.hold_replies();
     // Any pause between these readings moves the deadline back or the expiry forward.
     let deadline = Instant::now() + holder.guard.remaining();
     let left = server.command(&["PTTL", "tenure:{a}"]).trim()[1..].parse().unwrap_or(0);
@@ -129,7 +129,7 @@ async fn a_silent_server_ends_the_hold_before_it_expires_there() {
     next(&mut suspects, |event| matches!(event, EventKind::Suspect { .. })).await;
     next(&mut nodes, |event| matches!(event, EventKind::NodeDown { .. })).await;
     assert!(!holder.locks.health()[0].up);
-    proxy.silence(false);
+    link.deliver();
     drop(other);
     let locks = holder.locks.clone();
     holder.can_lock_again().await;

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::{Proxy, eventually};
+use testkit::{Link, eventually};
 
 use super::{Daemon, read, wait_for_lines, write};
 use crate::support::pty::Pty;
@@ -252,23 +252,23 @@ fn only_the_machine_that_makes_an_attempt_logs_its_start_and_its_end() {
 #[test]
 fn it_outlasts_an_outage_at_its_start_and_a_later_one() {
     let store = Store::redis();
-    let proxy = Proxy::to(store.redis.as_ref().unwrap().port());
-    proxy.refuse(true);
+    let link = Link::to_redis(store.redis.as_ref().unwrap().port());
+    link.refuse_new();
     write(&store, "@every 1s echo old");
-    let daemon = Daemon::of(&store, "web1", store.line(&format!("cron shop --store {}", proxy.url())));
+    let daemon = Daemon::of(&store, "web1", store.line(&format!("cron shop --store {}", link.redis_url())));
     daemon.wait_for("waiting for the store");
     // The second job is always too late, so it notices the outage even if the first one is just running.
     write(&store, "# tenure: --ttl 5s\n@every 1s echo $TENURE_SLOT >> runs\n# tenure: --late 1us\n@every 1s true");
     daemon.signal(Signal::HUP);
     daemon.wait_for("reloaded");
-    proxy.refuse(false);
+    link.accept_new();
     wait_for_lines(&store, "runs", 1);
 
-    proxy.refuse(true);
-    proxy.cut();
+    link.refuse_new();
+    link.close_present();
     eventually("it reports the second outage", || daemon.stderr().matches("waiting for the store").count() > 1);
     let before = read(&store, "runs").lines().count();
-    proxy.refuse(false);
+    link.accept_new();
     wait_for_lines(&store, "runs", before + 2);
     daemon.wait_for("the store answers again");
     assert_no_line_repeats(&read(&store, "runs"));

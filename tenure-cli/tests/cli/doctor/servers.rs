@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use testkit::{Fake, Proxy, Redis};
+use testkit::{Fake, Link, Redis};
 
 use super::{doctor, tenure};
 use crate::support::pty::Pty;
@@ -201,9 +201,9 @@ fn the_suggested_permissions_are_enough() {
 #[test]
 fn silence_and_slowness() {
     let server = good();
-    let proxy = Proxy::to(server.port());
-    proxy.delay(Duration::from_millis(300));
-    let said = doctor(&format!("{}?connect_timeout=1h&response_timeout=1h", proxy.url()));
+    let link = Link::to_redis(server.port());
+    link.delay_each_reply(Duration::from_millis(300));
+    let said = doctor(&format!("{}?connect_timeout=1h&response_timeout=1h", link.redis_url()));
     assert!(super::is_healthy(said.has("warning", "round-trip", "at worst")), "it names the slow round trip: {said:?}");
     server.pause();
     let said = doctor(&format!("{}?connect_timeout=300ms", server.url()));

@@ -24,7 +24,7 @@ fn a_leader_that_is_cut_off_stops_its_program_first_and_campaigns_again() {
     let _a = candidate(&store, "a", &[SHORT[0], SHORT[1], &through_link], &stubborn());
     let first = term(&store, 1);
     let b = candidate(&store, "b", &[], PROGRAM);
-    link.cut(true, true);
+    link.hold_all();
     let second = term(&store, 2);
     assert!(second.who == "b" && second.fence > first.fence, "{first:?} {second:?}");
     assert_eq!(event(&store, "a", "term-ended", 1)["pause_ms"], 0);

@@ -251,11 +251,11 @@ fn a_slow_store_is_up_and_its_read_outlasts_the_scrape() {
     let _holder = store.hold(&["x"]);
     // Among the keys of other programs, a list takes many round trips.
     redis.command(&["EVAL", "for n = 1, 40000 do redis.call('SET', n, n) end", "0"]);
-    let proxy = testkit::Proxy::to(redis.port());
-    let exporter = Exporter::start_with(&Store::at(proxy.url()), &["--timeout", "2s", "--cache", "1h"]);
-    proxy.delay(std::time::Duration::from_millis(200));
+    let link = testkit::Link::to_redis(redis.port());
+    let exporter = Exporter::start_with(&Store::at(link.redis_url()), &["--timeout", "2s", "--cache", "1h"]);
+    link.delay_each_reply(std::time::Duration::from_millis(200));
     assert_eq!(exporter.scrape(), BTreeMap::from([("tenure_store_up".to_owned(), 1.0)]));
-    proxy.delay(std::time::Duration::ZERO);
+    link.delay_each_reply(std::time::Duration::ZERO);
     eventually("the read ends", || exporter.scrape().get("tenure_store_locks") == Some(&1.0));
     assert!(exporter.scrape()["tenure_store_scrape_duration_seconds"] > 2.0, "it is the same read");
 }

@@ -6,30 +6,32 @@ use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
-use testkit::Proxy;
+use testkit::Link;
 
 use crate::support::{Running, Store, eventually};
 
 fn leaves_no_lock(line: &str) {
     let store = Store::redis();
-    let proxy = Proxy::to(store.redis.as_ref().unwrap().port());
-    proxy.delay(Duration::from_millis(100));
+    let link = Link::to_redis(store.redis.as_ref().unwrap().port());
+    link.delay_each_reply(Duration::from_millis(100));
     let mut command = store.line(line);
     let mut running =
-        Running::start(command.env("TENURE_STORE", proxy.url()).stdout(Stdio::piped()).stderr(Stdio::piped()));
+        Running::start(command.env("TENURE_STORE", link.redis_url()).stdout(Stdio::piped()).stderr(Stdio::piped()));
     eventually("the store has granted it", || {
         // No reply passes while we look, however long that takes.
-        proxy.silence(true);
+        link.hold_replies();
         let is_granted = store.counts("x").0 == 1;
-        proxy.silence(is_granted);
+        if !is_granted {
+            link.deliver();
+        }
         is_granted || running.child().try_wait().unwrap().is_some()
     });
-    proxy.refuse(true);
-    proxy.cut();
-    proxy.silence(false);
-    proxy.delay(Duration::ZERO);
+    link.refuse_new();
+    link.close_present();
+    link.deliver();
+    link.delay_each_reply(Duration::ZERO);
     thread::sleep(Duration::from_secs(3));
-    proxy.refuse(false);
+    link.accept_new();
     let output = running.output();
     // On a busy machine, the reply may come before the outage.
     let has_ticket = !output.stdout.is_empty();

@@ -196,17 +196,17 @@ fn a_sqlite_file_that_is_a_mount_point_is_refused() {
 #[test]
 fn the_lock_is_released_after_a_short_outage_at_the_end() {
     let server = testkit::Redis::start();
-    let proxy = testkit::Proxy::to(server.port());
-    let (store, direct) = (Store::at(proxy.url()), Store::at(server.url()));
+    let link = testkit::Link::to_redis(server.port());
+    let (store, direct) = (Store::at(link.redis_url()), Store::at(server.url()));
     let [begun, ended] = ["begun", "ended"].map(|name| store.path(name));
     let script = format!("touch '{}'; while [ ! -e '{}' ]; do sleep 0.02; done", begun.display(), ended.display());
     let running = store.start(&["run", "--ttl", "10m", "x", "--", "sh", "-c", &script]);
     wait_for_file(&begun);
-    proxy.refuse(true);
-    proxy.cut();
+    link.refuse_new();
+    link.close_present();
     std::fs::write(&ended, "").unwrap();
     std::thread::sleep(Duration::from_secs(4));
-    proxy.refuse(false);
+    link.accept_new();
     assert_eq!(running.code(), 0);
     assert_eq!(direct.counts("x").0, 0);
 }

@@ -98,7 +98,7 @@ fn a_standby_that_gets_no_answers_says_so() {
     let _holder = direct.hold(&["x"]);
     let mut standby = store.start(&["lead", "x", "--", "true"]);
     standby.wait_for_message("standing by");
-    link.cut(false, true);
+    link.hold_replies();
     standby.wait_for_message("cannot use the store");
 }
 
@@ -150,7 +150,7 @@ fn a_lease_on_a_slow_quorum_is_extended_and_released() {
 fn the_doctor_does_not_call_silent_nodes_down() {
     let (store, _, links, _servers) = slow_group("redlock");
     for link in &links {
-        link.cut(false, true);
+        link.hold_replies();
     }
     let said = text(&store.output(&["doctor", "--json"]).stdout);
     assert!(said.contains("down or slow") && said.contains("node_timeout") && !said.contains("start the"), "{said}");

@@ -137,7 +137,7 @@ impl Teller {
             self.link.lose(1);
         }
         if self.size.has_fault() {
-            self.link.cut(true, false);
+            self.link.hold_requests();
             let late = 3 * self.op_timeout() + ms(50);
             let late = if late < TTL { late..late + ms(300) } else { TTL + ms(50)..late - ms(500) };
             let (link, late) = (self.link.clone(), faults().random_range(late));

@@ -15,7 +15,7 @@ fn heal(far: &FarClient) {
 pub(crate) async fn a_holder_that_is_cut_off_stops_before_the_next_grant(world: &World) -> Result<()> {
     let (far, theirs, name) = (world.far_client().await, world.client().await, world.name());
     let guard = far.client.lock(&*name).ttl(ms(2_000)).await?;
-    far.links.iter().for_each(|link| link.cut(true, true));
+    far.links.iter().for_each(testkit::Link::hold_all);
     let next = soon("the lock expires", theirs.lock(&*name)).await?;
     assert!(!guard.is_held() && next.fence() > guard.fence());
     // The renewals that were held back arrive now.

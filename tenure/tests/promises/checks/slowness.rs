@@ -38,7 +38,7 @@ pub(crate) async fn a_dead_connection_costs_no_hold_whatever_the_limits_of_the_s
     let FarClient { client, links } = world.far_client_with(Limits::Long).await;
     let client = Client::builder(client.store().clone()).ttl(LONG).on_event(report_trouble).build()?;
     let guard = client.lock(world.name()).watchdog_interval(ms(700)).await?;
-    links.iter().for_each(|link| link.cut(false, true));
+    links.iter().for_each(testkit::Link::hold_replies);
     sleep(ms(3_000)).await;
     links.iter().for_each(testkit::Link::heal);
     guard.protect(until_renewed_twice(&guard)).await?;
@@ -52,7 +52,7 @@ pub(crate) async fn a_waiter_that_gets_no_answers_says_so_and_leaves_the_lock_to
     let lock = far.client.lock(&*name).ttl(ms(4_000)).queue_ttl(ms(2_000)).op_timeout(ms(500));
     let waiter = queued(&far.client, lock).await;
     let mut events = far.client.events();
-    far.links.iter().for_each(|link| link.cut(false, true));
+    far.links.iter().for_each(testkit::Link::hold_replies);
     guard.release().await?;
     while !matches!(events.recv().await.unwrap().kind, EventKind::NodeDown { .. }) {}
     theirs.lock(&*name).timeout(LONG).await?.release().await?;

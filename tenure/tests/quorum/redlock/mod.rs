@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tenure::store::Quorum;
 use tenure::{Client, Lock, Result};
-use testkit::{Proxy, Redis, SentinelGroup};
+use testkit::{Link, Redis, SentinelGroup};
 
 use crate::requests::{full_text, holders, ms, retry, secs, until_renewed, within};
 
@@ -149,14 +149,14 @@ async fn a_node_that_is_down_at_the_start_is_used_when_it_is_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_distant_node_that_is_down_at_the_start_is_used_when_it_is_back() {
     let servers = durable(3);
-    let distant = Proxy::to(servers[2].port());
+    let distant = Link::to_redis(servers[2].port());
     let hosts = [servers[0].port(), servers[1].port(), distant.port()].map(|port| format!("127.0.0.1:{port}"));
     let url = format!("redlock://{}?node_timeout=500ms", hosts.join(","));
     drop(client(&url).await);
-    distant.refuse(true);
-    distant.delay(ms(200));
+    distant.refuse_new();
+    distant.delay_each_reply(ms(200));
     let locks = Client::new(retry(async || Quorum::connect(&url).await).await);
-    distant.refuse(false);
+    distant.accept_new();
     let start = Instant::now();
     loop {
         let guard = soon(async || mutex(&locks, "a").try_lock().await).await;
@@ -221,13 +221,13 @@ async fn a_reader_that_is_outbid_again_and_again_gets_the_lock_and_a_fence_of_it
     let near = client(&url(&servers)).await;
     // Its clock is behind, and what it knows of the fences is old.
     let mut far = Quorum::builder().env(crate::Env::simulated(1)).node_timeout(secs(20));
-    let proxies: Vec<Proxy> = servers.iter().map(|server| Proxy::to(server.port())).collect();
-    for (server, proxy) in servers.iter().zip(&proxies) {
+    let links: Vec<Link> = servers.iter().map(|server| Link::to_redis(server.port())).collect();
+    for (server, link) in servers.iter().zip(&links) {
         far = far.node(
             format!("127.0.0.1:{}", server.port()),
-            tenure::store::open(&testkit::patient(&proxy.url())).await.unwrap(),
+            tenure::store::open(&testkit::patient(&link.redis_url())).await.unwrap(),
         );
-        proxy.delay(ms(20));
+        link.delay_each_reply(ms(20));
     }
     let far = Client::builder(std::sync::Arc::new(far.build().unwrap())).op_timeout(secs(60)).build().unwrap();
     let (has_drawn, start) = (std::cell::Cell::new(false), Instant::now());
@@ -271,7 +271,7 @@ async fn a_user_who_may_only_read_lists_jobs_while_one_node_is_down_and_another_
 #[tokio::test]
 async fn a_closed_connection_does_not_let_a_minority_call_the_lock_busy() {
     let servers = durable(3);
-    let [closed, slow] = [1, 2].map(|n| testkit::Link::to(servers[n].port()));
+    let [closed, slow] = [1, 2].map(|n| Link::to(servers[n].port()));
     let hosts = [servers[0].port(), closed.port(), slow.port()].map(|port| format!("127.0.0.1:{port}"));
     let locks = client(&testkit::patient(&format!("redlock://{}?node_timeout=20s", hosts.join(",")))).await;
     let minority = within(tenure::store::Redis::connect(&testkit::patient(&servers[0].url()))).await.unwrap();

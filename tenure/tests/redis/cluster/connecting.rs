@@ -1,7 +1,7 @@
 //! Opening a store on a cluster, and its options.
 
 use tenure::ErrorKind;
-use testkit::Proxy;
+use testkit::Link;
 
 use super::*;
 
@@ -29,8 +29,8 @@ async fn one_reachable_node_is_enough_to_find_the_others() {
 #[tokio::test]
 async fn a_distant_cluster_can_be_opened_with_a_longer_timeout() {
     let (cluster, _turn) = cluster().await;
-    let distant = Proxy::to(cluster.nodes[0].port());
-    distant.delay(ms(200));
+    let distant = Link::to_redis(cluster.nodes[0].port());
+    distant.delay_each_reply(ms(200));
     let options = "connect_timeout=60s&response_timeout=60s";
     let store = connect(&format!("redis-cluster://127.0.0.1:{}?{options}", distant.port())).await;
     hold(&store, "a", 1).await;

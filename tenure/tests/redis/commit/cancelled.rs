@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn a_cancelled_commit_writes_everything_or_nothing_and_the_lock_can_be_released() {
     for loses_reply in [false, true] {
-        let (server, proxy, client) = start_behind_proxy().await;
+        let (server, link, client) = start_behind_link().await;
         for k in 0.. {
             let name = format!("a{k}");
             let guard = lock(&client, &name).await;
@@ -14,7 +14,7 @@ async fn a_cancelled_commit_writes_everything_or_nothing_and_the_lock_can_be_rel
             tx.set(&*keys[0], "1").sadd(&*keys[1], "m");
             let id = tx.id().clone();
             if loses_reply {
-                proxy.lose_reply(1);
+                link.lose(1);
             }
             let ended = within(cancelled_after(k, tx.commit())).await;
             drop(guard);
@@ -34,7 +34,7 @@ async fn a_cancelled_commit_writes_everything_or_nothing_and_the_lock_can_be_rel
 #[tokio::test]
 async fn a_cancelled_resolve_can_be_repeated() {
     for loses_reply in [false, true] {
-        let (server, proxy, client) = start_behind_proxy().await;
+        let (server, link, client) = start_behind_link().await;
         let elsewhere = self::client(&server.url()).await;
         let guard = lock(&client, "a").await;
         for was_committed in [false, true] {
@@ -49,7 +49,7 @@ async fn a_cancelled_resolve_can_be_repeated() {
                     within(tx.take().unwrap().commit()).await.unwrap();
                 }
                 if loses_reply {
-                    proxy.lose_reply(1);
+                    link.lose(1);
                 }
                 let ended = within(cancelled_after(k, client.resolve(&id))).await;
                 // If the resolve has not reached the store, the commit succeeds.

@@ -53,7 +53,7 @@ async fn every_lock_of_a_transaction_has_to_be_held() {
 
 #[tokio::test]
 async fn a_hold_that_is_over_is_refused_without_asking_the_store() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     for is_released in [false, true] {
         let ttl = if is_released { secs(600) } else { ms(50) };
         let guard = client.lock("a").ttl(ttl).watchdog(false).build().unwrap().lock().await.unwrap();
@@ -64,9 +64,9 @@ async fn a_hold_that_is_over_is_refused_without_asking_the_store() {
         } else {
             within(guard.lost()).await;
         }
-        let replies = proxy.replies();
+        let replies = link.carried().replies;
         assert_eq!(kind(tx.commit().await), ErrorKind::Lost);
-        assert_eq!(proxy.replies(), replies);
+        assert_eq!(link.carried().replies, replies);
     }
     assert!(!exists(&server, "data"));
 }
@@ -75,12 +75,12 @@ async fn a_hold_that_is_over_is_refused_without_asking_the_store() {
 #[tokio::test]
 async fn a_commit_that_arrives_after_the_hold_has_expired_is_refused() {
     for has_next_holder in [false, true] {
-        let (server, proxy, client) = start_behind_proxy().await;
+        let (server, link, client) = start_behind_link().await;
         let guard = client.lock("a").ttl(ms(300)).watchdog(false).build().unwrap().lock().await.unwrap();
         let expiry = tokio::time::Instant::now() + ms(320);
         let mut tx = begin(&guard);
         tx.set("data", "late");
-        proxy.hold_requests(true);
+        link.hold_requests();
         let commit = tokio::spawn(tx.commit());
         let next = if has_next_holder {
             Some(lock(&self::client(&server.url()).await, "a").await)
@@ -88,7 +88,7 @@ async fn a_commit_that_arrives_after_the_hold_has_expired_is_refused() {
             tokio::time::sleep_until(expiry).await;
             None
         };
-        proxy.hold_requests(false);
+        link.deliver();
         assert_eq!(kind(within(commit).await.unwrap()), ErrorKind::Lost);
         assert!(!exists(&server, "data"));
         drop(next);
@@ -226,7 +226,7 @@ async fn a_hold_that_was_passed_on_within_the_process_commits_and_the_one_before
 
 #[tokio::test]
 async fn a_hold_is_not_passed_on_while_its_commit_may_still_arrive() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     let lock = client.lock("a").build().unwrap();
     let first = lock.lock().await.unwrap();
     let mut tx = begin(&first);
@@ -234,7 +234,7 @@ async fn a_hold_is_not_passed_on_while_its_commit_may_still_arrive() {
     let id = tx.id().clone();
     let mut next = pin!(lock.lock().into_future());
     poll_once(next.as_mut()).await;
-    proxy.hold_requests(true);
+    link.hold_requests();
     {
         // The first poll sends it. Then it is dropped.
         let mut commit = pin!(tx.commit());
@@ -245,7 +245,7 @@ async fn a_hold_is_not_passed_on_while_its_commit_may_still_arrive() {
         tokio::task::yield_now().await;
         poll_once(next.as_mut()).await;
     }
-    proxy.hold_requests(false);
+    link.deliver();
     let second = within(next).await.unwrap();
     assert_eq!(client.resolve(&id).await.unwrap(), exists(&server, "data"));
     let mut tx = begin(&second);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tenure::store::{CommitStore, Store};
 use tenure::{Client, ErrorKind, Guard, Key, Transaction};
-use testkit::{Proxy, cancelled_after};
+use testkit::{Link, cancelled_after};
 
 use crate::*;
 
@@ -29,16 +29,16 @@ async fn start() -> (testkit::Redis, Client) {
     (server, client)
 }
 
-/// A server, and a client that reaches it through a proxy.
-async fn start_behind_proxy() -> (testkit::Redis, Proxy, Client) {
+/// A server, and a client that reaches it through a link.
+async fn start_behind_link() -> (testkit::Redis, Link, Client) {
     let server = testkit::Redis::start();
-    let proxy = Proxy::to(server.port());
-    let client = client(&proxy.url()).await;
+    let link = Link::to_redis(server.port());
+    let client = client(&link.redis_url()).await;
     // It subscribes after its first grant. That reply must not be the one that a test loses.
     lock(&client, "first").await.release().await.unwrap();
     until("it has subscribed", async || server.command(&["PUBSUB", "CHANNELS"]).contains("inbox")).await;
     client.info("first").await.unwrap();
-    (server, proxy, client)
+    (server, link, client)
 }
 
 async fn lock(client: &Client, name: &str) -> Guard {

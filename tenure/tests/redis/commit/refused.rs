@@ -65,9 +65,9 @@ async fn one_impossible_step_prevents_all_writes() {
 
 #[tokio::test]
 async fn invalid_transactions_are_refused_without_asking_the_store() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     let guard = lock(&client, "a").await;
-    let replies = proxy.replies();
+    let replies = link.carried().replies;
     let cases: [(&str, Stage); 7] = [
         ("the score is not a number", |tx| _ = tx.zadd("k", f64::NAN, "m")),
         ("1 ms to 100 years", |tx| _ = tx.expire("k", Duration::ZERO)),
@@ -84,7 +84,7 @@ async fn invalid_transactions_are_refused_without_asking_the_store() {
         let error = tx.commit().await.expect_err(words);
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(words), "{error}");
     }
-    assert_eq!(proxy.replies(), replies);
+    assert_eq!(link.carried().replies, replies);
     assert!(!exists(&server, "before"));
 }
 

@@ -6,14 +6,14 @@ use super::*;
 
 #[tokio::test]
 async fn a_commit_whose_reply_is_lost_is_carried_out_once() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     let guard = lock(&client, "a").await;
     for n in 1..=5 {
         let mut tx = begin(&guard);
         tx.incr("count", 1).rpush("list", "x");
-        proxy.lose_reply(1);
+        link.lose(1);
         within(tx.commit()).await.unwrap();
-        proxy.wait_for_loss();
+        link.wait_for_loss();
         assert_eq!(get(&server, "count"), n.to_string());
         assert_eq!(server.command(&["LLEN", "list"]).trim(), format!(":{n}"));
     }
@@ -21,16 +21,16 @@ async fn a_commit_whose_reply_is_lost_is_carried_out_once() {
 
 #[tokio::test]
 async fn a_commit_that_arrives_after_it_was_resolved_is_refused() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     let guard = lock(&client, "a").await;
     let mut tx = begin(&guard);
     tx.set("data", "1");
     let id = tx.id().to_string().parse().unwrap();
-    proxy.hold_requests(true);
+    link.hold_requests();
     let commit = tokio::spawn(tx.commit());
     let elsewhere = self::client(&server.url()).await;
     assert!(!elsewhere.resolve(&id).await.unwrap());
-    proxy.hold_requests(false);
+    link.deliver();
     assert_eq!(kind(within(commit).await.unwrap()), ErrorKind::RolledBack);
     assert!(!exists(&server, "data") && !elsewhere.resolve(&id).await.unwrap());
     assert!(guard.is_held());
@@ -58,7 +58,7 @@ async fn a_refused_commit_stays_refused_when_it_would_succeed_later() {
 
 #[tokio::test]
 async fn a_commit_without_a_reply_can_be_resolved_later() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     let direct = self::client(&server.url()).await;
     for arrives in [true, false] {
         let name = format!("lock {arrives}");
@@ -67,15 +67,14 @@ async fn a_commit_without_a_reply_can_be_resolved_later() {
         tx.set(&*key, "1");
         let id = tx.id().clone();
         if arrives {
-            proxy.silence(true);
+            link.hold_replies();
         } else {
-            proxy.hold_requests(true);
+            link.hold_requests();
         }
         assert_eq!(kind(within(tx.commit()).await), ErrorKind::NoReply);
         until("it has arrived", async || !arrives || exists(&server, &key)).await;
         assert_eq!(direct.resolve(&id).await.unwrap(), arrives);
-        proxy.silence(false);
-        proxy.hold_requests(false);
+        link.deliver();
         until("the connection works again", async || client.info("a").await.is_ok()).await;
         assert_eq!((client.resolve(&id).await.unwrap(), exists(&server, &key)), (arrives, arrives));
     }
@@ -84,12 +83,12 @@ async fn a_commit_without_a_reply_can_be_resolved_later() {
 #[tokio::test]
 async fn a_commit_whose_outcome_was_forgotten_is_not_reported_as_rolled_back() {
     for _ in 0..SET_UPS {
-        let (server, proxy, client) = start_behind_proxy().await;
+        let (server, link, client) = start_behind_link().await;
         let guard = lock(&client, "a").await;
         let mut tx = begin(&guard).outcome_retention(ms(1_000));
         let end = tx.set("data", "1").id().until;
-        proxy.refuse(true);
-        proxy.lose_reply(1);
+        link.refuse_new();
+        link.lose(1);
         let commit = tokio::spawn(tx.commit());
         until("its time is over", async || clock(&server) > end).await;
         if !exists(&server, "data") {
@@ -99,7 +98,7 @@ async fn a_commit_whose_outcome_was_forgotten_is_not_reported_as_rolled_back() {
         }
         until("the outcome is forgotten", async || outcomes(&server).is_empty()).await;
         let before = calls(&server, "evalsha");
-        proxy.refuse(false);
+        link.accept_new();
         until("the client asks again", async || calls(&server, "evalsha") > before).await;
         assert_eq!(kind(within(commit).await.unwrap()), ErrorKind::NoReply);
         return;
@@ -130,7 +129,7 @@ async fn outcomes_survive_a_crash_of_a_durable_server() {
 
 #[tokio::test]
 async fn concurrent_commits_are_carried_out_once_each() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     let tasks: Vec<_> = (0..20)
         .map(|n| {
             let lock = client.lock(format!("lock {}", n % 3)).build().unwrap();
@@ -144,7 +143,7 @@ async fn concurrent_commits_are_carried_out_once_each() {
             })
         })
         .collect();
-    proxy.lose_reply(40);
+    link.lose_nth(40);
     for task in tasks {
         // An acquisition may fail when its connection is lost.
         let _ = within(task).await;

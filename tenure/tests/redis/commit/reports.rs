@@ -25,7 +25,7 @@ fn counts(metrics: &Metrics) -> [u64; 4] {
 
 #[tokio::test]
 async fn every_commit_is_an_event_and_is_counted() {
-    let (_server, proxy, client) = start_behind_proxy().await;
+    let (_server, link, client) = start_behind_link().await;
     let mut events = client.events();
     let guard = lock(&client, "a").await;
 
@@ -52,7 +52,7 @@ async fn every_commit_is_an_event_and_is_counted() {
 
     guard.release().await.unwrap();
     let guard = within(client.lock("a").op_timeout(ms(60))).await.unwrap();
-    proxy.hold_requests(true);
+    link.hold_requests();
     let tx = begin(&guard);
     let id = tx.id().clone();
     assert_eq!(kind(within(tx.commit()).await), ErrorKind::NoReply);

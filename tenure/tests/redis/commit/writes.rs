@@ -5,7 +5,7 @@ use super::*;
 /// `random.rs` compares the effect of every command with that of Redis.
 #[tokio::test]
 async fn everything_is_written_in_one_round_trip() {
-    let (server, proxy, client) = start_behind_proxy().await;
+    let (server, link, client) = start_behind_link().await;
     server.command(&["SET", "number", "40"]);
     let guard = lock(&client, "a").await;
     let mut tx = begin(&guard);
@@ -14,11 +14,11 @@ async fn everything_is_written_in_one_round_trip() {
     tx.set("zero\0key", b"\xff\x00".to_vec());
     until("it is subscribed", async || server.command(&["PUBSUB", "CHANNELS"]).contains("tenure:inbox")).await;
     client.info("a").await.unwrap();
-    let (replies, id) = (proxy.replies(), tx.id().clone());
+    let (replies, id) = (link.carried().replies, tx.id().clone());
     let hellos = calls(&server, "hello");
     tx.commit().await.unwrap();
     // A question for the server's role may share the round trip.
-    assert_eq!(proxy.replies(), replies + 1 + (calls(&server, "hello") - hellos) as usize);
+    assert_eq!(link.carried().replies, replies + 1 + (calls(&server, "hello") - hellos) as usize);
     assert_eq!([get(&server, "number"), get(&server, "brief")], ["42", "b"]);
     assert!(["sorted", "new", "zero\0key"].iter().all(|key| exists(&server, key)));
 
@@ -126,7 +126,7 @@ async fn the_time_for_a_commit_counts_from_its_beginning() {
 
 #[tokio::test]
 async fn a_transaction_of_a_lock_takes_and_releases_it() {
-    let (server, _proxy, client) = start_behind_proxy().await;
+    let (server, _link, client) = start_behind_link().await;
     let lock = client.lock("a").ttl(secs(600)).build().unwrap();
     let other = self::client(&server.url()).await.lock("a").await.unwrap();
     assert!(lock.begin_transaction().timeout(ms(100)).await.is_err(), "it waits for the lock");

@@ -74,7 +74,7 @@ async fn a_commit_that_reached_a_replica_is_resolved_as_committed_after_a_failov
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_a_failover_loses_is_resolved_as_rolled_back() {
     for options in OPTIONS {
-        let group = SentinelGroup::start_behind_proxy();
+        let group = SentinelGroup::start_behind_link();
         let locks = open(&group, options).await;
         let lock = locks.lock("account").ttl(secs(60)).op_timeout(ms(200)).build().unwrap();
         let guard = lock.lock().await.unwrap();
@@ -82,7 +82,7 @@ async fn a_commit_that_a_failover_loses_is_resolved_as_rolled_back() {
         let mut tx = guard.begin_transaction().unwrap();
         let id = tx.incr("count", 1).id().clone();
         // From now on neither the replicas nor the Sentinels nor we hear from the master.
-        group.proxy.as_ref().unwrap().silence(true);
+        group.link.as_ref().unwrap().hold_replies();
         let error = within(tx.commit()).await.unwrap_err();
         assert!(error.is_ambiguous(), "{options:?} {error}");
         until("the master has carried it out", async || count(&group.nodes[0]) == "1").await;

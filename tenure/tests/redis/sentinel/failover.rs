@@ -65,12 +65,12 @@ async fn with_replicas_a_frozen_master_that_wakes_grants_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_loses_no_acknowledged_grant_and_fences_rise() {
-    let group = SentinelGroup::start_behind_proxy();
+    let group = SentinelGroup::start_behind_link();
     let direct = |options: &str| format!("{}?{NO_TIMEOUTS}&{options}", group.nodes[0].url());
     let (bare, counted) = (connect(&direct("")).await, connect(&direct("replicas=1")).await);
     hold_with_retries(&counted, "acknowledged", 1).await;
     // From now on neither the replicas nor the Sentinels hear from the master.
-    group.proxy.as_ref().unwrap().silence(true);
+    group.link.as_ref().unwrap().hold_replies();
     let lost = fence(&bare, "a", 1).await.unwrap();
     let error = fence(&counted, "b", 1).await.unwrap_err();
     assert!(error.to_string().contains("by 0 of the 1"), "{error}");

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use tenure::ErrorKind;
-use testkit::{Fake, Proxy, SentinelGroup};
+use testkit::{Fake, Link, SentinelGroup};
 
 use super::*;
 
@@ -100,16 +100,16 @@ async fn a_replica_that_sentinels_name_as_master_is_not_used() {
 #[tokio::test]
 async fn the_store_leaves_a_demoted_master_at_its_first_refusal() {
     let (old, new) = two_servers();
-    let proxy = Proxy::to(old.port());
-    let (sentinel, answers) = sentinel(Answers::new(proxy.port(), 1));
+    let link = Link::to_redis(old.port());
+    let (sentinel, answers) = sentinel(Answers::new(link.port(), 1));
     let store = connect(&url(&[&sentinel])).await;
     old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
     // The Sentinel still names the old master, so only the refusal can make the store look for another one.
-    let accepted = proxy.accepted();
+    let accepted = link.accepted();
     assert!(fence(&store, "b", 1).await.unwrap_err().is_transient());
     until("it connects again", async || {
         let _ = store.ping().await;
-        proxy.accepted() > accepted
+        link.accepted() > accepted
     })
     .await;
     *answers.lock().unwrap() = Answers::new(new.port(), 2);
@@ -142,17 +142,17 @@ async fn an_operation_that_a_demoted_master_refuses_goes_to_the_new_one() {
 async fn the_store_follows_a_failover_at_once_if_it_is_reported_and_otherwise_by_polling() {
     for is_reported in [true, false] {
         let (old, new) = two_servers();
-        let proxy = Proxy::to(old.port());
-        let (sentinel, answers) = sentinel(Answers::new(proxy.port(), 1));
+        let link = Link::to_redis(old.port());
+        let (sentinel, answers) = sentinel(Answers::new(link.port(), 1));
         let store = connect(&format!("{}?{NO_TIMEOUTS}", url(&[&sentinel]))).await;
         if is_reported {
             // The Sentinel's answers still name the old master, so polling cannot make the store leave it.
-            let report = format!("mymaster 127.0.0.1 {} 127.0.0.1 {}", proxy.port(), new.port());
-            let (length, accepted) = (report.len(), proxy.accepted());
+            let report = format!("mymaster 127.0.0.1 {} 127.0.0.1 {}", link.port(), new.port());
+            let (length, accepted) = (report.len(), link.accepted());
             until("it connects again", async || {
                 sentinel.tell(&format!(">3\r\n$7\r\nmessage\r\n$14\r\n+switch-master\r\n${length}\r\n{report}\r\n"));
                 let _ = store.ping().await;
-                proxy.accepted() > accepted
+                link.accepted() > accepted
             })
             .await;
         }

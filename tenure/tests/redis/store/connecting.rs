@@ -224,14 +224,14 @@ async fn a_dropped_connect_leaves_no_connection() {
     }
 
     // A server that is quick may have left few of these points. This one cannot answer.
-    let proxy = testkit::Proxy::to(server.port());
-    proxy.silence(true);
-    let url = format!("{}?{NO_TIMEOUTS}", proxy.url());
+    let link = testkit::Link::to_redis(server.port());
+    link.hold_replies();
+    let url = format!("{}?{NO_TIMEOUTS}", link.redis_url());
     tokio::select! {
         _ = tenure::open(&url) => panic!("no reply can come"),
         () = until("it has connected", async || connections(&server) == 1) => {}
     }
-    proxy.silence(false);
+    link.deliver();
     until("its connection is closed", async || connections(&server) == 0).await;
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenure::ErrorKind;
 use tenure::record::{Op, Outcome};
 use tenure::store::Store;
-use testkit::Proxy;
+use testkit::Link;
 use tokio::task::JoinHandle;
 
 use crate::*;
@@ -77,16 +77,16 @@ async fn scripts_are_loaded_again_after_they_were_flushed() {
 #[tokio::test]
 async fn a_server_that_is_busy_with_a_script_is_not_connected_yet() {
     let mut server = testkit::Redis::start_with(&["--lua-time-limit", "1"]);
-    let proxy = Proxy::to(server.port());
-    let store = connect(&proxy.url()).await;
+    let link = Link::to_redis(server.port());
+    let store = connect(&link.redis_url()).await;
     store.mark(true).await.unwrap();
     assert_eq!(store.capabilities().kept_since, 0);
-    proxy.refuse(true);
+    link.refuse_new();
     server.restart();
     let mut direct = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
     let script = std::thread::spawn(move || redis::cmd("EVAL").arg("while true do end").arg(0).exec(&mut direct));
     until("the server is busy", async || server.command(&["GET", "a"]).contains("BUSY")).await;
-    proxy.refuse(false);
+    link.accept_new();
     until("the store has noticed", async || store.ping().await.unwrap_err().to_string().contains("BUSY")).await;
     server.command(&["SCRIPT", "KILL"]);
     assert!(script.join().unwrap().is_err());
@@ -110,23 +110,23 @@ async fn during_a_restart_errors_say_whether_an_operation_may_have_been_carried_
 #[tokio::test]
 async fn after_a_lost_reply_sending_again_returns_the_outcome() {
     let server = testkit::Redis::start();
-    let proxy = Proxy::to(server.port());
-    let (store, direct) = (connect(&proxy.url()).await, connect(&server.url()).await);
+    let link = Link::to_redis(server.port());
+    let (store, direct) = (connect(&link.redis_url()).await, connect(&server.url()).await);
     let before = calls(&server, "set");
-    proxy.lose_reply(1);
+    link.lose(1);
     let error = within(store.apply(&key("a"), &acquire(1))).await.unwrap_err();
     assert!(error.is_ambiguous() && error.to_string().contains("may have been carried out"), "{error}");
     assert_eq!(holders(&direct, "a").await.len(), 1, "it was carried out");
     assert_eq!(calls(&server, "set"), before + 1, "the store repeats nothing by itself");
     hold(&store, "a", 1).await;
 
-    proxy.lose_reply(1);
+    link.lose(1);
     assert!(store.apply(&key("a"), &release(1)).await.unwrap_err().is_ambiguous());
     assert!(matches!(done(&store, "a", release(1)).await, Outcome::NotHeld { .. }));
 
     // 150 operations are three commands. The second reply is lost.
     let ops: Vec<_> = (0..150).map(|i| (key(&format!("lock {i}")), acquire(1))).collect();
-    proxy.lose_reply(2);
+    link.lose_nth(2);
     let replies = within(store.apply_many(&ops)).await;
     assert_eq!(replies.len(), 150);
     assert!(replies[50..].iter().all(|reply| reply.as_ref().is_err_and(Error::is_ambiguous)));
@@ -176,28 +176,28 @@ async fn a_stopped_server_gives_no_reply_then_is_unavailable_and_recovers() {
 #[tokio::test]
 async fn a_slow_reply_does_not_end_the_connection() {
     let server = testkit::Redis::start();
-    let proxy = Proxy::to(server.port());
-    let store = connect(&format!("{}?connect_timeout=60s&response_timeout=5s", proxy.url())).await;
-    proxy.delay(ms(100));
+    let link = Link::to_redis(server.port());
+    let store = connect(&format!("{}?connect_timeout=60s&response_timeout=5s", link.redis_url())).await;
+    link.delay_each_reply(ms(100));
     // All replies together take longer than the limit.
     let names: Vec<String> = (1..=60).map(|i| format!("lock {i}")).collect();
     within(futures_util::future::join_all(names.iter().map(|name| hold(&store, name, 1)))).await;
-    assert_eq!(proxy.accepted(), 1);
+    assert_eq!(link.accepted(), 1);
 }
 
 #[tokio::test]
 async fn no_option_delays_the_replacement_of_a_dead_connection_or_of_an_attempt_that_hangs() {
     let server = testkit::Redis::start();
-    let link = testkit::Link::to(server.port());
+    let link = Link::to(server.port());
     let store = connect(&format!("redis://127.0.0.1:{}?{NO_TIMEOUTS}", link.port())).await;
     link.silence_present();
-    link.hang_new(true);
+    link.hang_new();
     let unanswered = tokio::spawn({
         let store = store.clone();
         async move { store.apply(&key("a"), &acquire(1)).await }
     });
     until("an attempt to connect hangs", async || link.connections() >= 2).await;
-    link.hang_new(false);
+    link.accept_new();
     // Until the new connection is there, these commands go to the dead one.
     let name = key("b");
     let is_answered = async || tokio::time::timeout(ms(500), store.apply(&name, &acquire(2))).await.is_ok();
@@ -209,7 +209,7 @@ async fn no_option_delays_the_replacement_of_a_dead_connection_or_of_an_attempt_
 #[tokio::test]
 async fn a_read_on_a_dead_connection_is_answered_on_the_new_one() {
     let server = testkit::Redis::start();
-    let link = testkit::Link::to(server.port());
+    let link = Link::to(server.port());
     let store = connect(&format!("redis://127.0.0.1:{}?{NO_TIMEOUTS}", link.port())).await;
     // No write follows, so the dead connection itself stays open for longer than this limit.
     let client = tenure::Client::builder(Arc::new(store)).op_timeout(secs(15)).build().unwrap();
@@ -243,17 +243,17 @@ async fn paused_writes_leave_few_connections_and_none_after_close() {
 #[tokio::test]
 async fn a_client_waits_for_its_own_limit_and_not_for_the_response_timeout() {
     let server = testkit::Redis::start();
-    let proxy = Proxy::to(server.port());
-    let client = patient_client(connect_hastily(&format!("{}?response_timeout=100ms", proxy.url())).await);
-    proxy.delay(ms(400));
+    let link = Link::to_redis(server.port());
+    let client = patient_client(connect_hastily(&format!("{}?response_timeout=100ms", link.redis_url())).await);
+    link.delay_each_reply(ms(400));
     assert!(within(client.lock("a").try_lock()).await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn a_release_is_sent_again_after_a_hang_up_and_reports_no_false_loss() {
     let server = testkit::Redis::start();
-    let link = testkit::Link::to(server.port());
-    let client = patient_client(connect(&format!("redis://127.0.0.1:{}", link.port())).await);
+    let link = Link::to(server.port());
+    let client = patient_client(connect(&link.redis_url()).await);
     let guard = client.lock("a").await.unwrap();
     link.close_at_next_use();
     within(guard.release()).await.unwrap();
@@ -267,23 +267,23 @@ async fn a_release_is_sent_again_after_a_hang_up_and_reports_no_false_loss() {
 #[tokio::test]
 async fn broken_connections_are_replaced() {
     let server = testkit::Redis::start();
-    let proxy = Proxy::to(server.port());
-    let store = connect(&proxy.url()).await;
-    for (n, end) in [(2, Proxy::half_close as fn(&Proxy)), (3, Proxy::cut)] {
-        end(&proxy);
-        until("it has a new connection", async || store.ping().await.is_ok() && proxy.accepted() == n).await;
+    let link = Link::to_redis(server.port());
+    let store = connect(&link.redis_url()).await;
+    for (n, end) in [(2, Link::half_close_present as fn(&Link)), (3, Link::close_present)] {
+        end(&link);
+        until("it has a new connection", async || store.ping().await.is_ok() && link.accepted() == n).await;
     }
 
     // If each new connection ends at once, the store waits between attempts.
-    proxy.refuse(true);
-    proxy.cut();
+    link.refuse_new();
+    link.close_present();
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(1) {
         let _ = store.ping().await;
     }
-    let accepted = proxy.accepted() as u64;
+    let accepted = link.accepted() as u64;
     assert!(accepted < 20 * start.elapsed().as_secs(), "{accepted} in {:?}", start.elapsed());
-    proxy.refuse(false);
+    link.accept_new();
     until("it has a new connection", async || store.ping().await.is_ok()).await;
 }
 

@@ -2,7 +2,7 @@
 
 use tenure::record::{Outcome, RequestId};
 use tenure::store::{Store, Wakeup, Watch};
-use testkit::Proxy;
+use testkit::Link;
 
 use crate::*;
 
@@ -90,15 +90,15 @@ async fn waiters_poll_until_the_server_allows_the_subscription() {
 #[tokio::test]
 async fn waiters_are_woken_when_a_silent_connection_is_replaced() {
     let server = testkit::Redis::start();
-    let proxy = Proxy::to(server.port());
+    let link = Link::to_redis(server.port());
     let holder = connect(&server.url()).await;
-    let waiter = connect(&format!("{}?connect_timeout=60s&response_timeout=5s", proxy.url())).await;
+    let waiter = connect(&format!("{}?connect_timeout=60s&response_timeout=5s", link.redis_url())).await;
     let mut watch = queue(&server, &holder, &waiter).await;
-    proxy.silence(true);
+    link.hold_replies();
     done(&holder, "a", release(1)).await;
     assert!(waiter.apply(&key("a"), &acquire(2)).await.unwrap_err().is_ambiguous());
-    proxy.cut();
-    proxy.silence(false);
+    link.close_present();
+    link.deliver();
     assert_eq!(within(watch.next()).await, Wakeup::Changed);
     hold(&waiter, "a", 2).await;
 }

@@ -3,7 +3,7 @@
 use tenure::record::{Outcome, RequestId, Role};
 use tenure::store::{Store, Wakeup};
 use tenure::{ErrorKind, EventKind};
-use testkit::Proxy;
+use testkit::Link;
 
 use crate::*;
 
@@ -53,20 +53,20 @@ async fn a_grant_that_too_few_replicas_acknowledge_is_an_error_and_is_released()
 #[tokio::test(flavor = "multi_thread")]
 async fn no_late_release_ends_a_hold_that_was_confirmed_later() {
     let (master, [replica]) = deployment();
-    let (proxy, direct) = (Proxy::to(master.port()), connect(&master.url()).await);
-    let locks = patient_client(connect_hastily(&format!("{}?replicas=1", proxy.url())).await);
+    let (link, direct) = (Link::to_redis(master.port()), connect(&master.url()).await);
+    let locks = patient_client(connect_hastily(&format!("{}?replicas=1", link.redis_url())).await);
     replica.pause();
     let waiting = tokio::spawn(locks.lock("a").into_future());
     until("the master has granted it", async || holders(&direct, "a").await.len() == 1).await;
     // What is sent on this connection now arrives later than what is sent on the next one.
-    let accepted = proxy.accepted();
-    proxy.strand_requests();
-    until("the client has a new connection", async || proxy.accepted() > accepted).await;
+    let accepted = link.accepted();
+    link.hold_present_requests();
+    until("the client has a new connection", async || link.accepted() > accepted).await;
     replica.resume();
     let guard = within(waiting).await.unwrap().unwrap();
     done(&direct, "a", acquire(99)).await;
     let before = calls(&master, "evalsha");
-    proxy.hold_requests(false);
+    link.deliver();
     until("the late request has arrived", async || calls(&master, "evalsha") > before).await;
     assert_eq!(holders(&direct, "a").await, [guard.id()]);
 }
