@@ -11,7 +11,7 @@ use tenure_transactions::saga::{Saga, SagaState, SagaStatus};
 use tokio::sync::Notify;
 
 use super::world::{Entry, STEPS, World, attempt};
-use crate::common::{Chaos, Fault, another, ms};
+use crate::common::{Fault, FaultyStore, another, ms};
 
 /// What the processes share.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ async fn status(journal: &MemoryJournal) -> SagaStatus {
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
     pub(crate) world: World,
-    pub(crate) store: Chaos,
+    pub(crate) store: FaultyStore,
     pub(crate) client: Client,
     journal: Connection,
     death: Arc<Notify>,
@@ -54,7 +54,7 @@ pub(crate) type DeathAt = Option<(usize, bool)>;
 
 impl Process {
     pub(crate) fn new(shared: &Shared, death_at: DeathAt) -> Self {
-        let mut store = Chaos::new(shared.env.clone());
+        let mut store = FaultyStore::new(shared.env.clone());
         store.memory = shared.store.clone();
         let (death, world) = (Arc::new(Notify::new()), shared.world.clone());
         let journal = Connection {

@@ -52,7 +52,7 @@ async fn downtime_an_outage_and_a_held_lock_each_leave_a_gap_and_raise_one_alert
     alerts.assert_are(&["the slot 2025-01-01T00:01:00Z and those up to 2025-01-01T00:02:00Z did not begin in time: the cause is unknown"]);
 
     for (fault, time) in [(Fault::Refuse, 160), (Fault::None, 20)] {
-        machines.iter().for_each(|(_, link)| link.set(fault));
+        machines.iter().for_each(|(_, link)| link.fault(fault));
         sleep(time).await;
     }
     alerts.assert_are(&["the store fails", "the store fails", "the store fails", "the store failed: the test refuses"]);
@@ -197,7 +197,7 @@ async fn late_does_not_excuse_a_store_that_keeps_refusing_writes() {
     let (client, link) = world.machine(0);
     let _task = schedule(minutely(&client).late(secs(10)), &log, 0);
     sleep(70).await;
-    link.set(Fault::RefuseWrites);
+    link.fault(Fault::RefuseWrites);
     sleep(1_200).await;
     alerts.assert_are(&["overdue"]);
 }
@@ -239,17 +239,17 @@ async fn a_run_that_records_its_success_just_after_an_outage_raises_no_alert() {
     let (client, link) = world.machine(0);
     let job = minutely(&client).ttl(secs(5));
     let run = job.run_once(async |_| {
-        link.set(Fault::Refuse);
+        link.fault(Fault::Refuse);
         Ok(())
     });
     let other_machine = async {
         let (other, its_link) = world.machine(0);
-        its_link.set(Fault::Refuse);
+        its_link.fault(Fault::Refuse);
         let _task = schedule(minutely(&other), &Starts::new(), 0);
         sleep(20).await;
-        its_link.set(Fault::None);
+        its_link.fault(Fault::None);
         sleep(1).await;
-        link.set(Fault::None);
+        link.fault(Fault::None);
         sleep(10).await;
     };
     let _ = tokio::join!(run, other_machine);
@@ -264,7 +264,7 @@ async fn a_daily_job_reports_an_outage_after_a_minute_whenever_that_begins() {
         let (client, link) = world.machine(0);
         let _task = schedule(client.job("x").every(secs(86_400)).time_zone("UTC"), &Starts::new(), 0);
         sleep(begins).await;
-        link.set(Fault::Refuse);
+        link.fault(Fault::Refuse);
         sleep(59).await;
         alerts.assert_are(&[]);
         sleep(6).await;
@@ -279,9 +279,9 @@ async fn a_short_outage_does_not_take_the_blame_from_a_run_that_hangs() {
     let job = minutely(&client).ttl(secs(600));
     let _task = tokio::spawn(async move { job.run(|_| std::future::pending()).await });
     sleep(230).await;
-    link.set(Fault::Refuse);
+    link.fault(Fault::Refuse);
     sleep(20).await;
-    link.set(Fault::None);
+    link.fault(Fault::None);
     sleep(60).await;
     assert_eq!(gaps(&world).await, [(120, 240, 3, Busy)]);
 }
@@ -300,9 +300,9 @@ async fn short_outages_during_a_long_run_leave_one_gap_and_raise_one_alert() {
     // The run begins at 20 s, and the outages at 39 s and 59 s.
     for (before, after) in [(24, 0), (18, 17)] {
         sleep(before).await;
-        link.set(Fault::Refuse);
+        link.fault(Fault::Refuse);
         sleep(2).await;
-        link.set(Fault::None);
+        link.fault(Fault::None);
         sleep(after).await;
     }
     assert_eq!(gaps(&world).await, [(30, 60, 4, Busy)]);
@@ -321,12 +321,12 @@ async fn an_outage_is_reported_once_although_the_job_waits_for_room_meanwhile() 
         Notice::Recovered => notices.lock().unwrap().push("recovered"),
         _ => {}
     };
-    link.set(Fault::Refuse);
+    link.fault(Fault::Refuse);
     tokio::time::timeout(secs(30), scheduler.due(notify)).await.unwrap_err();
     tokio::time::timeout(secs(30), scheduler.watch(secs(1), NoRoom, notify)).await.unwrap_err();
     assert_eq!(*notices.lock().unwrap(), ["outage"]);
 
-    link.set(Fault::None);
+    link.fault(Fault::None);
     scheduler.due(notify).await.unwrap();
     assert_eq!(*notices.lock().unwrap(), ["outage", "recovered"]);
 }

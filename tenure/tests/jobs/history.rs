@@ -104,7 +104,7 @@ async fn a_job_that_is_forgotten_at_any_moment_of_a_run_leaves_nothing() {
         let world = World::new(1);
         let (job, (client, link)) = (minutely(&world.client()).attempts(2), world.machine(0));
         fail(job.clone(), "a secret").await;
-        link.set(Fault::Delay(40));
+        link.fault(Fault::Delay(40));
         let work = async |_| {
             sleep(if delay < 5_000 { 1 } else { 20 }).await;
             Err("no luck".into())

@@ -47,17 +47,17 @@ async fn crashes_and_outages_cause_no_overlap_and_no_more_starts_than_attempts()
             let machine = &mut machines[world.below(4)];
             match world.below(8) {
                 0 => {
-                    machine.1.set(Fault::Hang);
+                    machine.1.fault(Fault::Hang);
                     std::mem::replace(machine, boot()).0.abort();
                 }
                 n @ 1..5 => {
-                    machine.1.set([Fault::Refuse, Fault::Hang, Fault::LoseReplies, Fault::LoseNoteReplies][n - 1])
+                    machine.1.fault([Fault::Refuse, Fault::Hang, Fault::LoseReply, Fault::LoseNoteReply][n - 1])
                 }
-                _ => machine.1.set(Fault::None),
+                _ => machine.1.fault(Fault::None),
             }
             sleep(2).await;
         }
-        machines.iter().for_each(|(_, link)| link.set(Fault::None));
+        machines.iter().for_each(|(_, link)| link.fault(Fault::None));
         sleep(50).await;
         let starts = log.all();
         assert!(starts.is_sorted_by(|one, next| one < next), "seed {seed}: {starts:?}");
@@ -73,7 +73,7 @@ async fn one_machine_wins_an_attempt_even_if_the_lock_fails() {
     let (world, log) = (World::new(1), Starts::new());
     let runs = (0..5).map(|_| async {
         let (client, link) = world.machine(0);
-        link.set(Fault::NoExclusion);
+        link.fault(Fault::NoExclusion);
         minutely(&client).run_once(work(&log, 0)).await.unwrap()
     });
     join_all(runs).await;
@@ -87,8 +87,8 @@ async fn a_lost_reply_costs_no_attempt_and_a_result_outlasts_an_outage() {
     // With its schedule stored, the job's next write is the beginning of the attempt.
     assert_eq!(once(minutely(&client).late(Duration::from_micros(1))).await.unwrap(), Some(Skip::TooLate));
     let faults = async {
-        for (fault, time) in [(Fault::LoseNoteReplies, 2), (Fault::None, 3), (Fault::Refuse, 10), (Fault::None, 0)] {
-            link.set(fault);
+        for (fault, time) in [(Fault::LoseNoteReply, 2), (Fault::None, 3), (Fault::Refuse, 10), (Fault::None, 0)] {
+            link.fault(fault);
             sleep(time).await;
         }
     };
@@ -191,7 +191,7 @@ async fn wrong_clocks_damaged_state_and_a_store_without_notes_are_errors() {
 
     for (fault, expected) in [(Fault::NoNotes, ErrorKind::Unsupported), (Fault::Deny, ErrorKind::Denied)] {
         let (client, link) = world.machine(0);
-        link.set(fault);
+        link.fault(fault);
         assert_eq!(minutely(&client).run(|_| pending()).await.unwrap_err().kind(), expected);
     }
 }
@@ -206,10 +206,10 @@ async fn short_refusals_do_not_add_up_if_the_store_serves_the_job_in_between() {
         let job = client.job("x").every(secs(period)).start(work).unwrap();
         sleep(period).await;
         for (fault, time) in [(Fault::None, 30), (Fault::Deny, 40)].repeat(4) {
-            link.set(fault);
+            link.fault(fault);
             sleep(time).await;
         }
-        link.set(Fault::None);
+        link.fault(Fault::None);
         job.stop().await.unwrap();
     }
 }
@@ -223,12 +223,12 @@ async fn a_job_outlasts_the_rotation_of_a_password_but_not_its_loss() {
     for (fault, time) in
         [(Fault::None, 55), (Fault::Deny, 10), (Fault::None, 237), (Fault::Deny, 10), (Fault::None, 10)]
     {
-        link.set(fault);
+        link.fault(fault);
         sleep(time).await;
     }
     assert_eq!(log.all(), [60, 120, 180, 240, 300].map(|slot| (slot, 1)));
     assert_eq!(info(&world).await.last_run.unwrap().result, RunResult::Succeeded);
-    link.set(Fault::Deny);
+    link.fault(Fault::Deny);
     let ended = tokio::time::timeout(secs(150), task).await.unwrap();
     assert_eq!(ended.unwrap().unwrap_err().kind(), ErrorKind::Denied);
 }
@@ -239,7 +239,7 @@ async fn a_shutdown_during_an_outage_and_a_closed_client_end_a_job_soon() {
     let (client, link) = world.machine(0);
     let outage = async {
         sleep(62).await;
-        link.set(Fault::Refuse);
+        link.fault(Fault::Refuse);
     };
     let job = minutely(&client);
     tokio::join!(job.run_until(sleep(63), work(&log, 0)), outage).0.unwrap();

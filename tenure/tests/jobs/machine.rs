@@ -9,7 +9,7 @@ use tenure::job::internals::{Alert, Notice, Plan, Schedule, Scheduler, Slot};
 use tenure::{Client, Guard, Lock, Result};
 use tokio::task::JoinSet;
 
-use crate::world::{Fault, Link, World, second, secs, sleep};
+use crate::world::{Fault, FaultyStore, World, second, secs, sleep};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
@@ -102,7 +102,7 @@ impl Script {
 
 /// All of its processes end when it is dropped.
 pub(crate) struct Machine {
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: FaultyStore,
     _processes: JoinSet<()>,
 }
 
@@ -200,14 +200,14 @@ impl Line {
     }
 
     /// A run that is to leave its lock has a link of its own, which fails before the release.
-    fn lock_of_run(&self, slot: &Slot<'_>) -> (Lock, Option<Arc<Link>>) {
+    fn lock_of_run(&self, slot: &Slot<'_>) -> (Lock, Option<FaultyStore>) {
         let Work::LeavesItsLock(ttl) = self.script.work(slot.time()) else { return (self.lock.clone(), None) };
         let (client, link) = self.world.machine(0);
         (client.lock("x").ttl(secs(ttl)).local_queue(false).build().unwrap(), Some(link))
     }
 
     /// Returns the work, if the attempt was ours.
-    async fn attempt(&self, slot: &Slot<'_>, guard: Guard, own_link: Option<Arc<Link>>) -> Result<Option<Work>> {
+    async fn attempt(&self, slot: &Slot<'_>, guard: Guard, own_link: Option<FaultyStore>) -> Result<Option<Work>> {
         let Ok(attempt) = slot.begin(&guard).await? else { return Ok(None) };
         let work = self.script.work(attempt.slot());
         sleep(if let Work::Takes(time) = work { time } else { 2 }).await;
@@ -215,7 +215,7 @@ impl Line {
             let _ = attempt.end((work == Work::Fails).then_some("no luck"), None, None).await;
         }
         if let Some(link) = own_link {
-            link.set(Fault::Refuse);
+            link.fault(Fault::Refuse);
         }
         Ok(Some(work))
     }

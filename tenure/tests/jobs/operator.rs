@@ -39,7 +39,7 @@ async fn a_failed_retry_of_a_success_gets_no_further_attempt_even_if_the_lock_fa
     world.client().job("x").retry().await.unwrap();
     let runs = (0..5).map(|_| async {
         let (client, link) = world.machine(0);
-        link.set(Fault::NoExclusion);
+        link.fault(Fault::NoExclusion);
         minutely(&client).attempts(5).run_once(work(&log, 9)).await.unwrap()
     });
     join_all(runs).await;
@@ -53,11 +53,11 @@ async fn a_retry_whose_reply_is_lost_allows_one_attempt_however_often_it_is_repe
     let (job, (operator, link)) = (minutely(&world.client()), world.machine(0));
     fail(job.clone(), "first").await;
     let fence = info(&world).await.last_run.unwrap().fence;
-    link.set(Fault::LoseNoteReplies);
+    link.fault(Fault::LoseNoteReply);
     let meanwhile = async {
         sleep(1).await;
         fail(job.clone(), "second").await;
-        link.set(Fault::None);
+        link.fault(Fault::None);
     };
     let operator = operator.job("x");
     tokio::join!(operator.retry(), meanwhile).0.unwrap();
@@ -177,7 +177,7 @@ async fn no_work_starts_after_a_pause_has_returned_and_the_job_was_shown_as_idle
         let hourly = |client: tenure::Client| client.job("x").every(secs(3_600)).attempts(2);
         let (job, (client, link)) = (hourly(world.client()), world.machine(0));
         fail(job.clone(), "first").await;
-        link.set(Fault::Delay(round_trip));
+        link.fault(Fault::Delay(round_trip));
         let operator = async {
             tokio::time::sleep(Duration::from_millis(round_trip * step + 10)).await;
             job.pause("", None).await.unwrap();

@@ -143,7 +143,7 @@ impl Site {
 
     fn set_links(&self, fault: Fault) {
         for machine in &self.machines {
-            machine.link.set(fault);
+            machine.link.fault(fault);
         }
     }
 

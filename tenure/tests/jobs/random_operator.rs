@@ -2,7 +2,6 @@
 //! slow or failing store. `TENURE_CASES` is the number of seeds, and `TENURE_SEED` the first of them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::job::{Job, Run, RunResult};
@@ -11,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::support::{gaps, history, seeds};
-use crate::world::{Fault, Link, Log, World, second, secs, sleep};
+use crate::world::{Fault, FaultyStore, Log, World, second, secs, sleep};
 
 /// The periods of the job's two versions, in seconds. Each slot of the second is also one of the first.
 const PERIODS: [u64; 2] = [20, 60];
@@ -29,7 +28,7 @@ fn no_slot_starts_too_often_and_none_vanishes_under_a_random_operator() {
 }
 
 struct Machine {
-    link: Arc<Link>,
+    link: FaultyStore,
     task: JoinHandle<Result<()>>,
     /// The machine shuts down when this is dropped.
     _alive: oneshot::Sender<()>,
@@ -77,7 +76,7 @@ impl Site {
 
     fn boot(&self) -> Machine {
         let ((client, link), (alive, shutdown)) = (self.world.machine(0), oneshot::channel());
-        link.set(Fault::Delay(40));
+        link.fault(Fault::Delay(40));
         let job = client.job("x").every(secs(self.period)).attempts(ATTEMPTS).ttl(secs(6));
         let job = self.late.into_iter().fold(job, Job::late);
         let (starts, env) = (self.starts.clone(), self.world.env.clone());
@@ -106,17 +105,17 @@ impl Site {
 
     fn restart(&mut self, machine: usize) -> Machine {
         let new = self.boot();
-        new.link.set(Fault::None);
+        new.link.fault(Fault::None);
         std::mem::replace(&mut self.machines[machine], new)
     }
 
     fn set_all(&self, fault: Fault) {
-        self.machines.iter().for_each(|machine| machine.link.set(fault));
+        self.machines.iter().for_each(|machine| machine.link.fault(fault));
     }
 
     async fn act(&mut self) {
         let (action, machine) = (self.world.below(14), self.world.below(3));
-        let fault = [Fault::Refuse, Fault::Hang, Fault::LoseReplies, Fault::LoseNoteReplies, Fault::Delay(700)];
+        let fault = [Fault::Refuse, Fault::Hang, Fault::LoseReply, Fault::LoseNoteReply, Fault::Delay(700)];
         let (fault, time) = (fault[self.world.below(5)], self.world.below(90) as u64);
         println!("{}s: action {action}, machine {machine}, {fault:?}, {time}s", self.now());
         match action {
@@ -124,10 +123,10 @@ impl Site {
             1 | 2 => {
                 self.wait_for_a_slot().await;
                 let killed = self.restart(machine);
-                killed.link.set(Fault::Hang);
+                killed.link.fault(Fault::Hang);
                 killed.task.abort();
             }
-            3 => self.machines[machine].link.set(fault),
+            3 => self.machines[machine].link.fault(fault),
             4 => {
                 self.set_all(fault);
                 self.wait(time).await;

@@ -76,7 +76,7 @@ async fn while_renewals_hang_the_work_gets_a_signal_and_is_dropped_and_the_campa
     let (client, link) = world.machine(0);
     candidate(election(&client), &log, 0).await;
     let term = log.running().unwrap().1;
-    link.set(Fault::Hang);
+    link.fault(Fault::Hang);
     sleep(7).await;
     assert!(!term.is_ending());
     sleep(1).await;
@@ -85,7 +85,7 @@ async fn while_renewals_hang_the_work_gets_a_signal_and_is_dropped_and_the_campa
     assert!(!term.is_leader() && log.running().is_none());
     assert!(world.client().info("x").await.unwrap().is_locked(), "that was before the store lets anybody else in");
     sleep(300).await;
-    link.set(Fault::None);
+    link.fault(Fault::None);
     sleep(4).await;
     assert_eq!(leaders(&log), [0, 0]);
 }
@@ -129,7 +129,7 @@ async fn errors_and_panics_reach_the_caller() {
     assert!(task.await.unwrap_err().is_panic());
     tokio::time::sleep(MOMENT).await;
     assert_eq!(election(&client).current().await.unwrap(), None);
-    link.set(Fault::Deny);
+    link.fault(Fault::Deny);
     assert_eq!(kind(election(&client)).await, ErrorKind::Denied);
 }
 
@@ -156,11 +156,11 @@ async fn leaders_ignore_the_clients_owner_fallback_and_other_options() {
     let (builder, link) = world.builder(0);
     let builder = builder.keep_for(secs(5)).watchdog(false).max_hold(secs(5)).retry(|| [MOMENT]);
     let client = builder.fallback(|_, _| async { Ok(Fallback::Unlocked) }).build().unwrap().owner("service");
-    link.set(Fault::Refuse);
+    link.fault(Fault::Refuse);
     let tasks = [candidate(election(&client), &log, 0).await, candidate(election(&client), &log, 0).await];
     sleep(60).await;
     assert!(leaders(&log).is_empty());
-    link.set(Fault::None);
+    link.fault(Fault::None);
     sleep(60).await;
     assert_eq!(leaders(&log), [0]);
     tasks.iter().for_each(JoinHandle::abort);
@@ -179,11 +179,11 @@ async fn observers_see_a_leader_nobody_or_an_outage_and_each_change_once() {
     let Some(Leadership::Leader(leader)) = next().await else { panic!("somebody leads") };
     assert_eq!((leader.address.as_deref(), leader.fence), (Some("a:80"), log.running().unwrap().1.fence()));
     assert!(next().await.is_none());
-    link.set(Fault::Hang);
+    link.fault(Fault::Hang);
     assert!(matches!((next().await, next().await), (Some(Leadership::Unknown(_)), None)));
     task.abort();
     let _no_candidate = world.client().lock("x").await.unwrap();
-    link.set(Fault::None);
+    link.fault(Fault::None);
     assert!(matches!(next().await, Some(Leadership::Nobody)));
 }
 
@@ -195,15 +195,15 @@ async fn five_candidates_under_faults_have_one_leader_and_a_new_one_within_the_t
         machines.push((candidate(election(&client), &log, who).await, link));
     }
     for _ in 0..200 {
-        let fault = [Fault::None, Fault::None, Fault::Refuse, Fault::Hang, Fault::LoseReplies][world.below(5)];
-        machines[world.below(5)].1.set(fault);
+        let fault = [Fault::None, Fault::None, Fault::Refuse, Fault::Hang, Fault::LoseReply][world.below(5)];
+        machines[world.below(5)].1.fault(fault);
         sleep(3).await;
     }
-    machines.iter().for_each(|(_, link)| link.set(Fault::None));
+    machines.iter().for_each(|(_, link)| link.fault(Fault::None));
     sleep(2 * TTL).await;
     for _ in 0..4 {
         let crashed = log.running().unwrap().0;
-        machines[crashed].1.set(Fault::Hang);
+        machines[crashed].1.fault(Fault::Hang);
         machines[crashed].0.abort();
         sleep(TTL + 1).await;
         assert!(log.running().is_some_and(|(who, _)| who != crashed));
@@ -219,14 +219,14 @@ async fn a_candidate_outlasts_the_rotation_of_a_password_and_a_closed_client_han
     let waiting = candidate(election(&second), &log, 1).await;
     // The refusals do not add up, because the store serves the standby in between.
     for fault in [Fault::Deny, Fault::None].repeat(3) {
-        link.set(fault);
+        link.fault(fault);
         sleep(30).await;
     }
     first.close().await;
     assert_eq!(timeout(secs(TTL), leader).await.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Closed);
     tokio::time::sleep(MOMENT).await;
     assert_eq!(leaders(&log), [0, 1]);
-    link.set(Fault::Deny);
+    link.fault(Fault::Deny);
     assert_eq!(timeout(secs(90), waiting).await.unwrap().unwrap().unwrap_err().kind(), ErrorKind::Denied);
 }
 

@@ -78,7 +78,7 @@ async fn a_wrong_option_is_returned_at_once_by_start_and_logged_by_run() {
 #[tokio::test(start_paused = true)]
 async fn a_lasting_error_is_logged_once_and_returned_by_each_wait_and_stop() {
     let ((logged, _recording), (client, link)) = (Logged::record(), World::new(1).machine(0));
-    link.set(Fault::Deny);
+    link.fault(Fault::Deny);
     for started in start_both(&client) {
         assert_eq!(end_of(&started.clone()).await, Err(ErrorKind::Denied));
         assert_eq!(started.stop().await.unwrap_err().kind(), ErrorKind::Denied);

@@ -8,7 +8,7 @@
 use std::future::IntoFuture;
 use std::time::Duration;
 
-use crate::common::{Chaos, ms, run_ready, two_clients};
+use crate::common::{FaultyStore, ms, run_ready, two_clients};
 use tenure::Client;
 use testkit::bench::resident_bytes;
 use testkit::child::{self, Role};
@@ -41,7 +41,7 @@ async fn alone() {
     assert_eq!((metrics.held, metrics.waiting), (0, 0));
 }
 
-async fn visit(ours: &Client, theirs: &Client, store: &Chaos, names: std::ops::Range<usize>) {
+async fn visit(ours: &Client, theirs: &Client, store: &FaultyStore, names: std::ops::Range<usize>) {
     for n in names {
         let name = format!("a name that is as long as names are, and takes its room: {n}");
         // The store forgets the lock when it is released.

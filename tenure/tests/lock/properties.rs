@@ -9,7 +9,7 @@ use tenure::record::{Op, Reply, RequestId};
 use tenure::store::{Capabilities, Memory, NoteStore, Properties, Snapshot, Store, Watch};
 use tenure::{Client, Key, Result};
 
-use crate::common::{Chaos, ms};
+use crate::common::{FaultyStore, ms};
 
 #[derive(Debug)]
 struct Own<S>(S, &'static str, Option<Properties>);
@@ -52,7 +52,7 @@ async fn a_waiter_follows_the_properties_of_its_store_or_else_those_of_its_kind(
         [("own", Some(slow), 2_000, 20_000), ("own", None, 100, 3_000), ("kubernetes", None, 1_000, 15_000)]
     {
         let env = Env::simulated(1);
-        let store = Chaos::new(env.clone());
+        let store = FaultyStore::new(env.clone());
         let client = || Client::builder(Arc::new(Own(store.clone(), kind, properties))).env(env.clone()).build();
         let _guard = client()?.lock("a").ttl(ms(600_000)).await?;
         let waiter = tokio::spawn(client()?.lock("a").into_future());
@@ -85,7 +85,7 @@ async fn a_job_follows_its_machine_if_the_store_has_no_wall_clock() -> Result<()
 async fn a_lock_passes_from_task_to_task_only_as_often_as_its_store_allows() -> Result<()> {
     for (passes, grants) in [(0, 6), (2, 2)] {
         let env = Env::simulated(1);
-        let store = Chaos::new(env.clone());
+        let store = FaultyStore::new(env.clone());
         let own = Own(store.clone(), "own", Some(Properties::new().max_passes(passes)));
         let lock = Client::builder(Arc::new(own)).env(env).build()?.lock("a").keep_for(ms(1_000)).build()?;
         for _ in 0..6 {
@@ -100,7 +100,7 @@ async fn a_lock_passes_from_task_to_task_only_as_often_as_its_store_allows() -> 
 
 #[tokio::test]
 async fn a_store_that_allows_our_thread_gets_renewals_while_the_runtime_is_blocked() -> Result<()> {
-    let store = Chaos::new(Env::system());
+    let store = FaultyStore::new(Env::system());
     let client = Client::new(Own(store.clone(), "own", Some(Properties::new().own_thread(true))));
     let guard = client.lock("a").ttl(ms(60_000)).watchdog_interval(ms(600)).await?;
     testkit::eventually("it is renewed", || store.take_sends().iter().any(|send| send.is_renewal()));

@@ -9,7 +9,7 @@ use tenure::internals::Env;
 use tenure::{Client, Metrics};
 use testkit::alerts::{Case, check};
 
-use crate::common::{Chaos, another, ms, run_ready};
+use crate::common::{FaultyStore, another, ms, run_ready};
 
 /// The three forms in which a program has its metrics.
 struct Scrapes {
@@ -22,7 +22,7 @@ struct Scrapes {
 async fn after_waits(waits: &[u64]) -> Scrapes {
     let scrape = async |builder: PrometheusBuilder| {
         let (env, recorder) = (Env::simulated(7), builder.build_recorder());
-        let (store, exporter) = (Chaos::new(env.clone()), recorder.handle());
+        let (store, exporter) = (FaultyStore::new(env.clone()), recorder.handle());
         let other = another(&store, &env);
         let client = Client::builder(Arc::new(store)).env(env).recorder(Arc::new(recorder)).build().unwrap();
         for seconds in waits {

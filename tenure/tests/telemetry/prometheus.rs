@@ -8,7 +8,7 @@ mod monitored;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::common::{Chaos, Fault, client, ms, run_ready};
+use crate::common::{Fault, FaultyStore, client, ms, run_ready};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use prometheus_parse::{Sample, Scrape, Value};
 use tenure::internals::Env;
@@ -189,9 +189,9 @@ fn gather(value: &serde_json::Value, expressions: &mut Vec<String>) {
 }
 
 /// A client with its own Prometheus exporter.
-fn exported(with: impl FnOnce(ClientBuilder) -> ClientBuilder) -> (Client, Chaos, PrometheusHandle) {
+fn exported(with: impl FnOnce(ClientBuilder) -> ClientBuilder) -> (Client, FaultyStore, PrometheusHandle) {
     let env = Env::simulated(7);
-    let store = Chaos::new(env.clone());
+    let store = FaultyStore::new(env.clone());
     let recorder = PrometheusBuilder::new().set_buckets(tenure::Metrics::SECONDS).unwrap().build_recorder();
     let exporter = recorder.handle();
     let builder = Client::builder(Arc::new(store.clone())).env(env).recorder(Arc::new(recorder));
@@ -226,7 +226,7 @@ async fn gauges_count_holds_and_waiters() {
     drop(guard);
     let unlocked =
         locks.lock("b").fallback(|_, _| async { Ok(tenure::Fallback::Unlocked) }).retry(|| []).build().unwrap();
-    store.refuse_acquires(true);
+    store.fault(Fault::RefuseAcquires);
     let guard = unlocked.lock().await.unwrap();
     assert!(guard.is_degraded());
     assert_eq!(seen(), (0.0, 0.0), "that holds nothing");

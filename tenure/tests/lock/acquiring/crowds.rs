@@ -10,7 +10,7 @@ use tenure::record::{Entry, Op, Outcome, Record, Refusal, RequestId};
 use tenure::{Client, LockBuilder};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Chaos, Fault, another, client, crowd, ms, run_ready, two_clients};
+use crate::common::{Fault, FaultyStore, another, client, crowd, ms, run_ready, two_clients};
 use crate::{request, waiter};
 
 /// The ways in which the nth task may ask for the lock.
@@ -29,7 +29,7 @@ async fn the_work_for_a_task_does_not_grow_with_the_crowd() {
         for tasks in [50, 500] {
             let (client, store) = client();
             store.delay(ms(1));
-            let task = async |lock: LockBuilder, store: Chaos| {
+            let task = async |lock: LockBuilder, store: FaultyStore| {
                 let guard = lock.await.unwrap();
                 sleep(ms(10)).await;
                 let waiters = crowd(&store, "a").await.1;
@@ -70,7 +70,7 @@ async fn a_far_crowd_gets_free_permits_in_few_round_trips() {
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_readers_share_a_few_holds_and_keep_them() {
     let env = Env::simulated(7);
-    let store = Chaos::new(env.clone());
+    let store = FaultyStore::new(env.clone());
     let mut guards = Vec::new();
     for client in (0..10).map(|_| another(&store, &env)) {
         for _ in 0..1_000 {

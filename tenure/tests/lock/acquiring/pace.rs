@@ -1,7 +1,7 @@
 //! How often a waiting client asks the store, under a paused clock: after the given delays, and not more often if a process
 //! ahead of it died.
 
-use crate::common::{Chaos, client, crowd, ms, run_ready, two_clients};
+use crate::common::{FaultyStore, client, crowd, ms, run_ready, two_clients};
 use crate::{request, waiter};
 use tenure::record::Op;
 use tenure::store::Store;
@@ -44,7 +44,7 @@ async fn a_grant_between_two_retries_is_used_at_once() {
 }
 
 /// Sends the request of a process that dies before it sends another.
-async fn dies(store: &Chaos, ttl: u64, queue_ttl: u64) {
+async fn dies(store: &FaultyStore, ttl: u64, queue_ttl: u64) {
     let acquire = Op::Acquire(request(1 << 8, ms(ttl), ms(queue_ttl)));
     store.memory.apply(&Key::new("a").unwrap(), &acquire).await.unwrap();
 }

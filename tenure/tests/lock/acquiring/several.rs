@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::common::{Chaos, Fault, client, crowd, ms, run_ready, two_clients};
+use crate::common::{Fault, FaultyStore, client, crowd, ms, run_ready, two_clients};
 use tenure::internals::Env;
 use tenure::{Client, ErrorKind, Fallback, Lock};
 use tokio::time::{Instant, sleep};
@@ -12,7 +12,7 @@ fn some(locks: &Client, names: &str) -> Vec<Lock> {
 }
 
 /// The number of holders of each lock.
-async fn held(store: &Chaos, names: &str) -> Vec<usize> {
+async fn held(store: &FaultyStore, names: &str) -> Vec<usize> {
     let mut counts = Vec::new();
     for name in names.chars() {
         counts.push(crowd(store, &name.to_string()).await.0);
@@ -254,7 +254,7 @@ async fn a_closed_client_takes_no_further_lock() {
 #[tokio::test(start_paused = true)]
 async fn the_fallback_handler_is_called_for_each_of_several_locks() {
     let env = Env::simulated(7);
-    let store = Chaos::new(env.clone());
+    let store = FaultyStore::new(env.clone());
     let builder = Client::builder(Arc::new(store.clone())).env(env.clone());
     let locks = builder.fallback(|_, _| async { Ok(Fallback::Unlocked) }).build().unwrap();
     for fault in [Fault::Refuse, Fault::Foreign] {

@@ -36,7 +36,7 @@ async fn a_request_that_was_cancelled_in_flight_is_never_granted() {
             };
             ended.set(guard);
         };
-        let check = async |locks: &Client, store: &Chaos| match ended.take() {
+        let check = async |locks: &Client, store: &FaultyStore| match ended.take() {
             // It was answered, so it cannot arrive later.
             Some(guard) => drop(guard),
             None => nothing_comes_back(locks, store).await,

@@ -48,7 +48,7 @@ async fn refresh_leaves_the_hold_as_it_is() {
         let kept = Kept(Cell::new(None));
         let begin = async |locks: &Client| kept.keep(hold(locks).await);
         let call = async |_: &Client, guard: Rc<Guard>| drop(guard.refresh().await);
-        let check = async |locks: &Client, store: &Chaos| {
+        let check = async |locks: &Client, store: &FaultyStore| {
             let guard = kept.take();
             assert!(guard.is_held());
             assert_eq!(crowd(store, "a").await, (1, 0));
@@ -75,7 +75,7 @@ async fn protect_drops_its_work_and_leaves_the_hold_as_it_is() {
     let (kept, alive) = (Kept(Cell::new(None)), Rc::new(()));
     let begin = async |locks: &Client| kept.keep(hold(locks).await);
     let call = async |_: &Client, guard: Rc<Guard>| guard.protect(work(alive.clone())).await.unwrap();
-    let check = async |locks: &Client, store: &Chaos| {
+    let check = async |locks: &Client, store: &FaultyStore| {
         let guard = kept.take();
         assert_eq!(Rc::strong_count(&alive), 1, "the work was dropped");
         assert!(guard.is_held());
@@ -90,7 +90,7 @@ async fn protect_of_all_drops_its_work_and_leaves_the_holds_as_they_are() {
     let (kept, alive) = (Kept(Cell::new(None)), Rc::new(()));
     let begin = async |locks: &Client| kept.keep(hold_all(locks).await);
     let call = async |_: &Client, guards: Rc<Guards>| guards.protect(work(alive.clone())).await.unwrap();
-    let check = async |locks: &Client, store: &Chaos| {
+    let check = async |locks: &Client, store: &FaultyStore| {
         let guards = kept.take();
         assert_eq!(Rc::strong_count(&alive), 1, "the work was dropped");
         assert!(guards.are_held());
@@ -112,7 +112,7 @@ async fn lost_can_be_called_again() {
         };
         tokio::join!(guard.lost(), ends);
     };
-    let check = async |locks: &Client, store: &Chaos| {
+    let check = async |locks: &Client, store: &FaultyStore| {
         let guard = kept.take();
         locks.break_lock("a").await.unwrap();
         assert!(guard.refresh().await.unwrap_err().is_lost());
@@ -139,7 +139,7 @@ async fn lost_of_several_can_be_called_again() {
         };
         tokio::join!(guards.lost(), break_one);
     };
-    let check = async |locks: &Client, store: &Chaos| {
+    let check = async |locks: &Client, store: &FaultyStore| {
         let guards = kept.take();
         locks.break_lock("b").await.unwrap();
         tokio::time::timeout(ttl, guards.lost()).await.expect("one is lost");
@@ -157,7 +157,7 @@ async fn close_can_be_cancelled_and_releases_continue() {
         drop(guard);
         locks.close().await;
     };
-    let check = async |locks: &Client, store: &Chaos| {
+    let check = async |locks: &Client, store: &FaultyStore| {
         tokio::time::sleep(ms(100)).await;
         nothing_is_left(locks, store).await;
     };
@@ -174,7 +174,7 @@ async fn break_lock_can_be_repeated_after_it_was_cancelled() {
             kept.keep([lock.lock().await.unwrap(), lock.lock().await.unwrap()]);
         };
         let call = async |locks: &Client, ()| drop(locks.break_lock("a").await);
-        let check = async |locks: &Client, store: &Chaos| {
+        let check = async |locks: &Client, store: &FaultyStore| {
             settle().await;
             let (holders, waiters) = crowd(store, "a").await;
             assert!((out.get()..=2).contains(&(2 - holders)) && waiters == 0, "{holders} in, {} were out", out.get());

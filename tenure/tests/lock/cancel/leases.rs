@@ -16,7 +16,7 @@ async fn take(locks: &Client) -> Lease {
     mutex(locks).lease(TERM).await.unwrap()
 }
 
-async fn is_there(_: &Client, store: &Chaos) {
+async fn is_there(_: &Client, store: &FaultyStore) {
     assert_eq!(crowd(store, "a").await, (1, 0));
 }
 
@@ -27,7 +27,7 @@ async fn try_lease_and_lease() {
         got.set(mutex(locks).try_lease(TERM).await.is_ok_and(|lease| lease.is_some()));
     };
     let lease = async |locks: &Client, ()| got.set(mutex(locks).lease(TERM).timeout(LIMIT).await.is_ok());
-    let check = async |_: &Client, store: &Chaos| {
+    let check = async |_: &Client, store: &FaultyStore| {
         tokio::time::sleep(ms(1_000)).await;
         assert_eq!(crowd(store, "a").await, (usize::from(got.get()), 0));
     };
@@ -65,7 +65,7 @@ async fn release() {
             ended.set(true);
         };
         let left = [Cell::new(0), Cell::new(0)];
-        let check = async |_: &Client, store: &Chaos| {
+        let check = async |_: &Client, store: &FaultyStore| {
             settle().await;
             let (holders, waiters) = crowd(store, "a").await;
             assert!(waiters == 0 && (holders == 0 || !ended.get()), "{holders} in");

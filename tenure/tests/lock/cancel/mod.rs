@@ -12,7 +12,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::task::Poll;
 
-use crate::common::{Chaos, Fault, client, crowd, ms, run_ready};
+use crate::common::{Fault, FaultyStore, client, crowd, ms, run_ready};
 use crate::mutex;
 use tenure::record::Op;
 use tenure::store::Store;
@@ -52,7 +52,7 @@ async fn at_every_point<T>(
     fault: Fault,
     begin: impl AsyncFn(&Client) -> T,
     call: impl AsyncFn(&Client, T),
-    check: impl AsyncFn(&Client, &Chaos),
+    check: impl AsyncFn(&Client, &FaultyStore),
 ) {
     at_each_point(fault, Pause::Yield, begin, call, check).await;
 }
@@ -62,7 +62,7 @@ async fn at_every_point_in_time<T>(
     fault: Fault,
     begin: impl AsyncFn(&Client) -> T,
     call: impl AsyncFn(&Client, T),
-    check: impl AsyncFn(&Client, &Chaos),
+    check: impl AsyncFn(&Client, &FaultyStore),
 ) {
     at_each_point(fault, Pause::Time, begin, call, check).await;
 }
@@ -72,7 +72,7 @@ async fn at_each_point<T>(
     pause: Pause,
     begin: impl AsyncFn(&Client) -> T,
     call: impl AsyncFn(&Client, T),
-    check: impl AsyncFn(&Client, &Chaos),
+    check: impl AsyncFn(&Client, &FaultyStore),
 ) {
     for k in 0.. {
         let (locks, store) = client();
@@ -104,7 +104,7 @@ async fn settle() {
     }
 }
 
-async fn nothing_is_left(locks: &Client, store: &Chaos) {
+async fn nothing_is_left(locks: &Client, store: &FaultyStore) {
     settle().await;
     assert_eq!(crowd(store, "a").await, (0, 0));
     assert!(format!("{:?}", store.memory).contains("waiting: 0"), "{store:?}");
@@ -113,7 +113,7 @@ async fn nothing_is_left(locks: &Client, store: &Chaos) {
 }
 
 /// The same, and a late duplicate of a request must not be granted.
-async fn nothing_comes_back(locks: &Client, store: &Chaos) {
+async fn nothing_comes_back(locks: &Client, store: &FaultyStore) {
     nothing_is_left(locks, store).await;
     for send in store.take_sends() {
         for (key, op) in send.keys.iter().zip(&send.ops).filter(|(_, op)| matches!(op, Op::Acquire(_))) {
@@ -127,12 +127,12 @@ fn two_locks(locks: &Client) -> [Lock; 2] {
     ["a", "b"].map(|name| locks.lock(name).build().unwrap())
 }
 
-async fn neither_is_left(locks: &Client, store: &Chaos) {
+async fn neither_is_left(locks: &Client, store: &FaultyStore) {
     nothing_is_left(locks, store).await;
     assert_eq!(crowd(store, "b").await, (0, 0));
 }
 
-async fn neither_comes_back(locks: &Client, store: &Chaos) {
+async fn neither_comes_back(locks: &Client, store: &FaultyStore) {
     neither_is_left(locks, store).await;
     nothing_comes_back(locks, store).await;
 }

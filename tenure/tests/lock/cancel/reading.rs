@@ -17,7 +17,7 @@ async fn looks(call: impl AsyncFn(&Client)) {
         let lease = mutex(locks).lease(ms(60_000)).await.unwrap();
         kept.set(Some(lease));
     };
-    let check = async |_: &Client, store: &Chaos| {
+    let check = async |_: &Client, store: &FaultyStore| {
         settle().await;
         assert_eq!(crowd(store, "a").await, (1, 0));
         let ops = store.take_ops();

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::common::{Chaos, Fault, another, client, crowd, ms, run_ready, two_clients};
+use crate::common::{Fault, FaultyStore, another, client, crowd, ms, run_ready, two_clients};
 use crate::unread;
 use futures_util::FutureExt;
 use tenure::internals::Env;
@@ -51,7 +51,7 @@ async fn a_callback_that_blocks_or_panics_loses_events_and_no_renewal() {
     let (go, gone) = std::sync::mpsc::channel::<()>();
     let gone = std::sync::Mutex::new(gone);
     let env = Env::simulated(7);
-    let builder = Client::builder(Arc::new(Chaos::new(env.clone()))).env(env);
+    let builder = Client::builder(Arc::new(FaultyStore::new(env.clone()))).env(env);
     let blocks = builder.clone().on_event(move |_| _ = gone.lock().unwrap().recv());
     let panics = builder.on_event(|_| std::panic::resume_unwind(Box::new("the test wants it")));
     for (locks, most, dropped) in [(blocks, 2_000, 975), (panics, 10, 0)] {
@@ -139,7 +139,7 @@ async fn a_hold_that_was_broken_is_lost_at_once_and_without_the_notification_at_
 #[tokio::test(start_paused = true)]
 async fn a_hold_that_is_broken_before_the_reply_to_a_renewal_is_lost_at_once() {
     let env = Env::simulated(7);
-    let store = Chaos::new(env.clone());
+    let store = FaultyStore::new(env.clone());
     let guard = another(&store, &env).lock("a").ttl(ms(30_000)).watchdog_interval(ms(5_000)).await.unwrap();
     tokio::time::sleep(ms(4_999)).await;
     store.take_ops();

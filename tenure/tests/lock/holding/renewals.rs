@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Chaos, Fault, client, crowd, ms, run_ready};
+use crate::common::{Fault, FaultyStore, client, crowd, ms, run_ready};
 use crate::unread;
 use futures_util::future::join_all;
 use tenure::record::Op;
@@ -14,7 +14,7 @@ async fn hold(locks: &Client, name: &str, ttl: Duration) -> Guard {
 }
 
 /// The times between the renewals during `time`.
-async fn gaps(store: &Chaos, time: Duration) -> Vec<Duration> {
+async fn gaps(store: &FaultyStore, time: Duration) -> Vec<Duration> {
     store.take_sends();
     sleep(time).await;
     let sends: Vec<_> =

@@ -11,7 +11,7 @@ use tenure::internals::Env;
 use tenure::{Client, ErrorKind, Guard, block_on};
 use tokio::time::{sleep, timeout};
 
-use crate::common::{Chaos, Fault, another, client, ms, run_ready};
+use crate::common::{Fault, FaultyStore, another, client, ms, run_ready};
 
 async fn pay(order: &str) -> io::Result<usize> {
     tokio::task::yield_now().await;
@@ -164,7 +164,7 @@ async fn a_timeout_becomes_an_io_error_that_has_the_original() {
 #[test]
 #[ignore = "ci: a busy machine could miss its time limits"]
 fn without_async_the_work_runs_under_the_lock_and_a_loss_is_reported_afterwards() {
-    let client = another(&Chaos::new(Env::system()), &Env::system());
+    let client = another(&FaultyStore::new(Env::system()), &Env::system());
     let lock = || client.lock("a");
     let inner = lock().run_blocking(|_| {
         let waited = lock().timeout(ms(20)).run_blocking(|_| Ok::<_, tenure::Error>(1));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::common::{Chaos, Fault, client, crowd, ms, run_ready};
+use crate::common::{Fault, FaultyStore, client, crowd, ms, run_ready};
 use tenure::internals::Env;
 use tenure::record::{Op, Reply, RequestId};
 use tenure::store::{Capabilities, Memory, Snapshot, Store, Watch};
@@ -89,8 +89,8 @@ fn until_renewed(guard: &Guard) {
     testkit::eventually("it is renewed", || guard.expires_at() > end && guard.is_held());
 }
 
-fn real_client() -> (Client, Chaos) {
-    let store = Chaos::new(Env::system());
+fn real_client() -> (Client, FaultyStore) {
+    let store = FaultyStore::new(Env::system());
     (crate::common::another(&store, &Env::system()), store)
 }
 
@@ -100,7 +100,7 @@ fn hold(runtime: &Runtime, locks: &Client, ttl: Duration) -> Guard {
 }
 
 /// Waits until nobody holds the lock.
-async fn free(store: &Chaos) {
+async fn free(store: &FaultyStore) {
     let limit = Instant::now() + PATIENCE;
     while crowd(store, "a").await != (0, 0) {
         assert!(Instant::now() < limit, "it is still held");

@@ -1,6 +1,6 @@
 //! A released lock that its process keeps for its next task, under a paused clock.
 
-use crate::common::{Chaos, Fault, another, client, crowd, ms, run_ready, two_clients};
+use crate::common::{Fault, FaultyStore, another, client, crowd, ms, run_ready, two_clients};
 use tenure::internals::Env;
 use tenure::{Client, Fence, Lock};
 use tokio::time::Instant;
@@ -44,7 +44,7 @@ async fn another_process_gets_a_kept_lock_as_soon_as_it_asks() {
 async fn a_process_that_dies_while_it_keeps_a_lock_delays_others_by_that_time_at_most() {
     for held in [0, 100, 400, 2_000] {
         let env = Env::simulated(7);
-        let (ours, mut theirs) = (Chaos::new(env.clone()), Chaos::new(env.clone()));
+        let (ours, mut theirs) = (FaultyStore::new(env.clone()), FaultyStore::new(env.clone()));
         theirs.memory = ours.memory.clone();
         let (dying, living) = (another(&ours, &env), another(&theirs, &env));
         let guard = keeping(&dying).lock().await.unwrap();
@@ -88,7 +88,7 @@ async fn a_kept_lock_that_was_broken_is_not_given_out() {
 async fn a_lock_whose_fence_is_ahead_of_the_clock_is_not_kept() {
     // The next task would have to wait until the store's clock has passed the fence.
     let (theirs, ours) = (Env::simulated(1), Env::simulated(2));
-    let client = another(&Chaos::new(theirs.clone()), &ours);
+    let client = another(&FaultyStore::new(theirs.clone()), &ours);
     tokio::time::sleep(ms(10_000)).await;
     drop(client.lock("a").await.unwrap());
     run_ready().await;

@@ -8,14 +8,14 @@ use std::future::Future;
 use std::pin::pin;
 use std::task::Poll;
 
-use crate::common::{Chaos, Fault, client, crowd, ms, run_ready, two_clients};
+use crate::common::{Fault, FaultyStore, client, crowd, ms, run_ready, two_clients};
 use crate::{mutex, waiter};
 use tenure::record::Op;
 use tenure::store::Store;
 use tenure::{Fence, Key};
 use tokio::time::Instant;
 
-async fn fence_of_record(store: &Chaos) -> Fence {
+async fn fence_of_record(store: &FaultyStore) -> Fence {
     Fence::new(store.read(&Key::new("a").unwrap()).await.unwrap().record.fence)
 }
 

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::common::{Chaos, another, client, ms, run_ready, two_clients};
+use crate::common::{FaultyStore, another, client, ms, run_ready, two_clients};
 use crate::waiter;
 use tenure::internals::Env;
 use tenure::record::{Op, Release};
@@ -44,7 +44,7 @@ async fn given(lock: &Lock, after: u64) -> Wait {
     wait
 }
 
-fn renewals(store: &Chaos) -> usize {
+fn renewals(store: &FaultyStore) -> usize {
     store.take_ops().iter().filter(|op| matches!(op, Op::Renew(_))).count()
 }
 
@@ -147,7 +147,7 @@ async fn a_hold_that_expires_before_it_is_taken_is_not_taken() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_renewal_ends_the_hold_of_the_task_that_has_it_now() {
     let env = Env::simulated(7);
-    let store = Chaos::new(env.clone());
+    let store = FaultyStore::new(env.clone());
     let locks = another(&store, &env);
     let lock = locks.lock("a").ttl(ms(5_000)).watchdog_interval(ms(50)).build().unwrap();
     let guard = lock.lock().await.unwrap();

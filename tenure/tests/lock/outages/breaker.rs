@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Chaos, Fault, crowd, ms, run_ready};
+use crate::common::{Fault, FaultyStore, crowd, ms, run_ready};
 use crate::request;
 use tenure::internals::Env;
 use tenure::record::{Op, Release, Renew, RequestId};
@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep};
 const COOL: Duration = Duration::from_secs(1);
 
 /// A breaker that opens after three failures, the store behind it, and a client.
-fn guarded() -> (Breaker, Chaos, Client) {
+fn guarded() -> (Breaker, FaultyStore, Client) {
     let env = Env::simulated(7);
-    let chaos = Chaos::new(env.clone());
-    let breaker = Breaker::builder(Arc::new(chaos.clone())).failures(3).cool_down(COOL).env(env.clone());
+    let faulty = FaultyStore::new(env.clone());
+    let breaker = Breaker::builder(Arc::new(faulty.clone())).failures(3).cool_down(COOL).env(env.clone());
     let breaker = breaker.build().unwrap();
     let locks = Client::builder(Arc::new(breaker.clone())).env(env).build().unwrap();
-    (breaker, chaos, locks)
+    (breaker, faulty, locks)
 }
 
 fn key() -> Key {
@@ -39,8 +39,8 @@ fn release(id: u128) -> Op {
     Op::Release(Release { id: RequestId::new(id), tombstone: Duration::ZERO, fence: 0 })
 }
 
-async fn open(breaker: &Breaker, chaos: &Chaos) {
-    chaos.fault(Fault::Refuse);
+async fn open(breaker: &Breaker, faulty: &FaultyStore) {
+    faulty.fault(Fault::Refuse);
     for n in 0..3 {
         assert_eq!(breaker.state(), BreakerState::Closed, "after {n} failures");
         breaker.apply(&key(), &acquire(90 + n)).await.unwrap_err();
@@ -50,9 +50,9 @@ async fn open(breaker: &Breaker, chaos: &Chaos) {
 
 #[tokio::test(start_paused = true)]
 async fn an_open_breaker_refuses_requests_without_sending_them() {
-    let (breaker, chaos, _locks) = guarded();
-    open(&breaker, &chaos).await;
-    chaos.fault(Fault::None);
+    let (breaker, faulty, _locks) = guarded();
+    open(&breaker, &faulty).await;
+    faulty.fault(Fault::None);
     let error = breaker.apply(&key(), &acquire(1)).await.unwrap_err();
     assert_eq!((error.kind(), error.is_ambiguous()), (ErrorKind::Unavailable, false));
     assert_eq!(
@@ -62,21 +62,21 @@ async fn an_open_breaker_refuses_requests_without_sending_them() {
     );
     assert_eq!(breaker.read(&key()).await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(breaker.scan().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert_eq!(chaos.take_ops(), []);
+    assert_eq!(faulty.take_ops(), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_the_cool_down_one_request_is_tried_and_closes_the_breaker() {
-    let (breaker, chaos, _locks) = guarded();
-    open(&breaker, &chaos).await;
+    let (breaker, faulty, _locks) = guarded();
+    open(&breaker, &faulty).await;
     sleep(COOL).await;
-    chaos.fault(Fault::None);
-    chaos.yields(1);
+    faulty.fault(Fault::None);
+    faulty.yields(1);
     let (name, ours, theirs) = (key(), acquire(1), acquire(2));
     let (first, second) = tokio::join!(breaker.apply(&name, &ours), breaker.apply(&name, &theirs));
     first.unwrap();
     assert!(second.unwrap_err().to_string().contains("passes when the present trial is answered"));
-    assert_eq!(chaos.take_ops(), [acquire(1)]);
+    assert_eq!(faulty.take_ops(), [acquire(1)]);
     assert_eq!(breaker.state(), BreakerState::Closed);
     breaker.apply(&name, &release(1)).await.unwrap();
     breaker.apply(&name, &acquire(2)).await.unwrap();
@@ -84,8 +84,8 @@ async fn after_the_cool_down_one_request_is_tried_and_closes_the_breaker() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_trial_opens_the_breaker_again() {
-    let (breaker, chaos, _locks) = guarded();
-    open(&breaker, &chaos).await;
+    let (breaker, faulty, _locks) = guarded();
+    open(&breaker, &faulty).await;
     sleep(COOL).await;
     breaker.apply(&key(), &acquire(1)).await.unwrap_err();
     assert_eq!(breaker.state(), BreakerState::Open { retry_in: COOL });
@@ -93,10 +93,10 @@ async fn a_failed_trial_opens_the_breaker_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_trial_does_not_keep_the_breaker_open() {
-    let (breaker, chaos, _locks) = guarded();
-    open(&breaker, &chaos).await;
+    let (breaker, faulty, _locks) = guarded();
+    open(&breaker, &faulty).await;
     sleep(COOL).await;
-    chaos.fault(Fault::Hang);
+    faulty.fault(Fault::Hang);
     assert!(tokio::time::timeout(ms(1), breaker.apply(&key(), &acquire(1))).await.is_err());
     assert_eq!(breaker.state(), BreakerState::Open { retry_in: ms(0) }, "cancelled: the next may try");
 
@@ -105,7 +105,7 @@ async fn a_cancelled_trial_does_not_keep_the_breaker_open() {
     run_ready().await;
     assert_eq!(breaker.state(), BreakerState::HalfOpen);
     sleep(COOL).await;
-    chaos.fault(Fault::None);
+    faulty.fault(Fault::None);
     breaker.apply(&key(), &acquire(3)).await.expect("another trial is let through");
     assert_eq!(breaker.state(), BreakerState::Closed);
     task.abort();
@@ -113,8 +113,8 @@ async fn a_cancelled_trial_does_not_keep_the_breaker_open() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_without_an_answer_counts_as_a_failure() {
-    let (breaker, chaos, _locks) = guarded();
-    chaos.fault(Fault::Hang);
+    let (breaker, faulty, _locks) = guarded();
+    faulty.fault(Fault::Hang);
     for id in 0..10 {
         assert!(tokio::time::timeout(ms(249), breaker.apply(&key(), &acquire(id))).await.is_err());
     }
@@ -129,12 +129,12 @@ async fn a_request_without_an_answer_counts_as_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn refusals_do_not_open_the_breaker() {
-    let (breaker, chaos, _locks) = guarded();
-    chaos.fault(Fault::Foreign);
+    let (breaker, faulty, _locks) = guarded();
+    faulty.fault(Fault::Foreign);
     for id in 0..10 {
         assert_eq!(breaker.apply(&key(), &acquire(id)).await.unwrap_err().kind(), ErrorKind::Foreign);
     }
-    chaos.fault(Fault::None);
+    faulty.fault(Fault::None);
     breaker.apply(&key(), &acquire(1)).await.unwrap();
     for id in 2..10 {
         breaker.apply(&key(), &acquire(id)).await.expect("busy is an answer");
@@ -144,13 +144,13 @@ async fn refusals_do_not_open_the_breaker() {
 
 #[tokio::test(start_paused = true)]
 async fn only_consecutive_failures_open_the_breaker() {
-    let (breaker, chaos, _locks) = guarded();
+    let (breaker, faulty, _locks) = guarded();
     for round in 0..10 {
-        chaos.fault(Fault::LoseReply);
+        faulty.fault(Fault::LoseReply);
         for _ in 0..2 {
             assert!(breaker.apply(&key(), &acquire(round)).await.unwrap_err().is_ambiguous());
         }
-        chaos.fault(Fault::None);
+        faulty.fault(Fault::None);
         breaker.apply(&key(), &release(round)).await.unwrap();
     }
     assert_eq!(breaker.state(), BreakerState::Closed);
@@ -159,61 +159,61 @@ async fn only_consecutive_failures_open_the_breaker() {
 #[tokio::test(start_paused = true)]
 async fn renewals_releases_and_pings_pass_an_open_breaker_and_close_it() {
     for op in [renew(1), release(1)] {
-        let (breaker, chaos, _locks) = guarded();
+        let (breaker, faulty, _locks) = guarded();
         breaker.apply(&key(), &acquire(1)).await.unwrap();
-        open(&breaker, &chaos).await;
+        open(&breaker, &faulty).await;
         breaker.apply(&key(), &op).await.unwrap_err();
         assert_eq!(breaker.state(), BreakerState::Open { retry_in: COOL }, "its failing changes nothing");
-        chaos.fault(Fault::None);
+        faulty.fault(Fault::None);
         breaker.apply(&key(), &op).await.unwrap();
         assert_eq!(breaker.state(), BreakerState::Closed);
     }
-    let (breaker, chaos, _locks) = guarded();
-    open(&breaker, &chaos).await;
+    let (breaker, faulty, _locks) = guarded();
+    open(&breaker, &faulty).await;
     breaker.ping().await.unwrap();
     assert_eq!(breaker.state(), BreakerState::Closed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_open_breaker_passes_the_renewals_of_a_batch() {
-    let (breaker, chaos, _locks) = guarded();
+    let (breaker, faulty, _locks) = guarded();
     breaker.apply(&key(), &acquire(1)).await.unwrap();
-    open(&breaker, &chaos).await;
-    chaos.fault(Fault::None);
-    chaos.take_ops();
+    open(&breaker, &faulty).await;
+    faulty.fault(Fault::None);
+    faulty.take_ops();
     let ops = [(key(), acquire(2)), (key(), renew(1)), (key(), release(1))];
     let replies = breaker.apply_many(&ops).await;
     assert_eq!(replies.iter().map(Result::is_ok).collect::<Vec<_>>(), [false, true, true]);
-    assert_eq!(chaos.take_ops(), [renew(1), release(1)]);
+    assert_eq!(faulty.take_ops(), [renew(1), release(1)]);
     assert!(breaker.apply_many(&[]).await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_reply_to_an_older_request_does_not_close_the_breaker() {
-    let (breaker, chaos, _locks) = guarded();
+    let (breaker, faulty, _locks) = guarded();
     breaker.apply(&key(), &acquire(1)).await.unwrap();
-    chaos.yields(1_000);
+    faulty.yields(1_000);
     let early = breaker.clone();
     let early = tokio::spawn(async move { early.apply(&key(), &renew(1)).await });
     run_ready().await;
-    chaos.yields(0);
+    faulty.yields(0);
     tokio::time::advance(ms(1)).await;
-    open(&breaker, &chaos).await;
+    open(&breaker, &faulty).await;
     early.await.unwrap().expect("it was on its way before");
     assert_eq!(breaker.state(), BreakerState::Open { retry_in: COOL });
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hold_lives_through_an_outage_behind_a_breaker_as_without_one() {
-    let (breaker, chaos, locks) = guarded();
+    let (breaker, faulty, locks) = guarded();
     let guard = locks.lock("a").ttl(ms(3_000)).await.unwrap();
-    chaos.fault(Fault::Refuse);
+    faulty.fault(Fault::Refuse);
     for _ in 0..20 {
         locks.lock("b").try_lock().await.unwrap_err();
         sleep(ms(100)).await;
     }
     assert!(matches!(breaker.state(), BreakerState::Open { .. }) && guard.is_held());
-    chaos.fault(Fault::None);
+    faulty.fault(Fault::None);
     sleep(ms(400)).await;
     assert_eq!(guard.state(), HoldState::Held, "it was renewed before the cool-down was over");
     assert_eq!(breaker.state(), BreakerState::Closed, "and that closed the breaker");
@@ -222,24 +222,24 @@ async fn a_hold_lives_through_an_outage_behind_a_breaker_as_without_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_behind_an_open_breaker_notices_that_the_store_is_back() {
-    let (breaker, chaos, locks) = guarded();
-    open(&breaker, &chaos).await;
+    let (breaker, faulty, locks) = guarded();
+    open(&breaker, &faulty).await;
     let waiter = tokio::spawn(locks.lock("a").into_future());
     sleep(ms(5_000)).await;
-    assert_eq!((chaos.take_ops(), waiter.is_finished()), (vec![], false));
-    chaos.fault(Fault::None);
+    assert_eq!((faulty.take_ops(), waiter.is_finished()), (vec![], false));
+    faulty.fault(Fault::None);
     let back = Instant::now();
     let guard = waiter.await.unwrap().unwrap();
     assert!(back.elapsed() <= COOL + ms(1_001), "{:?}", back.elapsed());
-    assert_eq!((breaker.state(), crowd(&chaos, "a").await), (BreakerState::Closed, (1, 0)));
+    assert_eq!((breaker.state(), crowd(&faulty, "a").await), (BreakerState::Closed, (1, 0)));
     guard.release().await.unwrap();
 }
 
 #[test]
 fn invalid_thresholds_are_refused() {
     let refusal = |change: fn(tenure::store::BreakerBuilder) -> tenure::store::BreakerBuilder| {
-        let chaos = Breaker::builder(Arc::new(tenure::store::Memory::new()));
-        change(chaos).build().unwrap_err().to_string()
+        let faulty = Breaker::builder(Arc::new(tenure::store::Memory::new()));
+        change(faulty).build().unwrap_err().to_string()
     };
     assert_eq!(refusal(|b| b.failures(0)), "failures of 0 is out of range: give 1 to 1000000");
     assert_eq!(refusal(|b| b.cool_down(Duration::ZERO)), "cool_down of 0s is out of range: give 1ms to 1h");

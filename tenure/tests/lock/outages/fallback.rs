@@ -5,16 +5,16 @@ use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use crate::common::{Chaos, Fault, crowd, ms, run_ready};
+use crate::common::{Fault, FaultyStore, crowd, ms, run_ready};
 use crate::unread;
 use tenure::internals::Env;
 use tenure::{Client, ClientBuilder, ErrorKind, EventKind, Fallback, Fence, HoldState};
 use tokio::time::{Instant, sleep};
 
 /// A client with this fallback, its store, and how often its handler was called.
-fn with_handler(instead: impl Fn() -> Fallback + Send + Sync + 'static) -> (Client, Chaos, Arc<AtomicUsize>) {
+fn with_handler(instead: impl Fn() -> Fallback + Send + Sync + 'static) -> (Client, FaultyStore, Arc<AtomicUsize>) {
     let env = Env::simulated(7);
-    let (store, asked) = (Chaos::new(env.clone()), Arc::new(AtomicUsize::new(0)));
+    let (store, asked) = (FaultyStore::new(env.clone()), Arc::new(AtomicUsize::new(0)));
     let count = asked.clone();
     let builder: ClientBuilder = Client::builder(Arc::new(store.clone())).env(env).fallback(move |name, error| {
         assert!(name == "a" && !error.to_string().is_empty());
@@ -87,7 +87,7 @@ async fn an_error_of_the_fallback_handler_is_the_source() {
     impl std::error::Error for Own {}
 
     let env = Env::simulated(7);
-    let store = Chaos::new(env.clone());
+    let store = FaultyStore::new(env.clone());
     store.fault(Fault::Refuse);
     let builder = Client::builder(Arc::new(store.clone())).env(env);
     let asks_somebody = builder.clone().fallback(|_, _| async {
@@ -107,7 +107,7 @@ async fn an_error_of_the_fallback_handler_is_the_source() {
 #[tokio::test(start_paused = true)]
 async fn a_fallback_lock_among_several_is_released_in_its_own_store() {
     let (here, there) = crate::common::client();
-    let (other, back) = (here.lock("spare").build().unwrap(), Arc::new(std::sync::OnceLock::<Chaos>::new()));
+    let (other, back) = (here.lock("spare").build().unwrap(), Arc::new(std::sync::OnceLock::<FaultyStore>::new()));
     let away = back.clone();
     let (locks, store, asked) = with_handler(move || {
         away.get().unwrap().fault(Fault::None);

@@ -1,16 +1,14 @@
 //! A store that is slow, under a paused clock. Unless a test says otherwise, the options are the defaults.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tenure::internals::Env;
-use tenure::record::{Op, Reply, RequestId};
-use tenure::store::{Capabilities, Memory, Note, NoteStore, Snapshot, Store, Watch};
-use tenure::{Client, ErrorKind, EventKind, Guard, Key, Loss, Result};
+use tenure::store::Memory;
+use tenure::{Client, ErrorKind, EventKind, Guard, Loss};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::common::{Fault, client, ms, two_clients};
+use crate::common::{Fault, FaultyStore, another, client, ms, two_clients};
 use crate::{mutex, unread, waiter};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -140,7 +138,7 @@ async fn each_of_several_waiters_gets_the_lock() {
     let (_, _, store) = slow_and_quick_client();
     store.answer_after(SLOW);
     let work = async |seed| {
-        let locks = Client::builder(store.clone()).env(Env::simulated(seed)).build().unwrap();
+        let locks = another(&store, &Env::simulated(seed));
         let guard = locks.lock("a").timeout(8 * TTL).await.unwrap();
         let since = Instant::now();
         assert_eq!(timeout(TTL, guard.lost()).await.ok(), None);
@@ -242,74 +240,10 @@ async fn hold_many(locks: &Client, count: u32, ttl: Duration) -> Vec<Guard> {
 }
 
 /// Two clients of one store. Only the first one gets its answers late.
-fn slow_and_quick_client() -> (Client, Client, Arc<Late>) {
+fn slow_and_quick_client() -> (Client, Client, FaultyStore) {
     let env = Env::simulated(7);
-    let store = Arc::new(Late { memory: Memory::with_env(env.clone()), delay: Mutex::default() });
-    let client = |store: Arc<dyn Store>| Client::builder(store).env(env.clone()).build().unwrap();
-    (client(store.clone()), client(Arc::new(store.memory.clone())), store)
-}
-
-/// A store that carries out each operation at once, and answers later.
-#[derive(Debug)]
-struct Late {
-    memory: Memory,
-    delay: Mutex<Duration>,
-}
-
-impl Late {
-    fn answer_after(&self, delay: Duration) {
-        *self.delay.lock().unwrap() = delay;
-    }
-
-    async fn answer<T>(&self, answer: T) -> T {
-        let delay = *self.delay.lock().unwrap();
-        sleep(delay).await;
-        answer
-    }
-}
-
-#[async_trait]
-impl Store for Late {
-    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.answer(self.memory.apply(key, op).await).await
-    }
-
-    async fn read(&self, key: &Key) -> Result<Snapshot> {
-        self.answer(self.memory.read(key).await).await
-    }
-
-    async fn scan(&self) -> Result<Vec<Key>> {
-        self.answer(self.memory.scan().await).await
-    }
-
-    fn watch(&self, key: &Key, id: RequestId) -> Watch {
-        self.memory.watch(key, id)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.memory.capabilities()
-    }
-
-    fn note_store(&self) -> Option<&dyn NoteStore> {
-        Some(self)
-    }
-}
-
-#[async_trait]
-impl NoteStore for Late {
-    async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        self.answer(self.memory.get(key).await).await
-    }
-
-    async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        self.answer(self.memory.raise(key, note).await).await
-    }
-
-    async fn list(&self) -> Result<Vec<Key>> {
-        self.answer(self.memory.list().await).await
-    }
-
-    async fn remove(&self, key: &Key) -> Result<()> {
-        self.answer(self.memory.remove(key).await).await
-    }
+    let store = FaultyStore::late(Memory::with_env(env.clone()));
+    let slow = another(&store, &env);
+    let quick = Client::builder(Arc::new(store.memory.clone())).env(env).build().unwrap();
+    (slow, quick, store)
 }
