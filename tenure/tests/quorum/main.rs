@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use history::{History, release};
-use network::{Fault, Link, Node};
+use network::{Fault, Node, SimulatedLink};
 use requests::{key, ms, request, secs};
 use tenure::internals::Env;
 use tenure::record::{Acquire, Op, Outcome, RequestId};
@@ -47,7 +47,7 @@ struct Peer {
     locks: Client,
     quorum: Quorum,
     env: Env,
-    links: Vec<Link>,
+    links: Vec<SimulatedLink>,
 }
 
 impl Peer {
@@ -61,10 +61,10 @@ impl Peer {
         let env = Env::simulated(seed);
         // The clocks agree, unless the test changes one.
         env.skew(nodes[0].elapsed().as_micros() as i64);
-        let links: Vec<Link> =
-            nodes.iter().enumerate().map(|(i, node)| Link::to(node, seed * 100 + i as u64)).collect();
+        let links: Vec<SimulatedLink> =
+            nodes.iter().enumerate().map(|(i, node)| SimulatedLink::to(node, seed * 100 + i as u64)).collect();
         let mut builder = set(builder(Quorum::builder(), &env, &links));
-        let is_member = |link: &&Link| members.iter().any(|member| member.name() == link.node.name());
+        let is_member = |link: &&SimulatedLink| members.iter().any(|member| member.name() == link.node.name());
         for link in links.iter().filter(is_member) {
             builder = builder.node(link.node.name(), Arc::new(link.clone()));
         }
@@ -83,7 +83,7 @@ impl Peer {
 }
 
 /// The options that all clients have. A client can open every node that it has a link to.
-fn builder(builder: QuorumBuilder, env: &Env, links: &[Link]) -> QuorumBuilder {
+fn builder(builder: QuorumBuilder, env: &Env, links: &[SimulatedLink]) -> QuorumBuilder {
     let links = links.to_vec();
     let opener = move |name: String| {
         let link = links.iter().find(|link| link.node.name() == name).cloned();

@@ -6,7 +6,8 @@
 //!   client 2 ── link ──┘
 //! ```
 //!
-//! As on a real network, a request arrives even if its sender does not wait for the answer any more.
+//! As on a real network, a request arrives even if its sender does not wait for the answer any more. The `FaultyStore` of
+//! other tests differs in that, and has no random delays and no nodes that restart.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -202,7 +203,7 @@ impl Node {
 
 /// A client's connection to a node. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct SimulatedLink {
     pub(crate) node: Node,
     state: Arc<Mutex<Way>>,
 }
@@ -214,7 +215,7 @@ struct Way {
     random: StdRng,
 }
 
-impl Link {
+impl SimulatedLink {
     pub(crate) fn to(node: &Node, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
         let way = Way { fault: Fault::None, delay: Duration::ZERO, random };
@@ -285,14 +286,14 @@ impl Link {
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for SimulatedLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Link({})", self.node.name())
+        write!(f, "SimulatedLink({})", self.node.name())
     }
 }
 
 #[async_trait]
-impl Store for Link {
+impl Store for SimulatedLink {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let (key, op) = (key.clone(), op.clone());
         self.carry(Some(&op.clone()), move |node| node.apply_now(&key, &op)).await
@@ -353,7 +354,7 @@ impl Store for Link {
 }
 
 #[async_trait]
-impl NoteStore for Link {
+impl NoteStore for SimulatedLink {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         let key = key.clone();
         self.carry(None, move |node| node.state().notes.get(&key).cloned()).await

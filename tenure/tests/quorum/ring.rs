@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use crate::*;
 
 /// A ring that begins with the first `n` nodes, and can reach all of them.
-pub(crate) fn ring(nodes: &[Node], n: usize, seed: u64) -> (Quorum, Client, Vec<Link>) {
+pub(crate) fn ring(nodes: &[Node], n: usize, seed: u64) -> (Quorum, Client, Vec<SimulatedLink>) {
     let env = Env::simulated(seed);
     env.skew(nodes[0].elapsed().as_micros() as i64);
-    let links: Vec<Link> = nodes.iter().map(|node| Link::to(node, seed)).collect();
+    let links: Vec<SimulatedLink> = nodes.iter().map(|node| SimulatedLink::to(node, seed)).collect();
     let mut builder = builder(Quorum::ring(), &env, &links);
     for link in &links[..n] {
         builder = builder.node(link.node.name(), Arc::new(link.clone()));

@@ -151,7 +151,7 @@ async fn a_client_that_cannot_read_the_members_gets_no_locks() {
 
     // Without an opener, it cannot connect to new members.
     let builder = Quorum::builder().members_ttl(MEMBERS_TTL).longest_ttl(LONGEST).retention(LONGEST);
-    let links = nodes[..3].iter().map(|node| (node.name().to_owned(), Arc::new(Link::to(node, 3))));
+    let links = nodes[..3].iter().map(|node| (node.name().to_owned(), Arc::new(SimulatedLink::to(node, 3))));
     let quorum = links.fold(builder.env(Env::simulated(3)), |builder, (name, link)| builder.node(name, link)).build();
     let lock = Client::new(quorum.unwrap()).lock("a").ttl(secs(5)).build().unwrap();
     let error = lock.try_lock().await.unwrap_err();

@@ -90,7 +90,7 @@ async fn a_lock_needs_as_many_votes_as_the_client_asks_for() {
 #[tokio::test(start_paused = true)]
 async fn weights_decide_the_shares_of_a_ring_and_are_stored_with_its_members() {
     let (nodes, env) = (nodes(3), Env::simulated(1));
-    let links: Vec<Link> = nodes.iter().map(|node| Link::to(node, 1)).collect();
+    let links: Vec<SimulatedLink> = nodes.iter().map(|node| SimulatedLink::to(node, 1)).collect();
     let builder = builder(Quorum::ring(), &env, &links).node("node-0", Arc::new(links[0].clone()));
     let weighted = builder.weighted_node("node-1", 3, Arc::new(links[1].clone())).build().unwrap();
     let share = |ring: &Quorum| (0..4_000).filter(|i| ring.nodes_of(&key(&i.to_string())) == ["node-0"]).count();
@@ -107,9 +107,9 @@ async fn weights_decide_the_shares_of_a_ring_and_are_stored_with_its_members() {
 async fn replicas_answer_readers_and_never_say_who_the_members_are() {
     let (nodes, lagging) = (nodes(4), Node::new("replica"));
     let with_replicas = |builder| {
-        nodes
-            .iter()
-            .fold(builder, |builder: QuorumBuilder, node| builder.replica(node.name(), Arc::new(Link::to(&lagging, 1))))
+        nodes.iter().fold(builder, |builder: QuorumBuilder, node| {
+            builder.replica(node.name(), Arc::new(SimulatedLink::to(&lagging, 1)))
+        })
     };
     let client = Peer::knowing(&nodes[..3], &nodes, 1, with_replicas);
     let _held = try_lock(&client, "a").await;
