@@ -33,12 +33,13 @@ impl Backoff {
 
     /// Counts a failure, and returns the delay before the next attempt.
     pub fn next_delay(&mut self) -> Duration {
-        let delay = self.first.saturating_mul(2_u32.saturating_pow(self.failures));
+        let factor = 2_u32.saturating_pow(self.failures);
+        let delay = self.first.saturating_mul(factor);
         self.failures = self.failures.saturating_add(1);
         delay.min(self.longest)
     }
 
-    /// The same with a random factor, so that clients which failed together do not come back together.
+    /// Like [`next_delay`](Self::next_delay), with a random factor, so that clients which failed together do not come back together.
     pub fn failed(&mut self, env: &Env) -> Duration {
         env.jitter(self.next_delay())
     }

@@ -13,8 +13,8 @@ use crate::base::error::{Result, invalid};
 /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) with the range where it is not.
 pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Duration)) -> Result<()> {
     if value < least || value > most {
-        let [value, least, most] = [value, least, most].map(text);
-        return Err(invalid(format!("{name} of {value} is out of range: give {least} to {most}")));
+        let message = format!("{name} of {} is out of range: give {} to {}", text(value), text(least), text(most));
+        return Err(invalid(message));
     }
     Ok(())
 }
@@ -28,32 +28,53 @@ pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Dura
 /// The advice for a text that is no duration.
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn parse(text: &str) -> Result<Duration, &'static str> {
+    const ADVICE: &str = "write 500ms, 30s, 5m or 1h30m";
     if has_thousands_comma(text) {
         return Err("the comma is ambiguous: leave it out, as in 1800s, or write a point, as in 1.8s");
     }
-    let duration = text.parse::<Span>().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
-    duration.ok().and_then(|duration| duration.try_into().ok()).ok_or("write 500ms, 30s, 5m or 1h30m")
+    let span: Span = text.parse().map_err(|_| ADVICE)?;
+    let signed = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ADVICE)?;
+    // This refuses a negative duration.
+    Duration::try_from(signed).map_err(|_| ADVICE)
 }
 
-/// Whether a number looks like `1,800`. The parser of spans would take that for 1.8.
+/// Whether a number in the text looks like `1,800`. The parser of spans would take that for 1.8.
 fn has_thousands_comma(text: &str) -> bool {
-    let numbers = text.split(|c: char| !c.is_ascii_digit() && c != ',');
-    numbers
-        .filter_map(|number| number.trim_matches(',').split_once(','))
-        .any(|(whole, rest)| whole.bytes().any(|digit| digit != b'0') && (rest.len() >= 3 || rest.contains(',')))
+    let is_part_of_number = |character: char| character.is_ascii_digit() || character == ',';
+    let mut numbers = text.split(|character| !is_part_of_number(character));
+    numbers.any(looks_like_thousands)
 }
 
-/// In the largest unit that it is a whole number of, from milliseconds to days: `7d`, `90s`, `10ms`.
-pub(crate) fn text(duration: Duration) -> String {
-    const MS: u128 = 1_000_000;
-    const S: u128 = 1_000 * MS;
-    let units = [(24 * 3_600 * S, "d"), (3_600 * S, "h"), (60 * S, "m"), (S, "s"), (MS, "ms")];
-    let nanos = duration.as_nanos();
-    match units.iter().find(|(unit, _)| nanos.is_multiple_of(*unit)) {
-        _ if nanos == 0 => "0s".to_owned(),
-        Some((unit, name)) => format!("{}{name}", nanos / unit),
-        None => format!("{duration:?}"),
+/// True for `1,800` and `1,2,3`. False for `1,5` and `0,500`, which can only be fractions.
+fn looks_like_thousands(number: &str) -> bool {
+    let Some((before_comma, after_comma)) = number.trim_matches(',').split_once(',') else { return false };
+    let is_below_one = before_comma.bytes().all(|digit| digit == b'0');
+    if is_below_one {
+        return false;
     }
+    after_comma.len() >= 3 || after_comma.contains(',')
+}
+
+/// Writes a duration in the largest unit that it is a whole number of, from milliseconds to days: `7d`, `90s`, `10ms`.
+pub(crate) fn text(duration: Duration) -> String {
+    const UNITS: [(&str, Duration); 5] = [
+        ("d", Duration::from_secs(86_400)),
+        ("h", Duration::from_secs(3_600)),
+        ("m", Duration::from_secs(60)),
+        ("s", Duration::from_secs(1)),
+        ("ms", Duration::from_millis(1)),
+    ];
+    if duration.is_zero() {
+        return "0s".to_owned();
+    }
+    let nanos = duration.as_nanos();
+    for (name, unit) in UNITS {
+        if nanos.is_multiple_of(unit.as_nanos()) {
+            let count = nanos / unit.as_nanos();
+            return format!("{count}{name}");
+        }
+    }
+    format!("{duration:?}")
 }
 
 #[cfg(test)]
@@ -75,11 +96,13 @@ mod tests {
     #[test]
     fn a_duration_is_a_number_with_a_unit() {
         let millis = |text: &str| parse(text).ok().map(|duration| duration.as_millis());
-        assert_eq!(
-            (millis("500ms"), millis("2s"), millis("1m"), millis("0s")),
-            (Some(500), Some(2_000), Some(60_000), Some(0))
-        );
-        assert_eq!((millis("1h"), millis("1.5s"), millis("1m30s")), (Some(3_600_000), Some(1_500), Some(90_000)));
+        assert_eq!(millis("500ms"), Some(500));
+        assert_eq!(millis("2s"), Some(2_000));
+        assert_eq!(millis("1m"), Some(60_000));
+        assert_eq!(millis("0s"), Some(0));
+        assert_eq!(millis("1h"), Some(3_600_000));
+        assert_eq!(millis("1.5s"), Some(1_500));
+        assert_eq!(millis("1m30s"), Some(90_000));
         for text in ["", "1", "s", "1mo", "-1s", "1,500s", "99999999999999999999s", "9999999999999999999m"] {
             assert_eq!(millis(text), None, "{text}");
         }
@@ -90,8 +113,10 @@ mod tests {
         use proptest::test_runner::{Config, RngSeed, TestRunner};
         let config = Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
         let unit = proptest::sample::select(vec![("ms", 1), ("s", 1_000), ("m", 60_000)]);
-        let cases = (0..=u64::MAX, 0..64, unit, r"[_-]|[^0-9a-zA-Z,.+\s]", 0..30_usize);
+        let stray_character = r"[_-]|[^0-9a-zA-Z,.+\s]";
+        let cases = (0..=u64::MAX, 0..64, unit, stray_character, 0..30_usize);
         let checked = TestRunner::new(config).run(&cases, |(bits, shift, (unit, millis), stray, at)| {
+            // The shift makes small numbers as likely as large ones.
             let number: u64 = bits >> shift;
             let mut text = format!("{number}{unit}");
             // Only thousands of years may be refused.

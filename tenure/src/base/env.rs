@@ -63,7 +63,8 @@ struct Simulated {
 impl Simulated {
     /// Microseconds since the start.
     fn elapsed(&self) -> u64 {
-        (self.start.elapsed().as_micros() as u64).saturating_add_signed(self.shift.load(Relaxed))
+        let unshifted = self.start.elapsed().as_micros() as u64;
+        unshifted.saturating_add_signed(self.shift.load(Relaxed))
     }
 }
 
@@ -94,14 +95,14 @@ impl Env {
     }
 
     fn with_slice(seed: u64, slice: Duration) -> Self {
-        let random = Mutex::new(StdRng::seed_from_u64(seed));
-        Self(Kind::Simulated(Arc::new(Simulated {
+        let simulated = Simulated {
             start: Instant::now(),
-            random,
+            random: Mutex::new(StdRng::seed_from_u64(seed)),
             skew: AtomicI64::new(0),
             shift: AtomicI64::new(0),
             slice,
-        })))
+        };
+        Self(Kind::Simulated(Arc::new(simulated)))
     }
 
     /// For tests: sets the simulated wall clock ahead by that many microseconds, or back. Deadlines do not depend on it.
@@ -139,7 +140,8 @@ impl Env {
         match &self.0 {
             Kind::System => std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as Micros,
             Kind::Simulated(simulated) => {
-                (SIMULATED_EPOCH + simulated.elapsed()).saturating_add_signed(simulated.skew.load(Relaxed))
+                let without_skew = SIMULATED_EPOCH + simulated.elapsed();
+                without_skew.saturating_add_signed(simulated.skew.load(Relaxed))
             }
         }
     }
@@ -155,8 +157,16 @@ impl Env {
             if left.is_zero() {
                 return;
             }
-            let slice = if let Kind::Simulated(simulated) = &self.0 { simulated.slice } else { SLICE };
-            tokio::time::sleep(left.min(slice)).await;
+            // A timer stands still during a suspend, so a long sleep reads the clock again after each slice.
+            tokio::time::sleep(left.min(self.slice())).await;
+        }
+    }
+
+    /// The longest single sleep.
+    fn slice(&self) -> Duration {
+        match &self.0 {
+            Kind::System => SLICE,
+            Kind::Simulated(simulated) => simulated.slice,
         }
     }
 
@@ -209,20 +219,26 @@ impl Env {
 
     /// `duration` times a random factor from 0.5 to 1, so that clients which failed together do not all retry together.
     pub fn jitter(&self, duration: Duration) -> Duration {
-        duration.mul_f64(0.5 + (self.bits() as u32 as f64) / (2.0 * f64::from(u32::MAX)))
+        let random = self.bits() as u32;
+        let from_zero_to_one = f64::from(random) / f64::from(u32::MAX);
+        duration.mul_f64(0.5 + from_zero_to_one / 2.0)
     }
 }
 
 fn fill_randomly(bytes: &mut [u8]) {
     thread_local! {
+        /// The process in which this thread has last seeded its generator.
         static SEEDED_IN: RefCell<Option<Process>> = const { RefCell::new(None) };
     }
     let mut random = rand::rng();
-    // After a fork, the child would draw the same request ids as its parent, and the store would grant a lock to both.
-    SEEDED_IN.with_borrow_mut(|process| {
-        if process.as_ref().is_none_or(Process::is_inherited) {
+    // The child of a fork needs a new seed. Otherwise it would draw the same request ids as its parent, and the store would grant
+    // a lock to both.
+    SEEDED_IN.with_borrow_mut(|seeded_in| {
+        let needs_seed = seeded_in.as_ref().is_none_or(Process::is_inherited);
+        if needs_seed {
             random.reseed().expect("the operating system has no random numbers");
-            *process = Some(Process::default());
+            let this_process = Process::default();
+            *seeded_in = Some(this_process);
         }
     });
     random.fill_bytes(bytes);
@@ -239,7 +255,11 @@ pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHa
 
 /// The runtime on which [`spawn`] spawns.
 fn runtime() -> Option<Handle> {
-    Handle::try_current().ok().or_else(|| Some(BLOCKING.get().get()?.handle().clone()))
+    if let Ok(of_caller) = Handle::try_current() {
+        return Some(of_caller);
+    }
+    let of_block_on = BLOCKING.get().get()?;
+    Some(of_block_on.handle().clone())
 }
 
 /// Names the runtime of the caller.
@@ -250,20 +270,26 @@ pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
 /// Spawns a task, but takes its first step at once. So a request is sent before this returns, and no thread has to wake up for it.
 pub(crate) fn start(future: impl Future<Output = ()> + Send + 'static) {
     let mut future = Box::pin(future);
-    if future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+    // The first step needs no waker, because the runtime polls each new task.
+    let first_step = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    if first_step.is_pending() {
         spawn(future);
     }
 }
 
 /// Whether the caller can [`start`] a task of that executor.
 pub(crate) fn can_start(executor: Executor) -> bool {
-    // The models do the work of background tasks themselves.
-    !cfg!(loom)
-        && match Handle::try_current() {
-            Ok(_) => true,
-            // A thread that is ending cannot enter a runtime.
-            Err(error) => executor == Executor::Thread && !error.is_thread_local_destroyed(),
-        }
+    // Loom's models do the work of background tasks themselves.
+    if cfg!(loom) {
+        return false;
+    }
+    match Handle::try_current() {
+        Ok(_) => true,
+        // A thread that is ending cannot enter a runtime.
+        Err(error) if error.is_thread_local_destroyed() => false,
+        // The caller has no runtime, but tenure's thread has one.
+        Err(_) => executor == Executor::Thread,
+    }
 }
 
 /// The runtime of [`block_on`]. It is never dropped, because a guard may live until the process ends. The program can spawn tasks
@@ -303,8 +329,8 @@ fn blocking() -> &'static Runtime {
 
 /// Builds a runtime that keeps no idle thread. With tokio's feature `parking_lot`, such a thread waits in a global list. The child of
 /// a fork gives its memory to a new thread, which damages that list, and the child can hang.
-fn build(builder: &mut Builder, threads: &str) -> std::io::Result<Runtime> {
-    builder.thread_name(threads).thread_keep_alive(Duration::ZERO).enable_all().build()
+fn build(builder: &mut Builder, thread_name: &str) -> std::io::Result<Runtime> {
+    builder.thread_name(thread_name).thread_keep_alive(Duration::ZERO).enable_all().build()
 }
 
 /// Spawns a thread, for blocking work.
@@ -328,7 +354,8 @@ impl Add<Duration> for Moment {
     type Output = Moment;
 
     fn add(self, duration: Duration) -> Moment {
-        Moment(self.0.saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        Moment(self.0.saturating_add(micros))
     }
 }
 

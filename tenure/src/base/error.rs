@@ -76,9 +76,11 @@ pub enum Cause {
 impl Cause {
     /// The cause of an error that sums up those of several servers. The causes for which another attempt may help go first.
     pub(crate) fn of_all<'a>(errors: impl IntoIterator<Item = &'a Error>) -> Self {
+        // The cause with the lowest rank is chosen.
         let rank = |cause: &Self| match cause {
             Self::HungUp => 0,
             Self::Silent => 1,
+            // This one says nothing, so it comes after all others.
             Self::Other => 3,
             _ => 2,
         };
@@ -123,13 +125,13 @@ impl Error {
         }))
     }
 
-    /// The same with its cause, which [`source`](std::error::Error::source) returns.
+    /// Like [`new`](Self::new), with the underlying error, which [`source`](std::error::Error::source) returns.
     pub fn with_source(
         kind: ErrorKind,
         message: impl Into<String>,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Self {
-        let source = source.into();
+        let source: Box<dyn std::error::Error + Send + Sync> = source.into();
         // An error that wraps one of ours has arisen for the same reason.
         let cause = source.downcast_ref::<Self>().map_or(Cause::Other, Self::cause);
         Self(Arc::new(Inner {
@@ -138,7 +140,7 @@ impl Error {
             node: None,
             message: message.into(),
             doubt: "",
-            source: Some(source.into()),
+            source: Some(Arc::from(source)),
         }))
     }
 
@@ -165,7 +167,7 @@ impl Error {
         self
     }
 
-    /// The same error as that of a node.
+    /// The same error with the name of the node that has failed.
     pub(crate) fn at_node(mut self, name: &Arc<str>) -> Self {
         Arc::make_mut(&mut self.0).node = Some(name.clone());
         self

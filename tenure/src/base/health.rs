@@ -25,8 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::env::Moment;
 use crate::base::margin::certain_for;
+use crate::base::sync::modelled::Mutex;
 use crate::base::sync::modelled::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use crate::base::sync::modelled::{Mutex, MutexGuard};
 
 /// The health of one node of a store, as this client measured it; see [`Client::health`](crate::Client::health).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -58,10 +58,10 @@ pub(crate) const LONGEST_ANSWER: Duration = Duration::from_secs(60);
 /// The measurements of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    /// When the last sample was taken. A request that was sent before is no further sample.
+    /// The [`Moment`] at which the last sample was taken. A request that was sent before it is no further sample.
     sampled_at: AtomicU64,
     /// Whether the last sample was a failure.
-    troubled: AtomicBool,
+    has_just_failed: AtomicBool,
     samples: Mutex<Samples>,
     /// See [`Health::of_member`].
     is_member: bool,
@@ -69,22 +69,24 @@ pub(crate) struct Health {
 
 #[derive(Debug, Default)]
 struct Samples {
+    /// The time of the answers, and of the waits that ended without a reply.
     round_trip: Option<RoundTrip>,
-    /// Without the requests that got no reply.
+    /// The time of the answers alone.
     answer: Option<RoundTrip>,
     failure_rate: f64,
+    /// The failures in a row.
     failures: u32,
     /// The sum of the waits since the last answer that were too short to count as failures.
     short_waits: Duration,
-    down: bool,
+    is_down: bool,
     recovered_at: Option<Moment>,
     /// The time of the slowest recent answer, and when it was noted.
     slowest: Duration,
     slowest_at: Moment,
 }
 
-/// In seconds.
-#[derive(Clone, Copy, Debug)]
+/// SRTT and RTTVAR of the formulas above, in seconds.
+#[derive(Clone, Copy, Debug, Default)]
 struct RoundTrip {
     smoothed: f64,
     deviation: f64,
@@ -110,8 +112,9 @@ pub(crate) struct Estimate {
 
 /// How exact timers are, in seconds. Without it, an answer that takes as long as always would be too late.
 const TICK: f64 = 0.002;
-/// The shortest and the longest [`Estimate::silence`].
-const SILENCE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// The range of [`Estimate::silence`].
+const SHORTEST_SILENCE: Duration = Duration::from_millis(100);
+const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
 impl Health {
     /// For a node of a quorum. Its limit grows further and shrinks more slowly, because a quorum cannot use a late answer, and quick
@@ -122,157 +125,215 @@ impl Health {
 
     /// Notes how long an answer took. A quicker one halves the time of the slowest for each period that has passed.
     pub(crate) fn took(&self, took: Duration, now: Moment) {
-        let mut samples = self.samples();
-        let period_in_seconds = if self.is_member { (4 * samples.slowest).as_secs().max(1) } else { 1 };
-        let periods = ((now - samples.slowest_at).as_secs() / period_in_seconds).min(31);
-        if took >= samples.slowest || periods > 0 {
-            samples.slowest = took.max(samples.slowest / (1 << periods)).min(LONGEST_ANSWER);
-            samples.slowest_at = now;
+        // The divisor below has to fit into a `u32`.
+        const MOST_HALVINGS: u64 = 31;
+        let mut samples = self.samples.lock();
+        let periods = (now - samples.slowest_at).as_secs() / self.seconds_per_period(samples.slowest);
+        if took < samples.slowest && periods == 0 {
+            return;
         }
+        let halvings = periods.min(MOST_HALVINGS) as u32;
+        let faded = samples.slowest / 2_u32.pow(halvings);
+        samples.slowest = took.max(faded).min(LONGEST_ANSWER);
+        samples.slowest_at = now;
+    }
+
+    /// After how many seconds the time of the slowest answer halves. That takes longer for a [member](Self::of_member) of a quorum.
+    fn seconds_per_period(&self, slowest: Duration) -> u64 {
+        if self.is_member { (4 * slowest).as_secs().max(1) } else { 1 }
     }
 
     /// The time of the slowest recent answer.
     pub(crate) fn slowest(&self, now: Moment) -> Duration {
-        let samples = self.samples();
+        let samples = self.samples.lock();
         if now - samples.slowest_at < LONGEST_ANSWER { samples.slowest } else { Duration::ZERO }
     }
 
     /// The time limit to use in place of `usual`. It is longer while the node is slow.
     pub(crate) fn limit(&self, usual: Duration, now: Moment) -> Duration {
         let slowest = self.slowest(now);
-        // If the connection dies next, a hold must have the time for another attempt.
-        let wanted = if self.is_member && slowest > usual / 2 { 4 * slowest } else { slowest * 3 / 2 };
+        let is_slow_member = self.is_member && slowest > usual / 2;
+        // The usual factor is small. If the connection dies next, a hold must still have the time for another attempt.
+        let wanted = if is_slow_member { 4 * slowest } else { slowest * 3 / 2 };
         wanted.min(LONGEST_ANSWER).max(usual)
     }
 
     /// The smoothed time of the answers; zero before the first one.
     pub(crate) fn latency(&self) -> Duration {
-        Duration::from_secs_f64(self.samples().answer.map_or(0.0, |answer| answer.smoothed))
+        let answer = self.samples.lock().answer.unwrap_or_default();
+        Duration::from_secs_f64(answer.smoothed)
     }
 
     /// Records an answer to what was sent at `sent`.
     pub(crate) fn answered(&self, sent: Moment, now: Moment) -> Option<NodeChange> {
-        let is_old = || sent.0 < self.sampled_at.load(Relaxed) && !self.troubled.load(Relaxed);
-        if is_old() {
+        // Requests that were under way together are one sample. But after a failure, each answer counts.
+        if self.is_before_last_sample(sent) && !self.has_just_failed.load(Relaxed) {
             return None;
         }
-        let mut samples = self.samples();
+        let mut samples = self.samples.lock();
         self.sampled_at.store(now.0, Relaxed);
-        self.troubled.store(false, Relaxed);
-        RoundTrip::sample(&mut samples.round_trip, now - sent);
-        RoundTrip::sample(&mut samples.answer, now - sent);
-        samples.failure_rate -= samples.failure_rate / 8.0;
-        samples.recovered_at = (samples.failures > 0).then_some(now).or(samples.recovered_at);
-        (samples.failures, samples.short_waits) = (0, Duration::ZERO);
-        std::mem::take(&mut samples.down).then_some(NodeChange::Up)
+        self.has_just_failed.store(false, Relaxed);
+        samples.add_answer(now - sent, now)
     }
 
     /// Records a failure of what was sent at `sent`. `no_reply`: the client gave up waiting.
     pub(crate) fn failed(&self, sent: Moment, now: Moment, no_reply: bool) -> Option<NodeChange> {
-        let mut samples = self.samples();
-        // This needs the lock, because many requests may fail at the same moment.
-        if sent.0 < self.sampled_at.load(Relaxed) {
+        let mut samples = self.samples.lock();
+        // Requests that were under way together are one sample. This check needs the mutex, because many may fail at the same moment.
+        if self.is_before_last_sample(sent) {
             return None;
         }
-        let waited = now - sent;
         self.sampled_at.store(now.0, Relaxed);
-        self.troubled.store(true, Relaxed);
-        // A short wait shows nothing about a node that answers other requests, but many of them without any answer do.
-        let attempt = samples.attempt();
-        if no_reply && samples.failures == 0 && waited < attempt && samples.short_waits < 2 * attempt {
-            samples.short_waits += waited;
-            return None;
+        self.has_just_failed.store(true, Relaxed);
+        if no_reply {
+            let waited = now - sent;
+            if samples.is_too_short_to_count(waited) {
+                samples.short_waits += waited;
+                return None;
+            }
+            samples.add_wait_without_reply(waited);
         }
-        if no_reply && samples.round_trip.is_none_or(|usual| waited.as_secs_f64() > usual.smoothed) {
-            RoundTrip::sample(&mut samples.round_trip, waited);
-        }
-        samples.failure_rate += (1.0 - samples.failure_rate) / 8.0;
-        samples.failures = samples.failures.saturating_add(1);
-        let news = samples.failures >= DOWN_AT && !samples.down;
-        samples.down |= news;
-        news.then_some(NodeChange::Down)
+        samples.add_failure()
+    }
+
+    fn is_before_last_sample(&self, sent: Moment) -> bool {
+        sent < Moment(self.sampled_at.load(Relaxed))
     }
 
     pub(crate) fn is_down(&self) -> bool {
-        self.samples().down
+        self.samples.lock().is_down
     }
 
     /// When the node last answered after a failure.
     pub(crate) fn recovered_at(&self) -> Option<Moment> {
-        self.samples().recovered_at
+        self.samples.lock().recovered_at
     }
 
     /// Notes a failure that has ended just before this client was built.
     #[cfg(feature = "internals")]
     pub(crate) fn recovered(&self, now: Moment) {
-        self.samples().recovered_at = Some(now);
+        self.samples.lock().recovered_at = Some(now);
     }
 
     /// The longest time that an answer usually takes; `None` before the first one.
     pub(crate) fn usual(&self) -> Option<Duration> {
-        self.samples().answer.map(RoundTrip::most)
+        self.samples.lock().answer.map(RoundTrip::longest_usual)
     }
 
     pub(crate) fn estimate(&self) -> Estimate {
-        let samples = self.samples();
-        let silence = samples.answer.map_or(SILENCE.0, |answer| (2 * answer.most()).clamp(SILENCE.0, SILENCE.1));
+        let samples = self.samples.lock();
+        let silence = match samples.answer {
+            Some(answer) => (2 * answer.longest_usual()).clamp(SHORTEST_SILENCE, LONGEST_SILENCE),
+            None => SHORTEST_SILENCE,
+        };
         Estimate { attempt: samples.attempt(), failure_rate: samples.failure_rate, silence }
     }
 
+    /// The measurements for the user. The caller knows the holds that depend on the node.
     pub(crate) fn health(&self, node: String, holds: usize, soonest_deadline: Option<Duration>) -> NodeHealth {
-        let samples = self.samples();
-        let seconds = |of: fn(&RoundTrip) -> f64| samples.round_trip.as_ref().map_or(0.0, of);
+        let samples = self.samples.lock();
+        let round_trip = samples.round_trip.unwrap_or_default();
         NodeHealth {
             node,
-            up: !samples.down,
-            latency: Duration::from_secs_f64(seconds(|trip| trip.smoothed)),
-            deviation: Duration::from_secs_f64(seconds(|trip| trip.deviation)),
+            up: !samples.is_down,
+            latency: Duration::from_secs_f64(round_trip.smoothed),
+            deviation: Duration::from_secs_f64(round_trip.deviation),
             failures: samples.failures,
             failure_rate: samples.failure_rate,
             holds,
             soonest_deadline,
         }
     }
-
-    fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock()
-    }
 }
 
 impl RoundTrip {
-    fn sample(trip: &mut Option<Self>, took: Duration) {
-        let took = took.as_secs_f64();
-        let Some(trip) = trip else {
-            *trip = Some(Self { smoothed: took, deviation: took / 2.0 });
-            return;
-        };
-        trip.deviation += ((took - trip.smoothed).abs() - trip.deviation) / 4.0;
-        trip.smoothed += (took - trip.smoothed) / 8.0;
+    /// Adds a sample, by the formulas of RFC 6298 above.
+    fn add_sample(round_trip: &mut Option<Self>, took: Duration) {
+        let seconds = took.as_secs_f64();
+        match round_trip {
+            None => *round_trip = Some(Self { smoothed: seconds, deviation: seconds / 2.0 }),
+            Some(known) => {
+                let difference = seconds - known.smoothed;
+                known.deviation += (difference.abs() - known.deviation) / 4.0;
+                known.smoothed += difference / 8.0;
+            }
+        }
     }
 
-    fn most(self) -> Duration {
-        Duration::from_secs_f64(self.smoothed + (4.0 * self.deviation).max(TICK))
+    /// The longest time that a round trip usually takes.
+    fn longest_usual(self) -> Duration {
+        let margin = (4.0 * self.deviation).max(TICK);
+        Duration::from_secs_f64(self.smoothed + margin)
     }
 }
 
 impl Samples {
+    /// What one renewal may take.
     fn attempt(&self) -> Duration {
-        self.round_trip.map_or(Duration::ZERO, RoundTrip::most)
+        self.round_trip.map_or(Duration::ZERO, RoundTrip::longest_usual)
+    }
+
+    fn add_answer(&mut self, took: Duration, now: Moment) -> Option<NodeChange> {
+        RoundTrip::add_sample(&mut self.round_trip, took);
+        RoundTrip::add_sample(&mut self.answer, took);
+        self.failure_rate -= self.failure_rate / 8.0;
+        if self.failures > 0 {
+            self.recovered_at = Some(now);
+        }
+        self.failures = 0;
+        self.short_waits = Duration::ZERO;
+        if self.is_down {
+            self.is_down = false;
+            return Some(NodeChange::Up);
+        }
+        None
+    }
+
+    /// Whether a wait that ended without a reply was too short to count as a failure. A short wait shows nothing about a node that
+    /// answers other requests. But many short waits without any answer do.
+    fn is_too_short_to_count(&self, waited: Duration) -> bool {
+        let attempt = self.attempt();
+        let is_short = waited < attempt;
+        let seems_to_work = self.failures == 0 && self.short_waits < 2 * attempt;
+        is_short && seems_to_work
+    }
+
+    /// Counts the wait as a round trip, if it was longer than the smoothed one.
+    fn add_wait_without_reply(&mut self, waited: Duration) {
+        let is_longer = self.round_trip.is_none_or(|round_trip| waited.as_secs_f64() > round_trip.smoothed);
+        if is_longer {
+            RoundTrip::add_sample(&mut self.round_trip, waited);
+        }
+    }
+
+    fn add_failure(&mut self) -> Option<NodeChange> {
+        self.failure_rate += (1.0 - self.failure_rate) / 8.0;
+        self.failures = self.failures.saturating_add(1);
+        if self.failures >= DOWN_AT && !self.is_down {
+            self.is_down = true;
+            return Some(NodeChange::Down);
+        }
+        None
     }
 }
 
 impl Estimate {
     /// How long after a renewal the next one is sent; see the formula above. An attempt is repeated after `op_timeout`.
     pub(crate) fn interval(self, ttl: Duration, op_timeout: Duration) -> Duration {
-        let spare = certain_for(ttl).saturating_sub(5 * self.attempt.min(op_timeout));
-        (ttl / 3).min(spare).mul_f64(1.0 - self.failure_rate.clamp(0.0, 1.0)).max(ttl / 10)
+        let time_for_attempts = 5 * self.attempt.min(op_timeout);
+        let spare = certain_for(ttl).saturating_sub(time_for_attempts);
+        let without_failures = (ttl / 3).min(spare);
+        let success_rate = 1.0 - self.failure_rate.clamp(0.0, 1.0);
+        without_failures.mul_f64(success_rate).max(ttl / 10)
     }
 
     /// After what time an attempt to renew is repeated, with `left` remaining and after so many failures in a row.
     pub(crate) fn limit(self, left: Duration, failures: u8, op_timeout: Duration) -> Duration {
-        // The first two leave time for another attempt, if there is enough for two.
-        let most = if failures < 2 && left >= 2 * self.attempt { left / 2 } else { left };
-        (left / 3).max(self.attempt).min(most).min(op_timeout)
+        let wanted = (left / 3).max(self.attempt);
+        // The first two attempts leave time for another one, if the time is enough for two.
+        let leaves_time_for_another = failures < 2 && left >= 2 * self.attempt;
+        let available = if leaves_time_for_another { left / 2 } else { left };
+        wanted.min(available).min(op_timeout)
     }
 }
 
@@ -287,6 +348,9 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const TTL: Duration = Duration::from_secs(3);
     const OP: Duration = Duration::from_secs(2);
+    /// The values of the parameter `no_reply`.
+    const NO_REPLY: bool = true;
+    const REFUSED: bool = false;
 
     fn at(millis: u64) -> Moment {
         Moment(millis * 1_000)
@@ -300,8 +364,9 @@ mod tests {
             for failures in 0..3 {
                 let limit = estimate.limit(left, failures, OP);
                 assert!(limit >= attempt, "{attempt:?}: attempt {failures} has {limit:?} of {left:?}");
-                // The longest pause there is.
-                left = (left - limit).saturating_sub(((left - limit) / 4).min(Duration::from_secs(1)));
+                left -= limit;
+                let longest_pause = (left / 4).min(Duration::from_secs(1));
+                left -= longest_pause;
             }
         }
     }
@@ -321,9 +386,9 @@ mod tests {
     fn a_request_that_was_given_up_counts_as_one_that_took_as_long() {
         let health = Health::default();
         health.answered(at(0), at(0));
-        health.failed(at(0), at(800), true);
+        health.failed(at(0), at(800), NO_REPLY);
         assert_eq!(health.estimate().attempt, 900 * MS, "800/8 and four times 800/4");
-        health.failed(at(800), at(801), false);
+        health.failed(at(800), at(801), REFUSED);
         assert_eq!(health.estimate().attempt, 900 * MS, "a refusal says nothing about round trips");
     }
 
@@ -332,12 +397,12 @@ mod tests {
         let health = Health::default();
         health.answered(at(0), at(1));
         for _ in 0..100 {
-            assert_eq!(health.failed(at(10), at(20), false), None);
+            assert_eq!(health.failed(at(10), at(20), REFUSED), None);
         }
         assert_eq!(health.health("node".into(), 0, None).failures, 1);
-        assert_eq!(health.failed(at(20), at(21), false), None);
-        assert_eq!(health.failed(at(21), at(22), false), Some(NodeChange::Down), "the third in a row");
-        assert_eq!(health.failed(at(22), at(23), false), None, "it is told once");
+        assert_eq!(health.failed(at(20), at(21), REFUSED), None);
+        assert_eq!(health.failed(at(21), at(22), REFUSED), Some(NodeChange::Down), "the third in a row");
+        assert_eq!(health.failed(at(22), at(23), REFUSED), None, "it is told once");
         assert_eq!(health.answered(at(12), at(24)), Some(NodeChange::Up), "whenever that was sent: it answers now");
     }
 
@@ -346,10 +411,10 @@ mod tests {
         let health = Health::default();
         health.answered(at(0), at(100));
         for n in 1..100 {
-            health.failed(at(100 * n), at(100 * n + 5), true);
+            health.failed(at(100 * n), at(100 * n + 5), NO_REPLY);
         }
         assert_eq!(health.health("node".into(), 0, None).failures, 0);
-        let changes = (100..150).filter_map(|n| health.failed(at(100 * n), at(100 * n + 5), true));
+        let changes = (100..150).filter_map(|n| health.failed(at(100 * n), at(100 * n + 5), NO_REPLY));
         assert_eq!(changes.collect::<Vec<_>>(), [NodeChange::Down], "but it must answer at some time");
     }
 }

@@ -23,9 +23,9 @@ impl Key {
         match name.len() {
             0 => Err(Error::new(ErrorKind::Invalid, "the lock's name is empty: give it 1 to 256 bytes")),
             1..=Self::MAX => Ok(Self(name)),
-            n => {
+            length => {
                 let start: String = name.chars().take(24).collect();
-                let message = format!("the lock's name \"{start}…\" has {n} bytes: give it at most {}", Self::MAX);
+                let message = format!("the lock's name \"{start}…\" has {length} bytes: give it at most {}", Self::MAX);
                 Err(Error::new(ErrorKind::Invalid, message))
             }
         }

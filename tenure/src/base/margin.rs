@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::base::env::Moment;
 
-/// The local deadline of a hold that was requested at `sent` for this time.
+/// The local deadline of a hold that was requested at `sent`, and is to last for `time`.
 pub(crate) fn certain_until(sent: Moment, time: Duration) -> Moment {
     sent + certain_for(time)
 }

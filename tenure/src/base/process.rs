@@ -36,7 +36,15 @@ fn inherited() -> Error {
 /// A static of which each process has its own value. The parent's value is never dropped in a child.
 ///
 /// It has no mutex, because a thread of the parent might have had it locked at the moment of the fork.
-pub(crate) struct PerProcess<T>(OnceLock<Box<(Process, T, Self)>>);
+pub(crate) struct PerProcess<T>(OnceLock<Box<Generation<T>>>);
+
+/// The value of one process.
+struct Generation<T> {
+    process: Process,
+    value: T,
+    /// It stays empty in that process. The child of a fork keeps its own value in its copy of this field.
+    of_child: PerProcess<T>,
+}
 
 impl<T: Default> PerProcess<T> {
     pub(crate) const fn new() -> Self {
@@ -46,13 +54,15 @@ impl<T: Default> PerProcess<T> {
     /// The values of this process's ancestors, as they were at each fork.
     #[cfg(all(feature = "sqlite", unix))]
     pub(crate) fn inherited(&self) -> impl Iterator<Item = &T> {
-        let all = std::iter::successors(self.0.get(), |one| one.2.0.get());
-        all.filter(|one| one.0.is_inherited()).map(|one| &one.1)
+        let generations = std::iter::successors(self.0.get(), |parent| parent.of_child.0.get());
+        generations.filter(|generation| generation.process.is_inherited()).map(|generation| &generation.value)
     }
 
+    /// The value of this process. The first call in each process creates it.
     pub(crate) fn get(&self) -> &T {
-        let (process, value, of_children) =
-            &**self.0.get_or_init(|| (Process::default(), T::default(), Self::new()).into());
-        if process.is_inherited() { of_children.get() } else { value }
+        let create =
+            || Box::new(Generation { process: Process::default(), value: T::default(), of_child: Self::new() });
+        let generation = self.0.get_or_init(create);
+        if generation.process.is_inherited() { generation.of_child.get() } else { &generation.value }
     }
 }

@@ -56,34 +56,38 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     due: impl Fn() -> Moment + 'a,
     answer: impl Future<Output = Result<T>> + Send + 'static,
 ) -> impl Future<Output = Timed<T>> + 'a {
-    // The box comes first, so that the caller's future need not have room for the operation.
+    // The operation is boxed outside of the async block, so that the caller's future need not have room for it.
     let mut answer: BoxFuture<'static, Result<T>> = Box::pin(CALLER_HAS_TIMER.scope(true, answer));
     async move {
         let sent = env.now();
         let mut now = sent;
-        let mut until = due();
+        let mut due_at = due();
         loop {
-            let mut result = env.timeout(until - now, &mut answer).await;
+            let mut answered = env.timeout(due_at - now, &mut answer).await;
             now = env.now();
-            if result.is_none() && now - until >= FREEZE {
-                result = env.timeout(AFTER_FREEZE, &mut answer).await;
+            let was_frozen = now - due_at >= FREEZE;
+            if answered.is_none() && was_frozen {
+                answered = env.timeout(AFTER_FREEZE, &mut answer).await;
                 now = env.now();
             }
-            // If this process was frozen beyond the limit, that time says nothing about the node.
-            let waited = now.min(until) - sent;
-            if let Some(result) = result {
-                note_time(health, result.as_ref().err(), waited, now);
+            // The time beyond the limit does not count. If this process was frozen, that time says nothing about the node.
+            let waited = now.min(due_at) - sent;
+            if let Some(result) = answered {
+                note_time(health, &result, waited, now);
                 return Timed::InTime(result);
             }
-            until = due();
-            if until <= now {
-                return Timed::Overdue(Box::pin(late(env.clone(), health.cloned(), waited, now, answer)));
+            // The limit may have grown during the wait.
+            due_at = due();
+            if due_at <= now {
+                let late = await_late_answer(env.clone(), health.cloned(), waited, now, answer);
+                return Timed::Overdue(Box::pin(late));
             }
         }
     }
 }
 
-async fn late<T>(
+/// Goes on waiting for an answer that became overdue at `overdue_at`, after a wait of `waited`.
+async fn await_late_answer<T>(
     env: Env,
     health: Option<Arc<Health>>,
     waited: Duration,
@@ -92,13 +96,17 @@ async fn late<T>(
 ) -> Result<T> {
     let result = answer.await;
     let now = env.now();
-    note_time(health.as_ref(), result.as_ref().err(), waited + (now - overdue_at), now);
+    let took = waited + (now - overdue_at);
+    note_time(health.as_ref(), &result, took, now);
     result
 }
 
-fn note_time(health: Option<&Arc<Health>>, error: Option<&Error>, took: Duration, now: Moment) {
-    let is_answer = !error.is_some_and(Error::is_transient);
-    if is_answer && let Some(health) = health {
+/// Tells `health` how long an answer took. A transient error is no answer of the node.
+fn note_time<T>(health: Option<&Arc<Health>>, result: &Result<T>, took: Duration, now: Moment) {
+    if result.as_ref().is_err_and(Error::is_transient) {
+        return;
+    }
+    if let Some(health) = health {
         health.took(took, now);
     }
 }
@@ -114,7 +122,9 @@ impl Straggler {
         let mut task = self.0.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             let env = env.clone();
-            *task = executor.spawn(async move { _ = env.timeout(LONGEST_ANSWER, answer).await });
+            *task = executor.spawn(async move {
+                env.timeout(LONGEST_ANSWER, answer).await;
+            });
         }
     }
 
@@ -132,7 +142,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// The slowest answer that a node is known for, after one that comes after `takes` and has a limit of 2 s.
+    /// Waits with a limit of 2 s for an answer that `takes` so long, while the process is `frozen` for a time. Returns the slowest
+    /// answer that the node's health then knows.
     async fn slowest_after(takes: Duration, frozen: Duration) -> Duration {
         let env = Env::steady(1);
         let health = Arc::new(Health::default());

@@ -53,7 +53,7 @@ impl LockSpan {
     pub(crate) fn hold(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
         let caller = id(&self.caller);
         let Some(lock) = self.span.span() else { return HoldSpan { span: self.span.clone(), caller } };
-        let span = self.span.then(|| debug_span!(
+        let span = self.span.begin_another(|| debug_span!(
                 target: "tenure", parent: caller.clone(), "tenure.hold", otel.kind = "internal",
                 tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)], tenure.lock.fence = number(fence),
                 tenure.lock.loss = Empty, "error.type" = Empty, otel.status_code = Empty,
@@ -86,7 +86,7 @@ pub(crate) fn is_on() -> bool {
 
 /// The span of a release that its caller awaits, within the hold's.
 pub(crate) fn release(hold: &Trace, name: &Key, fence: Fence, held: impl Fn() -> Duration) -> Trace {
-    hold.then(|| debug_span!(
+    hold.begin_another(|| debug_span!(
             target: "tenure", parent: id(hold), "tenure.release", otel.kind = "client",
             tenure.lock.name = name.as_str(), tenure.lock.fence = number(fence), tenure.lock.held = held().as_secs_f64(),
         ))
@@ -111,7 +111,7 @@ pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Trace>) -> Trace {
 /// The span of a batch belongs to the subscriber of its first member, and follows only from that subscriber's spans.
 fn batch(members: impl ExactSizeIterator<Item = Trace>, begin: fn(usize) -> Span) -> Trace {
     let (size, mut members) = (members.len(), members.peekable());
-    let batch = members.peek().map(|first| first.then(|| begin(size))).unwrap_or_default();
+    let batch = members.peek().map(|first| first.begin_another(|| begin(size))).unwrap_or_default();
     if batch.span().is_some() {
         members.for_each(|member| batch.follows_from(&member));
     }

@@ -26,7 +26,7 @@ struct Exit {
     unfinished: AtomicUsize,
     /// We cannot know whether the program has stopped the work of a lost hold, so this is never reset.
     has_lost_a_hold: AtomicBool,
-    /// One for each [`ExitLimit`].
+    /// One for each [`ExitLimit`]. This is the mutex of the standard library, because the exit does not wait if it is poisoned.
     deadlines: Mutex<Slab<Moment>>,
 }
 
@@ -37,8 +37,9 @@ pub(crate) struct DelaysExit(&'static Exit);
 impl DelaysExit {
     pub(crate) fn new() -> Self {
         static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
-        if !IS_REGISTERED.swap(true, Relaxed) {
-            shutdown_hooks::add_shutdown_hook(wait);
+        let was_registered = IS_REGISTERED.swap(true, Relaxed);
+        if !was_registered {
+            shutdown_hooks::add_shutdown_hook(wait_at_exit);
         }
         let exit = EXIT.get();
         exit.unfinished.fetch_add(1, Relaxed);
@@ -72,7 +73,8 @@ impl ExitLimit {
             return Self::default();
         }
         let exit = EXIT.get();
-        Self(Some(Entry { exit, key: exit.deadlines().insert(deadline) }))
+        let key = exit.deadlines().insert(deadline);
+        Self(Some(Entry { exit, key }))
     }
 
     pub(crate) fn move_to(&self, deadline: Moment) {
@@ -92,7 +94,7 @@ impl ExitLimit {
         }
     }
 
-    /// After a fork, the entry is the parent's, and its mutex may be locked for ever.
+    /// `None` in the child of a fork. The entry is the parent's there, and its mutex may be locked for ever.
     fn entry(&self) -> Option<&Entry> {
         self.0.as_ref().filter(|entry| !entry.exit.process.is_inherited())
     }
@@ -102,7 +104,10 @@ impl Drop for ExitLimit {
     fn drop(&mut self) {
         let Some(entry) = self.entry() else { return };
         let mut deadlines = entry.exit.deadlines();
-        if deadlines.remove(entry.key) <= Env::system().now() + LONGEST_WAIT {
+        let deadline = deadlines.remove(entry.key);
+        let is_near_or_past = deadline <= Env::system().now() + LONGEST_WAIT;
+        if is_near_or_past {
+            // The mutex is still locked, so that `may_wait_until` sees either the deadline or the loss.
             self.note_loss();
         }
     }
@@ -119,12 +124,13 @@ pub(crate) async fn unless_exiting<T>(granted: T) -> Result<T> {
         return Ok(granted);
     }
     drop(granted);
-    let wait = Executor::Thread.run(async {
+    // The process normally ends during this sleep, which is longer than the wait of the exit.
+    let sleep = Executor::Thread.run(async {
         Env::system().sleep(2 * LONGEST_WAIT).await;
         Ok(())
     });
     // In a box, so that the future of a free lock stays small.
-    Box::pin(wait).await?;
+    Box::pin(sleep).await?;
     Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"))
 }
 
@@ -137,7 +143,8 @@ impl Exit {
     fn may_wait_until(&self, time: Moment) -> bool {
         let are_in_time = match self.deadlines.try_lock() {
             Ok(deadlines) => deadlines.iter().all(|(_, deadline)| *deadline > time),
-            // Another thread has the mutex for a moment. Waiting for it would hang if a signal handler has called `exit` on that thread.
+            // Another thread has the mutex for a moment. We do not wait for it: if a signal handler has called `exit`
+            // on the thread that has the mutex, that wait would never end.
             Err(TryLockError::WouldBlock) => true,
             Err(TryLockError::Poisoned(_)) => false,
         };
@@ -146,15 +153,17 @@ impl Exit {
     }
 }
 
+/// The hook that runs when the process exits. It waits until no [`DelaysExit`] is left, for as long as the limits allow.
+///
 /// The thread-local values of the exiting thread are gone by now, so this uses nothing of tokio.
-extern "C" fn wait() {
+extern "C" fn wait_at_exit() {
     const PAUSE: Duration = Duration::from_millis(1);
     let exit = EXIT.get();
     exit.has_begun.store(true, SeqCst);
     let give_up_at = Env::system().now() + LONGEST_WAIT;
     while exit.unfinished.load(Relaxed) > 0 {
-        let next_look = Env::system().now() + PAUSE;
-        if next_look > give_up_at || !exit.may_wait_until(next_look) {
+        let pause_ends_at = Env::system().now() + PAUSE;
+        if pause_ends_at > give_up_at || !exit.may_wait_until(pause_ends_at) {
             return;
         }
         std::thread::sleep(PAUSE);
@@ -167,7 +176,8 @@ fn the_wait_ends_at_the_earliest_deadline_and_at_a_loss() {
     let exit = Exit::default();
     exit.deadlines().insert(Moment(900));
     exit.deadlines().insert(Moment(500));
-    assert!(exit.may_wait_until(Moment(499)) && !exit.may_wait_until(Moment(500)));
+    assert!(exit.may_wait_until(Moment(499)));
+    assert!(!exit.may_wait_until(Moment(500)));
     exit.has_lost_a_hold.store(true, SeqCst);
     assert!(!exit.may_wait_until(Moment(0)));
 }

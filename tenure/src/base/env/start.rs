@@ -9,7 +9,7 @@ use std::thread;
 use async_task::{FallibleTask, Runnable};
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::coop::{cooperative, unconstrained};
 use tokio::task::yield_now;
@@ -18,46 +18,58 @@ use super::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
+/// The result of work, or the panic that has ended it.
+type ResultOrPanic<T> = thread::Result<Result<T>>;
+
 /// The result of work in a task. Dropping it ends the task. If the work panics, so does this future.
 pub(crate) enum Started<T> {
-    InRuntime(oneshot::Receiver<thread::Result<Result<T>>>),
+    InRuntime(oneshot::Receiver<ResultOrPanic<T>>),
     /// Unlike a task of tokio, this one can take its first step on any thread.
-    OnThread(FallibleTask<thread::Result<Result<T>>>),
+    OnThread(FallibleTask<ResultOrPanic<T>>),
 }
 
 impl<T> Future for Started<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
-        let result = match &mut *self {
-            Self::InRuntime(result) => ready!(result.poll_unpin(context)).ok(),
-            // A caller whose operations all fail at once must still let other tasks run.
+        let finished = match &mut *self {
+            Self::InRuntime(receiver) => ready!(receiver.poll_unpin(context)).ok(),
+            // `cooperative` makes the caller yield from time to time. So it lets other tasks run, even if all its operations fail
+            // at once.
             Self::OnThread(task) => ready!(cooperative(task).poll_unpin(context)),
         };
-        Poll::Ready(match result {
-            Some(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-            None => Err(Error::new(ErrorKind::NoReply, "the runtime of a task of tenure has ended. Try again")),
-        })
+        let Some(result_or_panic) = finished else {
+            let message = "the runtime of a task of tenure has ended. Try again";
+            return Poll::Ready(Err(Error::new(ErrorKind::NoReply, message)));
+        };
+        match result_or_panic {
+            Ok(result) => Poll::Ready(result),
+            Err(panic) => resume_unwind(panic),
+        }
     }
 }
 
 /// Splits `work` into a task, and a future for its result.
 pub(crate) fn with_result<T>(work: impl Future<Output = Result<T>>) -> (impl Future<Output = ()>, Started<T>) {
-    let (mut done, result) = oneshot::channel();
+    let (mut sender, receiver) = oneshot::channel();
     let task = async move {
         tokio::select! {
             biased;
-            () = done.closed() => {}
-            result = AssertUnwindSafe(work).catch_unwind() => drop(done.send(result)),
+            // The caller has dropped the future for the result, which cancels the work.
+            () = sender.closed() => {}
+            result_or_panic = AssertUnwindSafe(work).catch_unwind() => {
+                let _ = sender.send(result_or_panic);
+            }
         }
     };
-    (task, Started::InRuntime(result))
+    (task, Started::InRuntime(receiver))
 }
 
 /// With more operations under way than this, tenure's thread is awake anyway. An operation then costs less if it stays there.
-const FEW: usize = 8;
-/// After so many steps at most, the connections and the renewal task get their turn. A step in a crowd can take a millisecond.
-const STEPS: usize = 32;
+const FEW_OPERATIONS: usize = 8;
+/// A step is one poll of an operation. After so many steps at most, the thread lets the connections and the renewal task run,
+/// because a step on a lock with many waiters can take a millisecond.
+const STEPS_IN_A_ROW: usize = 32;
 
 /// Runs `work` on tenure's `thread`, or else in the caller's runtime. Unless the thread is busy, the caller takes the first step.
 /// So a request is sent before this returns, and the thread only wakes up for the reply. The work stays in the caller's span.
@@ -70,35 +82,53 @@ pub(crate) fn start_on<T: Send + 'static>(
         super::start(task);
         return result;
     };
-    let (queue, work) = (queue(&runtime), AssertUnwindSafe(Trace::carry_with_span(work)).catch_unwind());
-    let is_busy = queue.strong_count() > FEW;
-    let (step, task) = async_task::spawn(unconstrained(work), move |step| _ = queue.send(step));
-    if is_busy {
-        step.schedule();
+    let queue = queue(&runtime);
+    let work = AssertUnwindSafe(Trace::carry_with_span(work)).catch_unwind();
+    // Each operation that is under way has one sender of the queue.
+    let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
+    // `async_task` calls this whenever the work is woken.
+    let queue_step = move |step| {
+        let _ = queue.send(step);
+    };
+    // `unconstrained` exempts the work from tokio's budget, which belongs to the task that happens to take the step.
+    let (first_step, task) = async_task::spawn(unconstrained(work), queue_step);
+    if is_thread_busy {
+        first_step.schedule();
     } else {
-        // Its timers belong to the thread.
+        // The timers that the step creates must belong to the thread's runtime.
         let _entered = runtime.enter();
-        step.run();
+        first_step.run();
     }
     Started::OnThread(task.fallible())
 }
 
-/// The queue of the steps that tenure's thread is to take. Each operation has one sender.
+/// A new sender for the queue of the steps that tenure's thread is to take. The first call spawns the task that takes them.
 fn queue(runtime: &Handle) -> UnboundedSender<Runnable> {
     static QUEUE: PerProcess<OnceLock<UnboundedSender<Runnable>>> = PerProcess::new();
     let start = || {
-        let ((sender, mut queue), mut steps) = (unbounded_channel::<Runnable>(), Vec::new());
-        runtime.spawn(async move {
-            while queue.recv_many(&mut steps, STEPS).await > 0 {
-                steps.drain(..).for_each(|step| _ = step.run());
-                if !queue.is_empty() {
-                    yield_now().await;
-                }
-            }
-        });
+        let (sender, receiver) = unbounded_channel();
+        runtime.spawn(take_steps(receiver));
         sender
     };
     QUEUE.get().get_or_init(start).clone()
+}
+
+/// Takes the steps in the queue, and lets the thread's other tasks run in between.
+async fn take_steps(mut queue: UnboundedReceiver<Runnable>) {
+    let mut steps = Vec::new();
+    loop {
+        let received = queue.recv_many(&mut steps, STEPS_IN_A_ROW).await;
+        if received == 0 {
+            // The queue is closed.
+            return;
+        }
+        for step in steps.drain(..) {
+            step.run();
+        }
+        if !queue.is_empty() {
+            yield_now().await;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -124,7 +154,10 @@ mod tests {
             }
         }
         let value = Panics;
-        drop(start_on(Executor::Thread.runtime(), std::future::pending().map(|()| Ok(value))));
-        assert_eq!(start_on(Executor::Thread.runtime(), yield_now().map(|()| Ok(7))).await.unwrap(), 7);
+        let panics_when_dropped = std::future::pending().map(|()| Ok(value));
+        drop(start_on(Executor::Thread.runtime(), panics_when_dropped));
+
+        let needs_the_thread = yield_now().map(|()| Ok(7));
+        assert_eq!(start_on(Executor::Thread.runtime(), needs_the_thread).await.unwrap(), 7);
     }
 }

@@ -35,11 +35,14 @@ pub(crate) fn has_subscriber() -> bool {
     !get_default(Dispatch::is::<NoSubscriber>)
 }
 
-/// `tracing` only says this in its `Debug` text. If that text changes, the global subscriber is treated like any other.
+/// Whether this is the program's global subscriber. `tracing` only says that in its `Debug` text. If that text changes, the global
+/// subscriber is treated like any other.
 fn is_global(subscriber: &Dispatch) -> bool {
-    let mut start = [0; 16];
-    let _ = write!(&mut start[..], "{subscriber:?}");
-    &start == b"Dispatch::Global" && !subscriber.is::<NoSubscriber>()
+    const GLOBAL: &[u8] = b"Dispatch::Global";
+    let mut start_of_text = [0; GLOBAL.len()];
+    // The write fails when the buffer is full, which leaves the start of the text in it.
+    let _ = write!(&mut start_of_text[..], "{subscriber:?}");
+    start_of_text == GLOBAL && !subscriber.is::<NoSubscriber>()
 }
 
 impl Trace {
@@ -48,8 +51,13 @@ impl Trace {
         if !has_subscriber() {
             return Self::default();
         }
-        let (span, (subscriber, is_global)) = (begin(), get_default(|ours| (ours.downgrade(), is_global(ours))));
-        Self((!is_global || !span.is_disabled()).then(|| Arc::new(Inner { span, subscriber, is_global })))
+        let span = begin();
+        let (subscriber, is_global) = get_default(|subscriber| (subscriber.downgrade(), is_global(subscriber)));
+        // Each thread finds the global subscriber by itself, so there is nothing to remember without a span.
+        if is_global && span.is_disabled() {
+            return Self::default();
+        }
+        Self(Some(Arc::new(Inner { span, subscriber, is_global })))
     }
 
     /// The subscriber of this thread, for work in the background. It keeps no span of the caller open.
@@ -59,23 +67,24 @@ impl Trace {
 
     /// Lets a task log to the subscriber of this thread, wherever it runs.
     pub(crate) fn carry<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::detached(), is_task: true }
+        Traced { future: Some(task), trace: Self::detached(), kind: FutureKind::TaskOfTenure }
     }
 
-    /// The same for work that its caller awaits, which also stays within the caller's span.
+    /// Like [`carry`](Self::carry), for work that its caller awaits. The work also stays within the caller's span.
     pub(crate) fn carry_with_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::begin(Span::current), is_task: true }
+        Traced { future: Some(task), trace: Self::begin(Span::current), kind: FutureKind::TaskOfTenure }
     }
 
-    /// Another span of the same subscriber.
-    pub(crate) fn then(&self, begin: impl FnOnce() -> Span) -> Self {
+    /// Begins another span of the same subscriber.
+    pub(crate) fn begin_another(&self, begin: impl FnOnce() -> Span) -> Self {
         let _default = self.make_default();
         Self::begin(begin)
     }
 
     /// The span, unless it is disabled.
     pub fn span(&self) -> Option<&Span> {
-        self.0.as_ref().map(|inner| &inner.span).filter(|span| !span.is_disabled())
+        let span = &self.0.as_ref()?.span;
+        if span.is_disabled() { None } else { Some(span) }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -84,12 +93,22 @@ impl Trace {
 
     /// Links this span to another one, if both have the same subscriber.
     pub(crate) fn follows_from(&self, other: &Self) {
-        let (Some(ours), Some(theirs)) = (&self.0, &other.0) else { return };
-        // Subscribers cannot be compared. But only our own knows that our span is entered.
-        let knows_our_span = || other.then(Span::current).span() == Some(&ours.span);
-        if (ours.is_global && theirs.is_global) || self.in_span(knows_our_span) {
+        let Some(ours) = &self.0 else { return };
+        let Some(theirs) = &other.0 else { return };
+        let are_both_global = ours.is_global && theirs.is_global;
+        if are_both_global || self.is_span_known_to(other) {
             ours.span.follows_from(&theirs.span);
         }
+    }
+
+    /// Whether the subscriber of `other` is the one of our span. Subscribers cannot be compared. So this enters our span, and asks
+    /// the other subscriber for the current one. Only our own subscriber answers with our span.
+    fn is_span_known_to(&self, other: &Self) -> bool {
+        let Some(ours) = &self.0 else { return false };
+        self.in_span(|| {
+            let current = other.begin_another(Span::current);
+            current.span() == Some(&ours.span)
+        })
     }
 
     /// Calls `work` within the span, and sends its events to the span's subscriber.
@@ -100,17 +119,15 @@ impl Trace {
 
     /// Calls `work` within the span. The work may be the program's, so it keeps the subscriber that it has.
     pub(crate) fn in_span<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _exit = self.span().map(|span| Exit(self, Some(span.enter())));
+        let Some(span) = self.span() else { return work() };
+        let _in_span = InSpan { trace: self, entered: Some(span.enter()) };
         work()
     }
 
     /// Polls and drops `future` within the span. It keeps the subscriber that it has.
     pub fn around<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
-        Traced {
-            future: Some(future),
-            trace: if self.span().is_some() { self } else { Self::default() },
-            is_task: false,
-        }
+        let trace = if self.span().is_some() { self } else { Self::default() };
+        Traced { future: Some(future), trace, kind: FutureKind::OfProgram }
     }
 
     fn make_default(&self) -> Option<DefaultGuard> {
@@ -119,26 +136,44 @@ impl Trace {
 }
 
 impl Inner {
+    /// Makes the subscriber that of this thread, until the guard is dropped. `None` if it is gone, or if this is not needed.
     fn make_default(&self) -> Option<DefaultGuard> {
-        self.subscriber.upgrade().filter(|_| !(self.is_global && get_default(is_global))).as_ref().map(set_default)
+        let subscriber = self.subscriber.upgrade()?;
+        let is_default_already = self.is_global && get_default(is_global);
+        if is_default_already {
+            return None;
+        }
+        Some(set_default(&subscriber))
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        let _default = self.span.id().and_then(|_| self.make_default());
+        // The span has to close while its own subscriber is that of the thread.
+        let _default = if self.span.id().is_some() { self.make_default() } else { None };
         self.span = Span::none();
     }
 }
 
-/// Leaves a span. Older versions of `tracing-subscriber` need the span's subscriber for that, too.
-struct Exit<'a>(&'a Trace, Option<Entered<'a>>);
+/// Leaves a span when it is dropped. Older versions of `tracing-subscriber` need the span's subscriber for that, too.
+struct InSpan<'a> {
+    trace: &'a Trace,
+    entered: Option<Entered<'a>>,
+}
 
-impl Drop for Exit<'_> {
+impl Drop for InSpan<'_> {
     fn drop(&mut self) {
-        let _default = self.0.make_default();
-        drop(self.1.take());
+        let _default = self.trace.make_default();
+        drop(self.entered.take());
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FutureKind {
+    /// It gets the span and the subscriber of the trace.
+    TaskOfTenure,
+    /// It gets the span of the trace, and keeps its own subscriber.
+    OfProgram,
 }
 
 pin_project_lite::pin_project! {
@@ -146,15 +181,17 @@ pin_project_lite::pin_project! {
         #[pin]
         future: Option<F>,
         trace: Trace,
-        is_task: bool,
+        kind: FutureKind,
     }
 
     impl<F> PinnedDrop for Traced<F> {
         fn drop(this: Pin<&mut Self>) {
             let mut this = this.project();
-            // `async_task` would abort the process for a panic in the drop of a task.
-            let dropped = catch_unwind(AssertUnwindSafe(|| step(this.trace, *this.is_task, || this.future.set(None))));
-            if let (Err(panic), false) = (dropped, *this.is_task) {
+            let kind = *this.kind;
+            let drop_future = || within_trace(this.trace, kind, || this.future.set(None));
+            let dropped = catch_unwind(AssertUnwindSafe(drop_future));
+            // The panic of a task ends here, because `async_task` would abort the process for a panic in the drop of a task.
+            if let Err(panic) = dropped && kind == FutureKind::OfProgram {
                 resume_unwind(panic);
             }
         }
@@ -166,11 +203,15 @@ impl<F: Future> Future for Traced<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        step(this.trace, *this.is_task, || this.future.as_pin_mut().expect("only `drop` removes it").poll(context))
+        let future = this.future.as_pin_mut().expect("only `drop` removes it");
+        within_trace(this.trace, *this.kind, || future.poll(context))
     }
 }
 
-/// A task of tenure gets the subscriber of the trace. A future of the program keeps its own.
-fn step<T>(trace: &Trace, is_task: bool, step: impl FnOnce() -> T) -> T {
-    if is_task { trace.in_scope(step) } else { trace.in_span(step) }
+/// Calls `work`, which polls or drops a future of that kind.
+fn within_trace<T>(trace: &Trace, kind: FutureKind, work: impl FnOnce() -> T) -> T {
+    match kind {
+        FutureKind::TaskOfTenure => trace.in_scope(work),
+        FutureKind::OfProgram => trace.in_span(work),
+    }
 }

@@ -31,7 +31,7 @@ pub(crate) fn user_name() -> Option<String> {
 }
 
 /// Lets the system find out that the other end of a connection is gone. On Linux, it also ends a connection whose data is not
-/// acknowledged within `limit`, or 10 s if that is longer.
+/// acknowledged within `limit`, or 10 s if that is longer. If the system refuses a setting, the connection works without it.
 #[cfg(any(feature = "redis", feature = "etcd"))]
 pub(crate) fn keep_alive(
     stream: &tokio::net::TcpStream,

@@ -64,14 +64,20 @@ pub(crate) fn pipe_id(path: &Path) -> io::Result<Option<(u64, u64)>> {
     Ok(file.file_type().is_fifo().then(|| (file.dev(), file.ino())))
 }
 
+/// Bits of a file's mode.
+const RIGHTS_OF_GROUP_AND_OTHERS: u32 = 0o077;
+const GROUP_MAY_READ: u32 = 0o040;
+
 /// Whether only its owner can use a file.
 pub(crate) fn is_private(file: &Metadata) -> bool {
-    file.mode() & 0o077 == 0
+    file.mode() & RIGHTS_OF_GROUP_AND_OTHERS == 0
 }
 
 /// The same for a private key. If root owns it, libpq also lets its group read it.
 pub(crate) fn is_private_key(file: &Metadata) -> bool {
-    file.mode() & if file.uid() == 0 { 0o037 } else { 0o077 } == 0
+    let is_owned_by_root = file.uid() == 0;
+    let rights = file.mode() & RIGHTS_OF_GROUP_AND_OTHERS;
+    rights == 0 || (is_owned_by_root && rights == GROUP_MAY_READ)
 }
 
 /// Where libpq looks for what a URL leaves out.
@@ -94,6 +100,7 @@ pub(crate) mod libpq {
 
     /// The folder of the server's socket. Distributions build libpq with the first folder.
     pub(crate) fn default_host() -> &'static str {
-        Some("/var/run/postgresql").filter(|folder| Path::new(folder).is_dir()).unwrap_or("/tmp")
+        const OF_DISTRIBUTIONS: &str = "/var/run/postgresql";
+        if Path::new(OF_DISTRIBUTIONS).is_dir() { OF_DISTRIBUTIONS } else { "/tmp" }
     }
 }
