@@ -1,19 +1,15 @@
-//! What happens to the locks of a client, and who learns of it: the log, the readers of `client.events()`, a callback.
+//! What happens to the locks of a client, and how a program reads these events. `listeners.rs` delivers them.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_fence::Fence;
 use tokio::sync::broadcast::{self, error::RecvError};
-use tokio::sync::watch;
 use tracing::Level;
 
-use crate::base::env::{self, Trace};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::env;
+use crate::base::error::ErrorKind;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::record::Txid;
@@ -206,7 +202,7 @@ impl fmt::Display for Event {
 
 impl Event {
     /// Writes the event to the log: as a warning where somebody may have to act.
-    fn log(&self) {
+    pub(super) fn log(&self) {
         let is_warning = matches!(
             self.kind,
             EventKind::Lost { .. }
@@ -218,15 +214,13 @@ impl Event {
                 | EventKind::Transaction { state: "unknown" | "unreadable" | "stuck", .. }
         );
         let event = self.clone();
-        match is_warning {
-            true => env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{event}")),
-            false => env::log(Level::DEBUG, move || tracing::debug!(target: "tenure", "{event}")),
+        if is_warning {
+            env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{event}"));
+        } else {
+            env::log(Level::DEBUG, move || tracing::debug!(target: "tenure", "{event}"));
         }
     }
 }
-
-/// How many events may wait for the slowest reader.
-const QUEUE: usize = 1024;
 
 /// The events of a client, from the call of [`Client::events`](crate::Client::events) on.
 #[derive(Debug)]
@@ -236,6 +230,10 @@ pub struct Events {
 }
 
 impl Events {
+    pub(super) fn new(receiver: broadcast::Receiver<Event>) -> Self {
+        Self { receiver, skipped: 0 }
+    }
+
     /// The next event; `None` when the client and all its guards are gone. A reader that falls more than 1,024 events behind
     /// skips the oldest.
     ///
@@ -246,7 +244,7 @@ impl Events {
         loop {
             match self.receiver.recv().await {
                 Ok(event) => return Some(event),
-                Err(RecvError::Lagged(n)) => self.skipped += n,
+                Err(RecvError::Lagged(skipped)) => self.skipped += skipped,
                 Err(RecvError::Closed) => return None,
             }
         }
@@ -260,83 +258,3 @@ impl Events {
 
 /// The user's [`on_event`](crate::ClientBuilder::on_event).
 pub(crate) type Callback = Arc<dyn Fn(&Event) + Send + Sync>;
-
-/// Those who learn of events.
-pub(super) struct Listeners {
-    /// Exists from the first reader on.
-    readers: OnceLock<broadcast::Sender<Event>>,
-    callback: Option<CallbackQueue>,
-}
-
-/// The events on their way to the callback's thread.
-struct CallbackQueue {
-    sender: SyncSender<Event>,
-    /// How many events were queued, and for how many of them the callback has returned.
-    queued: AtomicU64,
-    handled: watch::Receiver<u64>,
-}
-
-impl Listeners {
-    /// The callback runs on a thread of its own: in a task, one that blocks would stop the renewals.
-    pub(super) fn new(callback: Option<Callback>) -> Result<Self> {
-        let start = |callback: Callback| {
-            let (sender, events) = sync_channel::<Event>(QUEUE);
-            let ((count, handled), trace) = (watch::channel(0), Trace::detached());
-            let call_for_each = move || {
-                for event in events {
-                    if catch_unwind(AssertUnwindSafe(|| trace.in_scope(|| callback(&event)))).is_err() {
-                        trace.in_scope(
-                            || tracing::warn!(target: "tenure", "the on_event callback panicked at: {event}"),
-                        );
-                    }
-                    count.send_modify(|count| *count += 1);
-                }
-            };
-            let queue = CallbackQueue { sender, queued: AtomicU64::new(0), handled };
-            env::spawn_thread("tenure-events", call_for_each).map(|()| queue).map_err(|error| {
-                let message = format!("the thread for on_event cannot be started: {error}");
-                Error::with_source(ErrorKind::Unavailable, message, error)
-            })
-        };
-        Ok(Self { readers: OnceLock::new(), callback: callback.map(start).transpose()? })
-    }
-
-    pub(super) fn subscribe(&self) -> Events {
-        let readers = self.readers.get_or_init(|| broadcast::Sender::new(QUEUE));
-        Events { receiver: readers.subscribe(), skipped: 0 }
-    }
-
-    /// Logs the event within `span`, or within the current one if that is none, and sends it. False if the callback misses it.
-    pub(super) fn send(&self, name: &Key, span: &Trace, kind: EventKind) -> bool {
-        let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
-        let is_logged = !span.is_empty() || env::has_subscriber();
-        if readers.is_none() && !is_logged && self.callback.is_none() {
-            return true;
-        }
-        let event = Event { name: name.clone(), kind };
-        if is_logged {
-            span.in_scope(|| event.log());
-        }
-        if let Some(readers) = readers {
-            let _ = readers.send(event.clone());
-        }
-        let Some(queue) = &self.callback else { return true };
-        let is_queued = queue.sender.try_send(event).is_ok();
-        queue.queued.fetch_add(is_queued.into(), Relaxed);
-        is_queued
-    }
-
-    pub(super) async fn until_handled(&self) {
-        env::until_logged().await;
-        if let Some(queue) = &self.callback {
-            let queued = queue.queued.load(Relaxed);
-            let _ = queue.handled.clone().wait_for(|handled| *handled >= queued).await;
-        }
-    }
-}
-
-impl fmt::Debug for Listeners {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Listeners").finish_non_exhaustive()
-    }
-}

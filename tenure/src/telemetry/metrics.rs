@@ -29,7 +29,7 @@ impl Definition {
     }
 }
 
-/// Makes of each line a [`Counter`], its [`Definition`], and its field in [`Metrics`].
+/// Turns each line into a variant of [`Counter`], its [`Definition`], and its field in [`Metrics`].
 macro_rules! counters {
     ($($counter:ident $field:ident $name:literal $outcomes:expr, $help:literal;)*) => {
         /// One of the counters.
@@ -88,9 +88,15 @@ macro_rules! counters {
         }
 
         impl Metrics {
-            /// In the order of [`Counter`].
-            fn counters(&mut self) -> [&mut u64; COUNTERS.len()] {
-                [$(&mut self.$field),*]
+            fn counter_mut(&mut self, counter: Counter) -> &mut u64 {
+                match counter {
+                    $(Counter::$counter => &mut self.$field),*
+                }
+            }
+
+            /// The values of all counters, in the order of [`COUNTERS`].
+            fn counter_values(&self) -> [u64; COUNTERS.len()] {
+                [$(self.$field),*]
             }
         }
     };
@@ -155,34 +161,58 @@ pub(super) const TIMERS: [Definition; 3] = [
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only `recorder.rs` uses outcomes"))]
 pub(super) enum Measurement {
-    /// Counts one, with the value of the label `outcome`.
-    Count(Counter, Option<&'static str>),
+    /// Adds one to a counter that has no label `outcome`.
+    Count(Counter),
+    /// Adds one to a counter, with that value of the label `outcome`.
+    CountOutcome(Counter, &'static str),
     Time(Timer, Duration),
     Change(Gauge, i64),
 }
 
-/// What to count and to time for an event.
-pub(super) fn measure(event: &EventKind) -> [Option<Measurement>; 2] {
-    use Measurement::{Count, Time};
-    let both = |counter, outcome, timer, time: &Duration| [Some(Count(counter, outcome)), Some(Time(timer, *time))];
-    match event {
-        EventKind::Acquired { waited, .. } => both(Counter::Acquired, None, Timer::Wait, waited),
-        EventKind::NotAcquired { error, .. } => {
-            let timeout = (*error == Some(ErrorKind::Timeout)).then_some(Count(Counter::Timeouts, None));
-            [Some(Count(Counter::Failed, Some(outcome(*error)))), timeout]
+/// Calls `record` with everything that has to be counted and timed for an event.
+pub(super) fn measure(event: &EventKind, record: impl Fn(Measurement)) {
+    use Measurement::{Count, CountOutcome, Time};
+    match *event {
+        EventKind::Acquired { waited, .. } => {
+            record(Count(Counter::Acquired));
+            record(Time(Timer::Wait, waited));
         }
-        EventKind::Cancelled { .. } => [Some(Count(Counter::Failed, Some("cancelled"))), None],
-        EventKind::Renewed { .. } => [Some(Count(Counter::Renewals, None)), None],
-        EventKind::Suspect { .. } => [Some(Count(Counter::Suspect, None)), None],
-        EventKind::Lost { loss, held, .. } => both(Counter::Lost, Some(loss.name()), Timer::Hold, held),
-        EventKind::Released { held, .. } => both(Counter::Released, None, Timer::Hold, held),
-        EventKind::PassedOn { held, .. } => both(Counter::PassedOn, None, Timer::Hold, held),
-        EventKind::Degraded { locked: true, .. } => [Some(Count(Counter::Degraded, Some("lock"))), None],
-        EventKind::Degraded { locked: false, .. } => [Some(Count(Counter::Degraded, Some("unlocked"))), None],
-        EventKind::Committed { took, .. } => both(Counter::Committed, None, Timer::Commit, took),
-        EventKind::RolledBack { cause, took, .. } => both(Counter::RolledBack, Some(cause), Timer::Commit, took),
-        EventKind::CommitUnknown { cause, took, .. } => both(Counter::CommitsUnknown, Some(cause), Timer::Commit, took),
-        _ => [None, None],
+        EventKind::NotAcquired { error, .. } => {
+            record(CountOutcome(Counter::Failed, outcome(error)));
+            if error == Some(ErrorKind::Timeout) {
+                record(Count(Counter::Timeouts));
+            }
+        }
+        EventKind::Cancelled { .. } => record(CountOutcome(Counter::Failed, "cancelled")),
+        EventKind::Renewed { .. } => record(Count(Counter::Renewals)),
+        EventKind::Suspect { .. } => record(Count(Counter::Suspect)),
+        EventKind::Lost { loss, held, .. } => {
+            record(CountOutcome(Counter::Lost, loss.name()));
+            record(Time(Timer::Hold, held));
+        }
+        EventKind::Released { held, .. } => {
+            record(Count(Counter::Released));
+            record(Time(Timer::Hold, held));
+        }
+        EventKind::PassedOn { held, .. } => {
+            record(Count(Counter::PassedOn));
+            record(Time(Timer::Hold, held));
+        }
+        EventKind::Degraded { locked: true, .. } => record(CountOutcome(Counter::Degraded, "lock")),
+        EventKind::Degraded { locked: false, .. } => record(CountOutcome(Counter::Degraded, "unlocked")),
+        EventKind::Committed { took, .. } => {
+            record(Count(Counter::Committed));
+            record(Time(Timer::Commit, took));
+        }
+        EventKind::RolledBack { cause, took, .. } => {
+            record(CountOutcome(Counter::RolledBack, cause));
+            record(Time(Timer::Commit, took));
+        }
+        EventKind::CommitUnknown { cause, took, .. } => {
+            record(CountOutcome(Counter::CommitsUnknown, cause));
+            record(Time(Timer::Commit, took));
+        }
+        _ => {}
     }
 }
 
@@ -212,25 +242,45 @@ impl Histogram {
     /// The bound below which a share `q` of the durations lies, from 0 to 1. It is up to twice the true value, and zero if there
     /// are no durations.
     pub fn quantile(&self, q: f64) -> Duration {
-        let rank = (q.clamp(0.0, 1.0) * self.count as f64).ceil().max(1.0) as u64;
+        let share = q.clamp(0.0, 1.0);
+        // How many durations have to be below the bound.
+        let needed = (share * self.count as f64).ceil().max(1.0) as u64;
         let mut below = 0;
-        let bucket = self.buckets.iter().find(|(_, count)| {
+        for (bound, count) in &self.buckets {
             below += count;
-            below >= rank
-        });
-        bucket.map_or(Duration::ZERO, |(bound, _)| *bound)
+            if below >= needed {
+                return *bound;
+            }
+        }
+        Duration::ZERO
+    }
+
+    /// How many durations are in the buckets up to that bound.
+    fn count_up_to(&self, last_bound: Duration) -> u64 {
+        self.buckets.iter().filter(|(bound, _)| *bound <= last_bound).map(|(_, count)| count).sum()
     }
 
     fn record(&mut self, duration: Duration) {
         self.count += 1;
         self.sum = self.sum.saturating_add(duration);
-        let micros = duration.as_micros().min(1 << 60) as u64;
-        let bound = Duration::from_micros((micros + 1).next_power_of_two());
+        let bound = upper_bound(duration);
         match self.buckets.binary_search_by_key(&bound, |(bound, _)| *bound) {
-            Ok(bucket) => self.buckets[bucket].1 += 1,
-            Err(place) => self.buckets.insert(place, (bound, 1)),
+            Ok(position) => {
+                let (_, count) = &mut self.buckets[position];
+                *count += 1;
+            }
+            // This is the first duration in its bucket.
+            Err(position) => self.buckets.insert(position, (bound, 1)),
         }
     }
+}
+
+/// The upper bound of the bucket for a duration: the next higher power of two, in microseconds.
+fn upper_bound(duration: Duration) -> Duration {
+    // With this limit, the bound fits into a `u64`.
+    const MOST_MICROS: u128 = 1 << 60;
+    let micros = duration.as_micros().min(MOST_MICROS) as u64;
+    Duration::from_micros((micros + 1).next_power_of_two())
 }
 
 impl Metrics {
@@ -242,8 +292,11 @@ impl Metrics {
 
     /// How long a lock was held on average, over the holds that have ended; zero if none has.
     pub fn average_hold(&self) -> Duration {
-        let nanos = self.hold.sum.as_nanos().checked_div(self.hold.count.into()).unwrap_or(0);
-        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
+        if self.hold.count == 0 {
+            return Duration::ZERO;
+        }
+        let nanos = self.hold.sum.as_nanos() / u128::from(self.hold.count);
+        Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
     /// A copy for the user, with the fields that follow from others.
@@ -259,7 +312,7 @@ impl Metrics {
 
     pub(super) fn record(&mut self, measurement: Measurement) {
         match measurement {
-            Measurement::Count(counter, _) => *self.counters()[counter as usize] += 1,
+            Measurement::Count(counter) | Measurement::CountOutcome(counter, _) => *self.counter_mut(counter) += 1,
             Measurement::Time(Timer::Wait, duration) => self.wait.record(duration),
             Measurement::Time(Timer::Hold, duration) => self.hold.record(duration),
             Measurement::Time(Timer::Commit, duration) => self.commit.record(duration),
@@ -267,34 +320,50 @@ impl Metrics {
             Measurement::Change(Gauge::Waiting, change) => self.waiting = self.waiting.wrapping_add_signed(change),
         }
     }
+
+    /// Writes a counter or a gauge in the text format of Prometheus. `kind` says which of the two it is.
+    fn write_number(&self, f: &mut fmt::Formatter<'_>, kind: &str, metric: &Definition, value: u64) -> fmt::Result {
+        let name = format!("{}_{}", self.prefix, metric.name);
+        writeln!(f, "# HELP {name} {}", metric.help)?;
+        writeln!(f, "# TYPE {name} {kind}")?;
+        writeln!(f, "{name} {value}")
+    }
+
+    /// Writes a histogram in the text format of Prometheus, where each bucket also counts the durations of all smaller ones.
+    fn write_histogram(&self, f: &mut fmt::Formatter<'_>, metric: &Definition, histogram: &Histogram) -> fmt::Result {
+        let name = format!("{}_{}", self.prefix, metric.name);
+        writeln!(f, "# HELP {name} {}", metric.help)?;
+        writeln!(f, "# TYPE {name} histogram")?;
+        for power in SHOWN_POWERS {
+            let bound = Duration::from_micros(2_u64.pow(power));
+            let count = histogram.count_up_to(bound);
+            writeln!(f, "{name}_bucket{{le=\"{}\"}} {count}", bound.as_secs_f64())?;
+        }
+        writeln!(f, "{name}_bucket{{le=\"+Inf\"}} {}", histogram.count)?;
+        writeln!(f, "{name}_count {}", histogram.count)?;
+        writeln!(f, "{name}_sum {}", histogram.sum.as_secs_f64())
+    }
 }
 
 /// The buckets in the text format, as powers of two of microseconds: from 64 µs to 19 h. They are always the same, because
 /// Prometheus cannot compute a rate over buckets that come and go.
-const SHOWN: std::ops::RangeInclusive<u32> = 6..=36;
+const SHOWN_POWERS: std::ops::RangeInclusive<u32> = 6..=36;
 
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counters = self.clone().counters().map(|value| *value);
-        let counters =
-            COUNTERS.iter().zip(counters).chain([(&EVENTS_DROPPED, self.events_dropped), (&HANDED_ON, self.passed_on)]);
-        let gauges = GAUGES.iter().zip([self.held, self.waiting]);
-        for (kind, Definition { name, help, .. }, value) in
-            counters.map(|(of, value)| ("counter", of, value)).chain(gauges.map(|(of, value)| ("gauge", of, value)))
-        {
-            let name = format!("{}_{name}", self.prefix);
-            writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")?;
+        for (metric, value) in COUNTERS.iter().zip(self.counter_values()) {
+            self.write_number(f, "counter", metric, value)?;
         }
-        for (Definition { name, help, .. }, histogram) in TIMERS.iter().zip([&self.wait, &self.hold, &self.commit]) {
-            let name = format!("{}_{name}", self.prefix);
-            writeln!(f, "# HELP {name} {help}\n# TYPE {name} histogram")?;
-            for bound in SHOWN.map(|power| Duration::from_micros(1 << power)) {
-                let below = histogram.buckets.iter().filter(|(top, _)| *top <= bound).map(|(_, n)| n).sum::<u64>();
-                writeln!(f, "{name}_bucket{{le=\"{}\"}} {below}", bound.as_secs_f64())?;
-            }
-            writeln!(f, "{name}_bucket{{le=\"+Inf\"}} {0}\n{name}_count {0}", histogram.count)?;
-            writeln!(f, "{name}_sum {}", histogram.sum.as_secs_f64())?;
-        }
-        Ok(())
+        self.write_number(f, "counter", &EVENTS_DROPPED, self.events_dropped)?;
+        self.write_number(f, "counter", &HANDED_ON, self.passed_on)?;
+
+        let [held, waiting] = &GAUGES;
+        self.write_number(f, "gauge", held, self.held)?;
+        self.write_number(f, "gauge", waiting, self.waiting)?;
+
+        let [wait, hold, commit] = &TIMERS;
+        self.write_histogram(f, wait, &self.wait)?;
+        self.write_histogram(f, hold, &self.hold)?;
+        self.write_histogram(f, commit, &self.commit)
     }
 }

@@ -14,14 +14,17 @@
 use crate::base::env::Trace;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::Permits;
-use crate::telemetry::event::{Callback, EventKind, Events, Listeners};
+use crate::telemetry::event::{Callback, EventKind, Events};
+use crate::telemetry::listeners::{Delivery, Listeners};
 use crate::telemetry::metrics::{Gauge, Measurement, Metrics};
 #[cfg(feature = "metrics")]
 use crate::{base::env::Moment, base::health::NodeHealth, telemetry::recorder::Recorder};
 
 pub(crate) mod event;
+mod listeners;
+mod lock_kind;
 pub(crate) mod metrics;
 #[cfg(feature = "metrics")]
 pub(crate) mod recorder;
@@ -66,8 +69,7 @@ pub(crate) struct Telemetry {
 impl Telemetry {
     pub(crate) fn new(callback: Option<Callback>, export: Export) -> Result<Self> {
         let prefix = export.prefix.clone();
-        let is_word = prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        if !is_word || !prefix.starts_with(|first: char| !first.is_ascii_digit()) {
+        if !is_valid_prefix(&prefix) {
             return Err(invalid("the metrics prefix is invalid: give letters, digits and _, and no digit first"));
         }
         Ok(Self {
@@ -81,17 +83,16 @@ impl Telemetry {
 
     /// Reports what happened to a lock. `span` is the one of the step that ended; it may be none.
     pub(crate) fn report(&self, name: &Key, permits: Permits, span: &Trace, event: EventKind) {
-        for measurement in metrics::measure(&event).into_iter().flatten() {
-            self.record(name, permits, measurement);
-        }
+        metrics::measure(&event, |measurement| self.record(name, permits, measurement));
         span::record(span, &event);
         self.send(name, span, event);
     }
 
     /// Reports what no metric counts: what happened to a node, or to a transaction of another crate.
     pub(crate) fn send(&self, name: &Key, span: &Trace, event: EventKind) {
-        if !self.listeners.send(name, span, event) && self.has_metrics {
-            self.lock_metrics().events_dropped += 1;
+        let delivery = self.listeners.send(name, span, event);
+        if delivery == Delivery::MissedByCallback && self.has_metrics {
+            self.metrics.lock().events_dropped += 1;
             #[cfg(feature = "metrics")]
             self.recorder.event_dropped();
         }
@@ -106,7 +107,7 @@ impl Telemetry {
         if !self.has_metrics {
             return;
         }
-        self.lock_metrics().record(measurement);
+        self.metrics.lock().record(measurement);
         #[cfg(feature = "metrics")]
         self.recorder.record(name, permits, measurement);
         #[cfg(not(feature = "metrics"))]
@@ -116,7 +117,8 @@ impl Telemetry {
     /// Passes the health of the nodes on to the `metrics` crate: at once where it `changed`, and else once a second.
     #[cfg(feature = "metrics")]
     pub(crate) fn report_nodes(&self, now: Moment, changed: bool, nodes: impl FnOnce() -> Vec<NodeHealth>) {
-        if self.recorder.are_nodes_due(now) || changed {
+        let is_due = self.recorder.claim_due_report_of_nodes(now);
+        if is_due || changed {
             self.recorder.record_nodes(&nodes());
         }
     }
@@ -131,29 +133,19 @@ impl Telemetry {
     }
 
     pub(crate) fn metrics(&self) -> Metrics {
-        self.lock_metrics().snapshot()
+        self.metrics.lock().snapshot()
     }
 
     pub(crate) fn take_metrics(&self) -> Metrics {
-        let mut metrics = self.lock_metrics();
+        let mut metrics = self.metrics.lock();
         let taken = metrics.snapshot();
         metrics.clear();
         taken
     }
-
-    fn lock_metrics(&self) -> MutexGuard<'_, Metrics> {
-        self.metrics.lock()
-    }
 }
 
-/// The kinds of locks, as metrics and spans name them.
-const KINDS: [&str; 3] = ["exclusive", "shared", "semaphore"];
-
-/// The place in [`KINDS`] of a lock that is taken with these permits.
-fn kind(permits: Permits) -> usize {
-    match (permits.limit(), permits.count()) {
-        (Permits::ALL, Permits::ALL) => 0,
-        (Permits::ALL, _) => 1,
-        _ => 2,
-    }
+fn is_valid_prefix(prefix: &str) -> bool {
+    let Some(first) = prefix.bytes().next() else { return false };
+    let is_word = prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    is_word && !first.is_ascii_digit()
 }

@@ -16,10 +16,11 @@ use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::base::sync::Mutex;
 use crate::record::Permits;
+use crate::telemetry::Export;
+use crate::telemetry::lock_kind::LockKind;
 use crate::telemetry::metrics::{
     COUNTERS, Counter::PassedOn, Definition, EVENTS_DROPPED, GAUGES, HANDED_ON, Measurement, TIMERS,
 };
-use crate::telemetry::{Export, KINDS, kind};
 
 /// Where an exporter receives metrics.
 pub(crate) type Exporter = Arc<dyn metrics::Recorder + Send + Sync>;
@@ -29,74 +30,99 @@ const METADATA: Metadata<'static> = Metadata::new("tenure", Level::INFO, Some("t
 /// The value of the label `lock` for all locks beyond the limit.
 const OTHER: &str = "other";
 
-const NODE_GAUGES: [Definition; 3] = [
-    Definition::new("node_up", "Whether a node of the store answers: 1 or 0."),
-    Definition::new("node_latency_seconds", "The smoothed round trip to a node."),
-    Definition::new("node_failure_rate", "The share of the recent requests to a node that failed."),
-];
+const NODE_UP: Definition = Definition::new("node_up", "Whether a node of the store answers: 1 or 0.");
+const NODE_LATENCY: Definition = Definition::new("node_latency_seconds", "The smoothed round trip to a node.");
+const NODE_FAILURE_RATE: Definition =
+    Definition::new("node_failure_rate", "The share of the recent requests to a node that failed.");
 
 /// How often the nodes are reported while nothing changes.
 const NODES_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Recorder {
     register: Register,
-    by_kind: [Arc<Handles>; KINDS.len()],
+    /// The handles without the label `lock`, in the order of [`LockKind`]. All locks use them if `max_names` is zero.
+    by_kind: [Arc<Handles>; LockKind::ALL.len()],
     events_dropped: Counter,
-    /// Those of the first `max_names` locks, and those of [`OTHER`].
+    /// The handles of the first `max_names` locks, and those of [`OTHER`].
     by_name: Mutex<HashMap<Arc<str>, ByKind>>,
     max_names: usize,
-    nodes: Mutex<HashMap<String, [Gauge; 3]>>,
-    nodes_due: AtomicU64,
+    nodes: Mutex<HashMap<String, NodeGauges>>,
+    /// The [`Moment`] at which the nodes are to be reported again.
+    nodes_due_at: AtomicU64,
 }
 
-type ByKind = [Option<Arc<Handles>>; KINDS.len()];
+/// The handles of one name, in the order of [`LockKind`]. Those of a kind are registered when it is first used.
+type ByKind = [Option<Arc<Handles>>; LockKind::ALL.len()];
 
 /// The handles for one kind of lock, or for one lock.
 struct Handles {
-    /// By counter, then by outcome.
+    /// In the order of [`COUNTERS`]. Each has one handle for each of its outcomes, or a single one if it has no outcomes.
     counters: Vec<Vec<Counter>>,
     handed_on: Counter,
+    /// In the order of [`GAUGES`].
     gauges: [Gauge; 2],
+    /// In the order of [`TIMERS`].
     histograms: [Histogram; 3],
 }
 
+struct NodeGauges {
+    up: Gauge,
+    latency: Gauge,
+    failure_rate: Gauge,
+}
+
 impl Recorder {
-    pub(super) fn new(Export { enabled, prefix, exporter, max_names }: Export) -> Self {
+    pub(super) fn new(export: Export) -> Self {
+        let Export { enabled, prefix, exporter, max_names } = export;
         let exporter: Option<Exporter> = if enabled { exporter } else { Some(Arc::new(metrics::NoopRecorder)) };
         let register = Register { exporter, prefix };
-        register.describe();
+        register.describe_all();
+        let by_kind = LockKind::ALL.map(|kind| Arc::new(register.handles(&[kind_label(kind)])));
+        let events_dropped = register.counter(&EVENTS_DROPPED, &[]);
         Self {
-            by_kind: KINDS.map(|kind| Arc::new(register.handles(kind, None))),
-            events_dropped: register.counter(&EVENTS_DROPPED, Vec::new()),
+            register,
+            by_kind,
+            events_dropped,
             by_name: Mutex::default(),
             max_names,
             nodes: Mutex::default(),
-            nodes_due: AtomicU64::new(0),
-            register,
+            nodes_due_at: AtomicU64::new(0),
         }
     }
 
+    /// The handles that count for a lock.
     fn handles(&self, name: &Key, permits: Permits) -> Arc<Handles> {
-        let kind = kind(permits);
+        let kind = LockKind::of(permits);
         if self.max_names == 0 {
-            return self.by_kind[kind].clone();
+            return self.by_kind[kind as usize].clone();
         }
         let mut by_name = self.by_name.lock();
-        let is_known = by_name.contains_key(name.as_str()) || by_name.len() < self.max_names;
-        let name = if is_known { name.as_str() } else { OTHER };
-        let register = || Arc::new(self.register.handles(KINDS[kind], Some(name)));
-        by_name.entry(name.into()).or_default()[kind].get_or_insert_with(register).clone()
+        let has_own_label = by_name.contains_key(name.as_str()) || by_name.len() < self.max_names;
+        let label = if has_own_label { name.as_str() } else { OTHER };
+        let register = || {
+            let labels = [kind_label(kind), Label::new("lock", label.to_owned())];
+            Arc::new(self.register.handles(&labels))
+        };
+        let by_kind = by_name.entry(Arc::from(label)).or_default();
+        by_kind[kind as usize].get_or_insert_with(register).clone()
     }
 
     pub(super) fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
         let handles = self.handles(name, permits);
         match measurement {
-            Measurement::Count(counter, outcome) => {
-                let place = COUNTERS[counter as usize].outcomes.iter().position(|other| Some(*other) == outcome);
-                handles.counters[counter as usize][place.unwrap_or(0)].increment(1);
+            Measurement::Count(counter) => {
+                // A counter without outcomes has a single handle.
+                handles.counters[counter as usize][0].increment(1);
+                // `handed_on` is the deprecated name of this counter.
                 if matches!(counter, PassedOn) {
                     handles.handed_on.increment(1);
                 }
+            }
+            Measurement::CountOutcome(counter, outcome) => {
+                let outcomes = COUNTERS[counter as usize].outcomes;
+                // An unknown outcome counts as the first one.
+                let position = outcomes.iter().position(|known| *known == outcome).unwrap_or(0);
+                handles.counters[counter as usize][position].increment(1);
             }
             Measurement::Time(timer, duration) => handles.histograms[timer as usize].record(duration.as_secs_f64()),
             Measurement::Change(gauge, change) => handles.gauges[gauge as usize].increment(change as f64),
@@ -107,94 +133,32 @@ impl Recorder {
         self.events_dropped.increment(1);
     }
 
-    /// Whether it is time to report the nodes; true for one of those who ask at the same time.
-    pub(super) fn are_nodes_due(&self, now: Moment) -> bool {
-        let due = self.nodes_due.load(Relaxed);
-        now.0 >= due && self.nodes_due.compare_exchange(due, (now + NODES_EVERY).0, Relaxed, Relaxed).is_ok()
+    /// Returns true if it is time to report the nodes, and then sets the time of the next report. Of several callers at the same
+    /// time, only one gets true.
+    pub(super) fn claim_due_report_of_nodes(&self, now: Moment) -> bool {
+        let due_at = Moment(self.nodes_due_at.load(Relaxed));
+        if now < due_at {
+            return false;
+        }
+        let next_at = now + NODES_EVERY;
+        self.nodes_due_at.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok()
     }
 
     /// Reports the health of the nodes. The gauges of a node that is no longer a member become `NaN`: neither up nor down.
-    pub(super) fn record_nodes(&self, healths: &[NodeHealth]) {
+    pub(super) fn record_nodes(&self, members: &[NodeHealth]) {
         let mut nodes = self.nodes.lock();
-        nodes.retain(|node, gauges| {
-            let is_member = healths.iter().any(|health| health.node == *node);
-            if !is_member {
-                gauges.iter().for_each(|gauge| gauge.set(f64::NAN));
-            }
-            is_member
-        });
-        for health in healths {
-            let label = || vec![Label::new("node", health.node.clone())];
-            let register = || NODE_GAUGES.map(|of| self.register.gauge(&of, label()));
-            let [up, latency, failure_rate] = nodes.entry(health.node.clone()).or_insert_with(register);
-            up.set(if health.up { 1.0 } else { 0.0 });
-            latency.set(health.latency.as_secs_f64());
-            failure_rate.set(health.failure_rate);
+        let is_member = |node: &str| members.iter().any(|member| member.node == node);
+        let former_members = nodes.extract_if(|node, _| !is_member(node));
+        for (_, gauges) in former_members {
+            gauges.up.set(f64::NAN);
+            gauges.latency.set(f64::NAN);
+            gauges.failure_rate.set(f64::NAN);
         }
-    }
-}
-
-/// Registers metrics with the exporter.
-struct Register {
-    exporter: Option<Exporter>,
-    prefix: String,
-}
-
-impl Register {
-    fn name(&self, of: &Definition) -> String {
-        format!("{}_{}", self.prefix, of.name)
-    }
-
-    fn describe(&self) {
-        let describe = |of: &Definition, describe: fn(&dyn metrics::Recorder, KeyName, Unit, &'static str)| {
-            let unit = if of.name.ends_with("_seconds") { Unit::Seconds } else { Unit::Count };
-            self.with(|exporter| describe(exporter, self.name(of).into(), unit, of.help));
-        };
-        for of in COUNTERS.iter().chain([&EVENTS_DROPPED, &HANDED_ON]) {
-            describe(of, |to, name, unit, help| to.describe_counter(name, Some(unit), help.into()));
-        }
-        for of in GAUGES.iter().chain(&NODE_GAUGES) {
-            describe(of, |to, name, unit, help| to.describe_gauge(name, Some(unit), help.into()));
-        }
-        for of in &TIMERS {
-            describe(of, |to, name, unit, help| to.describe_histogram(name, Some(unit), help.into()));
-        }
-    }
-
-    fn handles(&self, kind: &'static str, name: Option<&str>) -> Handles {
-        let kind = Label::from_static_parts("kind", kind);
-        let labels: Vec<_> = [kind].into_iter().chain(name.map(|name| Label::new("lock", name.to_owned()))).collect();
-        let by_outcome = |of: &Definition| {
-            let with = |outcome| [&labels[..], &[Label::from_static_parts("outcome", outcome)]].concat();
-            match of.outcomes {
-                [] => vec![self.counter(of, labels.clone())],
-                outcomes => outcomes.iter().map(|outcome| self.counter(of, with(outcome))).collect(),
-            }
-        };
-        Handles {
-            counters: COUNTERS.iter().map(by_outcome).collect(),
-            handed_on: self.counter(&HANDED_ON, labels.clone()),
-            gauges: GAUGES.map(|of| self.gauge(&of, labels.clone())),
-            histograms: TIMERS.map(|of| {
-                self.with(|exporter| {
-                    exporter.register_histogram(&Series::from_parts(self.name(&of), labels.clone()), &METADATA)
-                })
-            }),
-        }
-    }
-
-    fn counter(&self, of: &Definition, labels: Vec<Label>) -> Counter {
-        self.with(|exporter| exporter.register_counter(&Series::from_parts(self.name(of), labels), &METADATA))
-    }
-
-    fn gauge(&self, of: &Definition, labels: Vec<Label>) -> Gauge {
-        self.with(|exporter| exporter.register_gauge(&Series::from_parts(self.name(of), labels), &METADATA))
-    }
-
-    fn with<T>(&self, ask: impl FnOnce(&dyn metrics::Recorder) -> T) -> T {
-        match &self.exporter {
-            Some(exporter) => ask(&**exporter),
-            None => metrics::with_recorder(ask),
+        for member in members {
+            let gauges = nodes.entry(member.node.clone()).or_insert_with(|| self.register.node_gauges(&member.node));
+            gauges.up.set(if member.up { 1.0 } else { 0.0 });
+            gauges.latency.set(member.latency.as_secs_f64());
+            gauges.failure_rate.set(member.failure_rate);
         }
     }
 }
@@ -203,4 +167,99 @@ impl fmt::Debug for Recorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Recorder").finish_non_exhaustive()
     }
+}
+
+/// Registers metrics with the exporter.
+struct Register {
+    /// `None` stands for the exporter that the program has installed.
+    exporter: Option<Exporter>,
+    prefix: String,
+}
+
+impl Register {
+    fn name(&self, metric: &Definition) -> KeyName {
+        KeyName::from(format!("{}_{}", self.prefix, metric.name))
+    }
+
+    /// Tells the exporter the unit and the help text of each metric.
+    fn describe_all(&self) {
+        self.with_exporter(|exporter| {
+            for metric in COUNTERS.iter().chain([&EVENTS_DROPPED, &HANDED_ON]) {
+                exporter.describe_counter(self.name(metric), Some(unit(metric)), metric.help.into());
+            }
+            for metric in GAUGES.iter().chain([&NODE_UP, &NODE_LATENCY, &NODE_FAILURE_RATE]) {
+                exporter.describe_gauge(self.name(metric), Some(unit(metric)), metric.help.into());
+            }
+            for metric in &TIMERS {
+                exporter.describe_histogram(self.name(metric), Some(unit(metric)), metric.help.into());
+            }
+        });
+    }
+
+    /// Registers all metrics of locks with these labels.
+    fn handles(&self, labels: &[Label]) -> Handles {
+        Handles {
+            counters: COUNTERS.iter().map(|metric| self.counters_by_outcome(metric, labels)).collect(),
+            handed_on: self.counter(&HANDED_ON, labels),
+            gauges: GAUGES.map(|metric| self.gauge(&metric, labels)),
+            histograms: TIMERS.map(|metric| self.histogram(&metric, labels)),
+        }
+    }
+
+    /// Registers one counter for each outcome of the metric, or a single one if it has no outcomes.
+    fn counters_by_outcome(&self, metric: &Definition, labels: &[Label]) -> Vec<Counter> {
+        if metric.outcomes.is_empty() {
+            return vec![self.counter(metric, labels)];
+        }
+        let mut counters = Vec::new();
+        for outcome in metric.outcomes {
+            let mut with_outcome = labels.to_vec();
+            with_outcome.push(Label::from_static_parts("outcome", outcome));
+            counters.push(self.counter(metric, &with_outcome));
+        }
+        counters
+    }
+
+    fn node_gauges(&self, node: &str) -> NodeGauges {
+        let labels = [Label::new("node", node.to_owned())];
+        NodeGauges {
+            up: self.gauge(&NODE_UP, &labels),
+            latency: self.gauge(&NODE_LATENCY, &labels),
+            failure_rate: self.gauge(&NODE_FAILURE_RATE, &labels),
+        }
+    }
+
+    fn counter(&self, metric: &Definition, labels: &[Label]) -> Counter {
+        let series = self.series(metric, labels);
+        self.with_exporter(|exporter| exporter.register_counter(&series, &METADATA))
+    }
+
+    fn gauge(&self, metric: &Definition, labels: &[Label]) -> Gauge {
+        let series = self.series(metric, labels);
+        self.with_exporter(|exporter| exporter.register_gauge(&series, &METADATA))
+    }
+
+    fn histogram(&self, metric: &Definition, labels: &[Label]) -> Histogram {
+        let series = self.series(metric, labels);
+        self.with_exporter(|exporter| exporter.register_histogram(&series, &METADATA))
+    }
+
+    fn series(&self, metric: &Definition, labels: &[Label]) -> Series {
+        Series::from_parts(self.name(metric), labels.to_vec())
+    }
+
+    fn with_exporter<T>(&self, call: impl FnOnce(&dyn metrics::Recorder) -> T) -> T {
+        match &self.exporter {
+            Some(exporter) => call(exporter.as_ref()),
+            None => metrics::with_recorder(call),
+        }
+    }
+}
+
+fn kind_label(kind: LockKind) -> Label {
+    Label::from_static_parts("kind", kind.name())
+}
+
+fn unit(metric: &Definition) -> Unit {
+    if metric.name.ends_with("_seconds") { Unit::Seconds } else { Unit::Count }
 }

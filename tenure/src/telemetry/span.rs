@@ -26,7 +26,7 @@ use crate::base::error::ErrorKind;
 use crate::base::key::Key;
 use crate::record::Permits;
 use crate::telemetry::event::EventKind;
-use crate::telemetry::{KINDS, kind};
+use crate::telemetry::lock_kind::LockKind;
 
 /// The span of an acquisition.
 #[derive(Debug)]
@@ -41,25 +41,36 @@ impl LockSpan {
         let span = Trace::begin(|| {
             debug_span!(
                 target: "tenure", "tenure.lock", otel.kind = "client", tenure.store = store,
-                tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)],
+                tenure.lock.name = name.as_str(), tenure.lock.kind = LockKind::of(permits).name(),
                 tenure.lock.outcome = Empty, tenure.lock.fence = Empty, tenure.lock.wait = Empty,
                 "error.type" = Empty, otel.status_code = Empty,
             )
         });
-        Self { caller: span.span().map_or_else(Trace::default, |_| Trace::begin(Span::current)), span }
+        // The caller's span becomes the parent of the hold's span, so it is only needed if the subscriber wants our spans.
+        let is_enabled = span.span().is_some();
+        let caller = if is_enabled { Trace::begin(Span::current) } else { Trace::default() };
+        Self { caller, span }
     }
 
-    /// Begins the span of the hold that was granted. A subscriber that wants no spans still gets the hold's warnings.
+    /// Begins the span of the hold that was granted.
     pub(crate) fn hold(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
         let caller = id(&self.caller);
-        let Some(lock) = self.span.span() else { return HoldSpan { span: self.span.clone(), caller } };
-        let span = self.span.begin_another(|| debug_span!(
+        let Some(lock_span) = self.span.span() else {
+            // The subscriber wants no spans. The hold remembers that subscriber, which still gets the hold's warnings.
+            return HoldSpan { span: self.span.clone(), caller };
+        };
+        let hold = self.span.begin_another(|| {
+            debug_span!(
                 target: "tenure", parent: caller.clone(), "tenure.hold", otel.kind = "internal",
-                tenure.lock.name = name.as_str(), tenure.lock.kind = KINDS[kind(permits)], tenure.lock.fence = number(fence),
+                tenure.lock.name = name.as_str(), tenure.lock.kind = LockKind::of(permits).name(),
+                tenure.lock.fence = as_i64(fence),
                 tenure.lock.loss = Empty, "error.type" = Empty, otel.status_code = Empty,
-            ));
-        span.span().inspect(|span| _ = span.follows_from(lock));
-        HoldSpan { span, caller }
+            )
+        });
+        if let Some(hold_span) = hold.span() {
+            hold_span.follows_from(lock_span);
+        }
+        HoldSpan { span: hold, caller }
     }
 }
 
@@ -75,7 +86,8 @@ impl HoldSpan {
     /// The span in which work under the hold runs. Work that is called from where the lock was asked for runs in the span of
     /// the hold. Other work stays in the span of its caller.
     pub(crate) fn for_work(self) -> Trace {
-        if self.span.span().is_some() && Span::current().id() == self.caller { self.span } else { Trace::default() }
+        let is_enabled = self.span.span().is_some();
+        if is_enabled && Span::current().id() == self.caller { self.span } else { Trace::default() }
     }
 }
 
@@ -86,34 +98,46 @@ pub(crate) fn is_on() -> bool {
 
 /// The span of a release that its caller awaits, within the hold's.
 pub(crate) fn release(hold: &Trace, name: &Key, fence: Fence, held: impl Fn() -> Duration) -> Trace {
-    hold.begin_another(|| debug_span!(
+    hold.begin_another(|| {
+        debug_span!(
             target: "tenure", parent: id(hold), "tenure.release", otel.kind = "client",
-            tenure.lock.name = name.as_str(), tenure.lock.fence = number(fence), tenure.lock.held = held().as_secs_f64(),
-        ))
+            tenure.lock.name = name.as_str(), tenure.lock.fence = as_i64(fence),
+            tenure.lock.held = held().as_secs_f64(),
+        )
+    })
 }
 
 /// The span of one request that renews these holds.
 pub(crate) fn renewals(holds: impl ExactSizeIterator<Item = Trace>) -> Trace {
-    batch(
-        holds,
-        |n| debug_span!(target: "tenure", parent: None, "tenure.renew", otel.kind = "client", tenure.batch = n),
-    )
+    let begin = |size| {
+        debug_span!(
+            target: "tenure", parent: None, "tenure.renew", otel.kind = "client", tenure.batch = size,
+        )
+    };
+    batch(holds, begin)
 }
 
-/// The span of one request that releases in the background what these spans were for.
+/// The span of one request that releases in the background. `ended` has the spans of the holds and attempts that it releases.
 pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Trace>) -> Trace {
-    batch(
-        ended,
-        |n| debug_span!(target: "tenure", parent: None, "tenure.release", otel.kind = "client", tenure.batch = n),
-    )
+    let begin = |size| {
+        debug_span!(
+            target: "tenure", parent: None, "tenure.release", otel.kind = "client", tenure.batch = size,
+        )
+    };
+    batch(ended, begin)
 }
 
 /// The span of a batch belongs to the subscriber of its first member, and follows only from that subscriber's spans.
 fn batch(members: impl ExactSizeIterator<Item = Trace>, begin: fn(usize) -> Span) -> Trace {
-    let (size, mut members) = (members.len(), members.peekable());
-    let batch = members.peek().map(|first| first.begin_another(|| begin(size))).unwrap_or_default();
-    if batch.span().is_some() {
-        members.for_each(|member| batch.follows_from(&member));
+    let size = members.len();
+    let mut members = members.peekable();
+    let Some(first) = members.peek() else { return Trace::default() };
+    let batch = first.begin_another(|| begin(size));
+    let is_enabled = batch.span().is_some();
+    if is_enabled {
+        for member in members {
+            batch.follows_from(&member);
+        }
     }
     batch
 }
@@ -133,47 +157,56 @@ fn id(trace: &Trace) -> Option<Id> {
 }
 
 /// Writes how a step ended into the fields of its span. A lock that was busy, and a cancelled wait, are no errors.
-pub(super) fn record(span: &Trace, event: &EventKind) {
-    let Some(span) = span.span() else { return };
-    let attempt = |outcome: &str, waited: &Duration| {
-        span.record("tenure.lock.outcome", outcome).record("tenure.lock.wait", waited.as_secs_f64());
-    };
-    let failed = |error: &str| _ = span.record("error.type", error).record("otel.status_code", "ERROR");
+pub(super) fn record(trace: &Trace, event: &EventKind) {
+    let Some(span) = trace.span() else { return };
     match event {
         EventKind::Acquired { fence, waited, .. } => {
-            attempt("acquired", waited);
-            span.record("tenure.lock.fence", number(*fence));
+            record_attempt(span, "acquired", *waited);
+            span.record("tenure.lock.fence", as_i64(*fence));
         }
-        EventKind::Cancelled { waited } => attempt("cancelled", waited),
-        EventKind::NotAcquired { waited, error: None } => attempt("busy", waited),
+        EventKind::Cancelled { waited } => record_attempt(span, "cancelled", *waited),
+        EventKind::NotAcquired { waited, error: None } => record_attempt(span, "busy", *waited),
         EventKind::NotAcquired { waited, error: Some(ErrorKind::Timeout) } => {
-            attempt("timeout", waited);
-            failed("timeout");
+            record_attempt(span, "timeout", *waited);
+            record_error(span, "timeout");
         }
         EventKind::NotAcquired { waited, error: Some(error) } => {
-            attempt("failed", waited);
-            failed(&format!("{error:?}"));
+            record_attempt(span, "failed", *waited);
+            record_error(span, &format!("{error:?}"));
         }
         EventKind::Lost { loss, .. } => {
             span.record("tenure.lock.loss", loss.name());
-            failed(loss.name());
+            record_error(span, loss.name());
         }
-        EventKind::Committed { .. } => _ = span.record("tenure.tx.outcome", "committed"),
+        EventKind::Committed { .. } => {
+            span.record("tenure.tx.outcome", "committed");
+        }
         EventKind::RolledBack { cause, .. } => {
             span.record("tenure.tx.outcome", "rolled_back");
-            if matches!(*cause, "lost" | "refused" | "store") {
-                failed(cause);
+            let is_error = matches!(*cause, "lost" | "refused" | "store");
+            if is_error {
+                record_error(span, cause);
             }
         }
         EventKind::CommitUnknown { cause, .. } => {
             span.record("tenure.tx.outcome", "unknown");
-            failed(cause);
+            record_error(span, cause);
         }
         _ => {}
     }
 }
 
-/// A fence as OpenTelemetry has numbers.
-fn number(fence: Fence) -> i64 {
+fn record_attempt(span: &Span, outcome: &str, waited: Duration) {
+    span.record("tenure.lock.outcome", outcome);
+    span.record("tenure.lock.wait", waited.as_secs_f64());
+}
+
+fn record_error(span: &Span, error_type: &str) {
+    span.record("error.type", error_type);
+    span.record("otel.status_code", "ERROR");
+}
+
+/// The whole numbers of OpenTelemetry are signed.
+fn as_i64(fence: Fence) -> i64 {
     i64::try_from(fence.get()).unwrap_or(i64::MAX)
 }

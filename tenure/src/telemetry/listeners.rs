@@ -1,0 +1,135 @@
+//! Delivers each event to the log, to the readers of `client.events()`, and to the `on_event` callback.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use tokio::sync::{broadcast, watch};
+
+use crate::base::env::{self, Trace};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::telemetry::event::{Callback, Event, EventKind, Events};
+
+/// How many events may wait for the slowest reader, and for the callback.
+const QUEUE: usize = 1024;
+
+/// The readers and the callback of one client.
+pub(super) struct Listeners {
+    /// The first reader creates this channel.
+    readers: OnceLock<broadcast::Sender<Event>>,
+    callback: Option<CallbackQueue>,
+}
+
+/// How the delivery of one event has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Delivery {
+    Done,
+    /// The callback is so slow that its queue was full.
+    MissedByCallback,
+}
+
+impl Listeners {
+    pub(super) fn new(callback: Option<Callback>) -> Result<Self> {
+        let callback = match callback {
+            Some(callback) => Some(CallbackQueue::start(callback)?),
+            None => None,
+        };
+        Ok(Self { readers: OnceLock::new(), callback })
+    }
+
+    pub(super) fn subscribe(&self) -> Events {
+        let readers = self.readers.get_or_init(|| broadcast::Sender::new(QUEUE));
+        Events::new(readers.subscribe())
+    }
+
+    /// Logs the event, and sends it to the readers and the callback. The line in the log is within `span`, or within the current
+    /// span if `span` is empty.
+    pub(super) fn send(&self, name: &Key, span: &Trace, kind: EventKind) -> Delivery {
+        let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
+        // A span that is not empty brings its own subscriber.
+        let has_log = !span.is_empty() || env::has_subscriber();
+        let is_wanted = has_log || readers.is_some() || self.callback.is_some();
+        if !is_wanted {
+            return Delivery::Done;
+        }
+        let event = Event { name: name.clone(), kind };
+        if has_log {
+            span.in_scope(|| event.log());
+        }
+        if let Some(readers) = readers {
+            let _ = readers.send(event.clone());
+        }
+        match &self.callback {
+            Some(queue) => queue.push(event),
+            None => Delivery::Done,
+        }
+    }
+
+    /// Completes when all events so far are in the log, and the callback has returned for them.
+    pub(super) async fn until_handled(&self) {
+        env::until_logged().await;
+        if let Some(queue) = &self.callback {
+            let queued = queue.queued.load(Relaxed);
+            let _ = queue.handled.clone().wait_for(|handled| *handled >= queued).await;
+        }
+    }
+}
+
+impl fmt::Debug for Listeners {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listeners").finish_non_exhaustive()
+    }
+}
+
+/// The events on their way to the callback's thread.
+struct CallbackQueue {
+    sender: SyncSender<Event>,
+    /// How many events were queued.
+    queued: AtomicU64,
+    /// For how many events the callback has returned.
+    handled: watch::Receiver<u64>,
+}
+
+impl CallbackQueue {
+    /// Starts a thread that calls the callback for each event. In a task, a callback that blocks would stop the renewals.
+    fn start(callback: Callback) -> Result<Self> {
+        let (sender, events) = sync_channel::<Event>(QUEUE);
+        let (handled_sender, handled) = watch::channel(0);
+        // The thread logs to the subscriber of our caller.
+        let trace = Trace::detached();
+        let call_for_each = move || {
+            for event in events {
+                call(&callback, &event, &trace);
+                handled_sender.send_modify(|handled| *handled += 1);
+            }
+        };
+        env::spawn_thread("tenure-events", call_for_each).map_err(|error| {
+            let message = format!("the thread for on_event cannot be started: {error}");
+            Error::with_source(ErrorKind::Unavailable, message, error)
+        })?;
+        Ok(Self { sender, queued: AtomicU64::new(0), handled })
+    }
+
+    /// Queues the event, unless the queue is full.
+    fn push(&self, event: Event) -> Delivery {
+        match self.sender.try_send(event) {
+            Ok(()) => {
+                self.queued.fetch_add(1, Relaxed);
+                Delivery::Done
+            }
+            Err(_) => Delivery::MissedByCallback,
+        }
+    }
+}
+
+/// Calls the callback. Its panic is only logged, so that it still gets the next events.
+fn call(callback: &Callback, event: &Event, trace: &Trace) {
+    let call_in_scope = || trace.in_scope(|| callback(event));
+    let has_panicked = catch_unwind(AssertUnwindSafe(call_in_scope)).is_err();
+    if has_panicked {
+        trace.in_scope(|| tracing::warn!(target: "tenure", "the on_event callback panicked at: {event}"));
+    }
+}

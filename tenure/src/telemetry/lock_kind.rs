@@ -1,0 +1,35 @@
+//! The kinds of locks, as metrics and spans name them.
+
+use crate::record::Permits;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LockKind {
+    Exclusive,
+    Shared,
+    Semaphore,
+}
+
+impl LockKind {
+    /// In the order of the variants, so `kind as usize` is the position of a kind.
+    #[cfg(feature = "metrics")]
+    pub(super) const ALL: [Self; 3] = [Self::Exclusive, Self::Shared, Self::Semaphore];
+
+    /// The kind of a lock that is taken with these permits.
+    pub(super) fn of(permits: Permits) -> Self {
+        if permits.limit() != Permits::ALL {
+            Self::Semaphore
+        } else if permits.count() == Permits::ALL {
+            Self::Exclusive
+        } else {
+            Self::Shared
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Exclusive => "exclusive",
+            Self::Shared => "shared",
+            Self::Semaphore => "semaphore",
+        }
+    }
+}
