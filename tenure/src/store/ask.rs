@@ -29,16 +29,18 @@ where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     store.process.check()?;
-    let ours = store.clone();
+    let task_store = store.clone();
     let key = key.cloned();
     let work = async move {
         let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
-        attempt::carry_out(&ours, plan, |_| send(ours.inner.clone())).await.in_time(&ours)
+        let send_one = |_count| send(task_store.inner.clone());
+        let ending = attempt::carry_out(&task_store, plan, send_one).await;
+        ending.in_time(&task_store)
     };
     store.start(work).await
 }
 
-/// The same for an operation on a lock.
+/// Carries out one attempt of an operation on a lock.
 pub(crate) fn apply<'a>(
     store: &'a Arc<ClientStore>,
     purpose: Purpose,
@@ -46,19 +48,24 @@ pub(crate) fn apply<'a>(
     op: Op,
     limit: Duration,
 ) -> impl Future<Output = Result<Answer<Reply>>> + 'a {
-    let lock = key.clone();
-    once(store, purpose, Some(key), limit, move |store| {
-        let (key, op) = (lock.clone(), op.clone());
-        async move { store.apply(&key, &op).await }
-    })
+    let owned_key = key.clone();
+    // Each future that this returns needs its own copies, because it may outlive the attempt.
+    let send = move |inner: Arc<dyn Store>| {
+        let key = owned_key.clone();
+        let op = op.clone();
+        async move { inner.apply(&key, &op).await }
+    };
+    once(store, purpose, Some(key), limit, send)
 }
 
 /// Releases a hold, and says whether the store still had it.
 pub(crate) async fn release(store: &Arc<ClientStore>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
     let Answer { value: reply, unanswered } = apply(store, Purpose::Release, key, op, limit).await?;
+    let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
     match unanswered {
-        // Either the first release has arrived, or the store has lost the hold.
-        Some(error) if reply.outcome != (Outcome::NotHeld { was: Role::Holder }) => Err(error),
+        // The release was sent twice, and the second one found no hold. We cannot tell whether the first one has arrived, or the
+        // store has lost the hold.
+        Some(first_error) if !was_holder => Err(first_error),
         _ => Ok(reply),
     }
 }
@@ -86,15 +93,19 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     limit: Duration,
     operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
 ) -> BoxFuture<'a, Result<T>> {
-    let shared = Arc::new((key.clone(), operation));
-    let send = move |store: Arc<dyn Store>| {
-        let shared = shared.clone();
+    // Each future that `send` returns shares these two, because it may outlive the attempt.
+    let key_and_operation = Arc::new((key.clone(), operation));
+    let send = move |inner: Arc<dyn Store>| {
+        let key_and_operation = key_and_operation.clone();
         async move {
-            let (key, operation) = &*shared;
-            operation(&*store, key).await
+            let (key, operation) = &*key_and_operation;
+            operation(&*inner, key).await
         }
     };
-    Box::pin(async move { Ok(once(store, purpose, Some(key), limit, send).await?.value) })
+    Box::pin(async move {
+        let answer = once(store, purpose, Some(key), limit, send).await?;
+        Ok(answer.value)
+    })
 }
 
 /// Lists names, or reads many records. That may take [several times](LISTING) as long as `limit`.
@@ -107,6 +118,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    let send = move |store| under_limits_of_store(list(store));
-    Ok(once(store, Purpose::Listing, None, LISTING * limit, send).await?.value)
+    let send = move |inner| under_limits_of_store(list(inner));
+    let no_key = None;
+    let answer = once(store, Purpose::Listing, no_key, LISTING * limit, send).await?;
+    Ok(answer.value)
 }

@@ -95,7 +95,8 @@ pub(crate) type Late<T> = BoxFuture<'static, Result<Answer<T>>>;
 
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
-    /// If the operation was sent twice: the error of the first time, if the store may have carried that one out, or may still do so.
+    /// If the operation was sent twice, this is the error of the first time. It is only set if the store may have carried out that
+    /// first operation, or may still do so.
     pub(crate) unanswered: Option<Error>,
 }
 
@@ -114,24 +115,36 @@ where
     if let Err(inherited) = store.process.check() {
         return Ending::Failed(inherited);
     }
-    let Plan { purpose, key, operations, limit } = plan;
-    let room = match purpose.lane().zip(key) {
-        Some((lane, key)) => Some(store.admit(lane, key, operations, limit).await),
-        None => None,
+    let Plan { purpose, key, operations, limit: usual_limit } = plan;
+    let room = match (purpose.lane(), key) {
+        (Some(lane), Some(key)) => Some(store.admit(lane, key, operations, usual_limit).await),
+        _ => None,
     };
-    let count = room.as_ref().map_or(operations, |room| room.count(operations));
-    let sent = room.as_ref().map_or_else(|| store.env.now(), |room| room.at);
-    let limit = || if purpose.has_growing_limit() { store.health.limit(limit, store.env.now()) } else { limit };
-    let health = purpose.is_sample().then_some(&store.health);
+    let count = match &room {
+        Some(room) => room.count(operations),
+        None => operations,
+    };
+    let sent = match &room {
+        Some(room) => room.at,
+        None => store.env.now(),
+    };
+    // The limit is computed anew for each use, because it may grow during the wait.
+    let current_limit =
+        || if purpose.has_growing_limit() { store.health.limit(usual_limit, store.env.now()) } else { usual_limit };
+    let health = if purpose.is_sample() { Some(&store.health) } else { None };
 
     let mut has_hung_up = false;
     let mut unanswered = None;
     let timed = loop {
-        match time_limit::wait(&store.env, health, || sent + limit(), send(count)).await {
-            // The server may have closed an idle connection, for example while this process was frozen.
+        let due = || sent + current_limit();
+        match time_limit::wait(&store.env, health, due, send(count)).await {
+            // After the first hang-up, the loop sends once more. The server may have closed an idle connection, for example while
+            // this process was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
                 has_hung_up = true;
-                unanswered = error.is_ambiguous().then_some(error);
+                if error.is_ambiguous() {
+                    unanswered = Some(error);
+                }
             }
             timed => break timed,
         }
@@ -143,14 +156,18 @@ where
             Err(error) => Ending::Failed(error),
         },
         Timed::Overdue(answer) => {
-            let error = overdue(store, purpose, sent, limit());
+            let error = record_overdue(store, purpose, sent, current_limit());
             let store = store.clone();
-            let late = Box::pin(async move { finish(&store, purpose, sent, answer.await, unanswered) });
+            let late = Box::pin(async move {
+                let result = answer.await;
+                finish(&store, purpose, sent, result, unanswered)
+            });
             Ending::Overdue { error, late }
         }
     };
     if let Some(room) = room {
-        room.end(matches!(ending, Ending::Answered(_)), store.properties.load, store.env.now());
+        let is_answered = matches!(ending, Ending::Answered(_));
+        room.end(is_answered, store.properties.load, store.env.now());
     }
     ending
 }
@@ -162,8 +179,9 @@ impl<T: Send + 'static> Ending<T> {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // The other attempts do not count for the health.
-                if error.is_ambiguous() {
+                // `record_overdue` gives an ambiguous error only to the attempts that count for the health.
+                let counts_for_health = error.is_ambiguous();
+                if counts_for_health {
                     store.straggler.await_answer(&store.env, store.executor(), late);
                 }
                 Err(error)
@@ -172,16 +190,22 @@ impl<T: Send + 'static> Ending<T> {
     }
 }
 
-/// A wait has ended while its attempt, which was sent at `sent`, is still within its limit. Returns the error, unless a working store
-/// may take so long: a request may take several round trips.
+/// Records that a wait has ended while its attempt, which was sent at `sent`, was still within its limit.
+///
+/// Returns an error if the store is to blame. It is not to blame if the wait was so short that a working store may take that long.
 pub(crate) fn cut_off(store: &ClientStore, sent: Moment) -> Option<Error> {
-    let waited = Duration::from_millis((store.env.now() - sent).as_millis() as u64);
-    let is_short = waited < 3 * store.health.usual().unwrap_or(Duration::from_millis(50));
-    let error = overdue(store, Purpose::Request, sent, waited);
-    (store.health.is_down() || !is_short).then_some(error)
+    /// A request may take several round trips.
+    const ROUND_TRIPS: u32 = 3;
+    /// The round trip that is assumed before the first answer.
+    const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
+    let waited = whole_millis(store.env.now() - sent);
+    let round_trip = store.health.usual().unwrap_or(ASSUMED_ROUND_TRIP);
+    let has_waited_long = waited >= ROUND_TRIPS * round_trip;
+    let error = record_overdue(store, Purpose::Request, sent, waited);
+    if store.health.is_down() || has_waited_long { Some(error) } else { None }
 }
 
-/// Records how the node has answered.
+/// Records how the node has answered, and returns the result for the caller.
 fn finish<T>(
     store: &ClientStore,
     purpose: Purpose,
@@ -194,22 +218,22 @@ fn finish<T>(
     }
     match result {
         Ok(value) => Ok(Answer { value, unanswered }),
-        // The caller must know that the store may have carried out the operation.
+        // An ambiguous error of the first time goes first: the caller must know that the store may have carried out the operation.
         Err(error) => Err(unanswered.unwrap_or(error)),
     }
 }
 
 /// Records that no answer has come within `limit`, and returns the error.
-fn overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Duration) -> Error {
-    let limit = Duration::from_millis(limit.as_millis() as u64);
-    let (kind, doubt) = if purpose.is_sample() {
-        (ErrorKind::NoReply, "; it may have done what was asked")
-    } else {
-        (ErrorKind::Unavailable, "")
-    };
+fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Duration) -> Error {
+    let limit = whole_millis(limit);
+    // The attempts that count for the health are also those that may change a lock or a note. So their outcome is unknown.
+    let is_ambiguous = purpose.is_sample();
+    let kind = if is_ambiguous { ErrorKind::NoReply } else { ErrorKind::Unavailable };
+    let doubt = if is_ambiguous { "; it may have done what was asked" } else { "" };
     let problem = format!("did not answer within {limit:?}{doubt}");
     let slowest = store.health.slowest(store.env.now());
-    let message = if slowest > limit && !store.health.is_down() {
+    let is_only_slow = slowest > limit && !store.health.is_down();
+    let message = if is_only_slow {
         format!("the store is slow, and {problem}. Allow more than the {slowest:.1?} that it took lately")
     } else {
         format!("the store {problem}")
@@ -219,4 +243,9 @@ fn overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Duration)
         store.record(sent, Some(&error));
     }
     error
+}
+
+/// Rounds down to milliseconds, which are exact enough for a message.
+fn whole_millis(duration: Duration) -> Duration {
+    Duration::from_millis(duration.as_millis() as u64)
 }

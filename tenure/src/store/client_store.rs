@@ -34,13 +34,13 @@ pub(crate) struct ClientStore {
     pub(crate) straggler: Straggler,
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
-    /// The latest reading of the store's wall clock for a job.
+    /// The latest reading of the store's wall clock for a job: the store's time, and when the client has read it.
     pub(crate) wall_clock: tokio::sync::watch::Sender<Option<(u64, Moment)>>,
     admission: Admission,
     /// The subscriber for the events of nodes, which belong to no lock.
     trace: Trace,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
-    members: AtomicU64,
+    reported_members: AtomicU64,
 }
 
 impl ClientStore {
@@ -56,17 +56,18 @@ impl ClientStore {
             health: Arc::default(),
             straggler: Straggler::default(),
             note_watch: Arc::default(),
-            wall_clock: Default::default(),
+            wall_clock: tokio::sync::watch::Sender::new(None),
             admission: Admission::default(),
             trace: Trace::detached(),
-            members: AtomicU64::default(),
+            reported_members: AtomicU64::default(),
         }
     }
 
     /// Where the client's background work runs. A lazy store may only know that once it is open.
     pub(crate) fn executor(&self) -> Executor {
-        let properties = self.inner.properties().filter(|_| !self.env.is_simulated());
-        properties.map_or(Executor::Caller, |properties| properties.executor)
+        let Some(properties) = self.inner.properties() else { return Executor::Caller };
+        // A simulated clock only works in the caller's runtime.
+        if self.env.is_simulated() { Executor::Caller } else { properties.executor }
     }
 
     /// Begins an operation, which then runs on the [executor](Self::executor).
@@ -74,7 +75,11 @@ impl ClientStore {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Started<T> {
-        env::start_on((self.executor() == Executor::Thread).then(|| Executor::Thread.runtime()).flatten(), work)
+        let thread = match self.executor() {
+            Executor::Thread => Executor::Thread.runtime(),
+            Executor::Caller => None,
+        };
+        env::start_on(thread, work)
     }
 
     /// Waits until the node of that key has room for an operation, or for several.
@@ -99,33 +104,47 @@ impl ClientStore {
         let store = self.inner.clone();
         async move {
             let replies = store.apply_many(&ops).await;
-            let has_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(is_of_the_node));
-            let errors = replies.iter().filter_map(|reply| reply.as_ref().err());
-            match errors.max_by_key(|error| error.is_ambiguous()) {
-                Some(error) if has_failed => Err(error.clone()),
-                _ => Ok(replies),
+            match failure_of_all(&replies) {
+                Some(error) => Err(error.clone()),
+                None => Ok(replies),
             }
         }
     }
 
-    /// Records how the node answered to what was sent at `sent`.
+    /// Records how the node answered to what was sent at `sent`, and reports what has changed.
     pub(super) fn record(&self, sent: Moment, error: Option<&Error>) {
         let now = self.env.now();
-        let error = error.filter(|error| is_of_the_node(error));
-        let turn = match error {
+        // Any other error is an answer of a node that works.
+        let failure = error.filter(|error| is_failure_of_node(error));
+        let change = match failure {
             None => self.health.answered(sent, now),
             Some(error) => self.health.failed(sent, now, error.is_ambiguous()),
         };
         #[cfg(feature = "metrics")]
-        self.telemetry.report_nodes(now, turn.is_some(), || {
-            let nodes = self.inner.nodes();
-            let alone = || vec![self.health.health(self.kind.to_owned(), 0, None)];
-            if nodes.is_empty() { alone() } else { nodes }
-        });
+        self.telemetry.report_nodes(now, change.is_some(), || self.nodes_for_metrics());
         self.report_members();
-        let Some(turn) = turn else { return };
+        if let Some(change) = change {
+            self.report_change(change, failure);
+        }
+    }
+
+    /// The health of each node. A store that names no nodes counts as one node.
+    #[cfg(feature = "metrics")]
+    fn nodes_for_metrics(&self) -> Vec<crate::base::health::NodeHealth> {
+        let nodes = self.inner.nodes();
+        if !nodes.is_empty() {
+            return nodes;
+        }
+        // The metrics of a node say nothing about holds.
+        let holds = 0;
+        let soonest_deadline = None;
+        vec![self.health.health(self.kind.to_owned(), holds, soonest_deadline)]
+    }
+
+    /// Reports that the node is down after that failure, or that it is up again.
+    fn report_change(&self, change: NodeChange, failure: Option<&Error>) {
         let Ok(node) = Key::new(self.kind) else { return };
-        let event = match (turn, error) {
+        let event = match (change, failure) {
             (NodeChange::Down, Some(error)) => EventKind::NodeDown { error: error.to_string() },
             _ => EventKind::NodeUp,
         };
@@ -135,18 +154,34 @@ impl ClientStore {
     /// Reports a change of the store's members, which the store notices while it is used.
     fn report_members(&self) {
         let capabilities = self.inner.capabilities();
-        // The number only rises. So exactly one of several replies that come at once reports a change.
-        let is_later = |known: u64| capabilities.members > known;
-        if !(is_later(self.members.load(Relaxed)) && is_later(self.members.fetch_max(capabilities.members, Relaxed))) {
+        // This number rises with each change of the members.
+        let version = capabilities.members;
+        if version <= self.reported_members.load(Relaxed) {
+            return;
+        }
+        // If several replies come at once, only the one that raises the stored number reports the change.
+        let reported_before = self.reported_members.fetch_max(version, Relaxed);
+        if version <= reported_before {
             return;
         }
         let Ok(store) = Key::new(capabilities.kind) else { return };
-        let members = self.inner.nodes().into_iter().map(|node| node.node).collect();
+        let members = self.inner.nodes().into_iter().map(|health| health.node).collect();
         self.telemetry.send(&store, &self.trace, EventKind::MembersChanged { members });
     }
 }
 
+/// The error for a batch, if the node has failed all its operations.
+fn failure_of_all(replies: &[Result<Reply>]) -> Option<&Error> {
+    let have_all_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(is_failure_of_node));
+    if !have_all_failed {
+        return None;
+    }
+    // An ambiguous error is preferred, so that the caller knows that the store may have carried out an operation.
+    let errors = replies.iter().filter_map(|reply| reply.as_ref().err());
+    errors.max_by_key(|error| error.is_ambiguous())
+}
+
 /// Whether the error says something about the node, and not only about what was asked.
-fn is_of_the_node(error: &Error) -> bool {
+fn is_failure_of_node(error: &Error) -> bool {
     error.is_transient() || error.is_denial()
 }

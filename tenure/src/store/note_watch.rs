@@ -14,7 +14,8 @@ use crate::store::shared::Note;
 #[derive(Debug, Default)]
 pub(crate) struct NoteWatch {
     latest: watch::Sender<Option<Note>>,
-    /// A [`Moment`]. The task that moves it on reads the store, so a task that nobody polls holds up no other.
+    /// The [`Moment`] of the next read. All tasks wait for it, and the first one that sets a later time reads the store. So a task
+    /// that nobody polls holds up no other task.
     next_read: AtomicU64,
     is_shared_by_all: bool,
 }
@@ -29,8 +30,13 @@ impl NoteWatch {
         self.latest.subscribe()
     }
 
+    /// Sets the note. The subscribers only wake up if it has changed.
     pub(crate) fn set(&self, note: Option<Note>) {
-        self.latest.send_if_modified(|latest| std::mem::replace(latest, note) != *latest);
+        self.latest.send_if_modified(|latest| {
+            let has_changed = *latest != note;
+            *latest = note;
+            has_changed
+        });
     }
 
     /// Reads the note at that interval, unless another task does.
@@ -39,14 +45,19 @@ impl NoteWatch {
         F: Future<Output = Result<Option<Note>>>,
     {
         if self.is_shared_by_all {
+            // `set` reports each write, so there is nothing to read.
             return pending().await;
         }
         loop {
-            let due = self.next_read.load(Relaxed);
-            env.sleep_until(Moment(due)).await;
-            if self.next_read.compare_exchange(due, (env.now() + interval).0, Relaxed, Relaxed).is_ok()
-                && let Ok(note) = read().await
-            {
+            let due_at = Moment(self.next_read.load(Relaxed));
+            env.sleep_until(due_at).await;
+            let next_at = env.now() + interval;
+            let is_first = self.next_read.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok();
+            if !is_first {
+                continue;
+            }
+            // After an error, the note stays as it is until the next read.
+            if let Ok(note) = read().await {
                 self.set(note);
             }
         }

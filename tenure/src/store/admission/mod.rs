@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 use self::window::{Blocked, Sample, Window};
 use crate::base::env::{self, Env, Moment};
 use crate::base::health::Health;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::store::shared::Load;
 
 /// Each lane has a limit of its own, so that a flood in one does not delay the others.
@@ -32,52 +32,73 @@ pub(super) enum Lane {
     Others,
 }
 
+/// The gates of one client.
 #[derive(Debug, Default)]
-pub(super) struct Admission(Mutex<Vec<Arc<Gate>>>);
+pub(super) struct Admission {
+    gates: Mutex<Vec<Arc<Gate>>>,
+}
 
 /// The window of one lane at one node, and the operations that wait for it.
 #[derive(Debug)]
 pub(super) struct Gate {
-    place: (Lane, usize),
+    lane: Lane,
+    node: usize,
     /// Over the program's connection, each runtime has its own gates, because any of them may be blocked.
     runtime: Option<runtime::Id>,
-    room: Semaphore,
+    /// One permit for each further operation that fits into the window. An operation forgets its permit, and [`Admitted`] adds
+    /// permits when it is dropped. It may add more or fewer than it took, which changes the size of the window.
+    free_room: Semaphore,
     window: Mutex<Window>,
 }
 
 /// Operations count as under way until this is dropped.
 pub(super) struct Admitted {
     gate: Arc<Gate>,
+    /// How many permits the drop adds to the gate. It is zero if the operations are sent although the window is full.
     room: usize,
-    /// Their lock, if they have gone beyond the limit.
+    /// Their lock, if they count among those [beyond the window](Blocked::GoBeyond).
     beyond: Option<Key>,
-    /// The time that they have.
+    /// Their time limit.
     limit: Duration,
+    /// When they were admitted. Until then, it is when they began to wait.
     pub(super) at: Moment,
 }
 
 impl Admission {
+    /// The gate of that lane and node for the caller's runtime. The first call creates it.
     pub(super) fn gate(&self, lane: Lane, node: usize, load: Load) -> Arc<Gate> {
-        let (mut gates, place, runtime) = (lock(&self.0), (lane, node), env::runtime_id());
-        if let Some(gate) = gates.iter().find(|gate| (gate.place, gate.runtime) == (place, runtime)) {
+        let mut gates = self.gates.lock();
+        let runtime = env::runtime_id();
+        if let Some(gate) = gates.iter().find(|gate| gate.is_for(lane, node) && gate.runtime == runtime) {
             return gate.clone();
         }
-        gates.retain(|gate| gate.runtime == runtime || Arc::strong_count(gate) > 1);
-        let window = Window::new(if lane == Lane::Others { load.reads } else { load.operations });
-        let gate = Arc::new(Gate { place, runtime, room: Semaphore::new(window.size), window: Mutex::new(window) });
+
+        // Other runtimes may have ended, so their gates are only kept while an operation uses them.
+        let is_in_use = |gate: &Arc<Gate>| Arc::strong_count(gate) > 1;
+        gates.retain(|gate| gate.runtime == runtime || is_in_use(gate));
+
+        let largest_size = if lane == Lane::Others { load.reads } else { load.operations };
+        let window = Window::new(largest_size);
+        let free_room = Semaphore::new(window.size);
+        let gate = Arc::new(Gate { lane, node, runtime, free_room, window: Mutex::new(window) });
         gates.push(gate.clone());
         gate
     }
 
     /// Sends no new request to that node before `until`.
     pub(super) fn pause_requests(&self, node: usize, until: Moment) {
-        for gate in lock(&self.0).iter().filter(|gate| gate.place == (Lane::Requests, node)) {
-            lock(&gate.window).paused_until = until;
+        let gates = self.gates.lock();
+        for gate in gates.iter().filter(|gate| gate.is_for(Lane::Requests, node)) {
+            gate.window.lock().paused_until = until;
         }
     }
 }
 
 impl Gate {
+    fn is_for(&self, lane: Lane, node: usize) -> bool {
+        self.lane == lane && self.node == node
+    }
+
     /// Waits until there is room for an operation, or for several, up to `wanted`. `limit` is their time limit.
     pub(super) async fn admit(
         self: Arc<Self>,
@@ -87,68 +108,94 @@ impl Gate {
         env: &Env,
         health: &Health,
     ) -> Admitted {
-        let had_room = self.room.try_acquire().map(SemaphorePermit::forget).is_ok();
-        let mut admitted = Admitted { gate: self, room: had_room.into(), beyond: None, limit, at: env.now() };
-        if !had_room || admitted.pause().is_some() {
+        let mut room = 0;
+        if let Ok(permit) = self.free_room.try_acquire() {
+            permit.forget();
+            room = 1;
+        }
+        let had_room_at_once = room > 0;
+        let mut admitted = Admitted { gate: self, room, beyond: None, limit, at: env.now() };
+        if !had_room_at_once || admitted.end_of_pause().is_some() {
             // In a box, so that the future of a free lock stays small.
             Box::pin(admitted.wait(key, env, health)).await;
         }
         if admitted.room > 0 && wanted > 1 {
-            admitted.room += admitted.gate.room.forget_permits(wanted - 1);
+            // The further operations do not wait. They take as much room as is free now.
+            let further_room = admitted.gate.free_room.forget_permits(wanted - 1);
+            admitted.room += further_room;
         }
-        if had_room && admitted.gate.room.available_permits() == 0 {
-            lock(&admitted.gate.window).filled_at = admitted.at;
+        let has_filled_window = had_room_at_once && admitted.gate.free_room.available_permits() == 0;
+        if has_filled_window {
+            admitted.gate.window.lock().filled_at = admitted.at;
         }
         admitted
     }
 }
 
 impl Admitted {
+    /// Waits for room, and then for the end of a pause. If the window has stalled, the wait may also end without room.
     async fn wait(&mut self, key: &Key, env: &Env, health: &Health) {
-        let mut room = pin!(self.gate.room.acquire());
+        // All rounds of the loop poll the same future, so the operation keeps its position in the semaphore's queue.
+        let mut acquiring = pin!(self.gate.free_room.acquire());
         while self.room == 0 {
             let latency = health.latency();
-            let blocked = lock(&self.gate.window).blocked(key, self.at, self.limit, latency, env.now());
-            let Blocked::Wait(pause) = blocked else {
-                (self.beyond, self.at) = ((blocked == Blocked::GoBeyond).then(|| key.clone()), env.now());
-                return;
-            };
-            self.room =
-                env.timeout(pause, &mut room).await.map(|room| room.map(SemaphorePermit::forget)).is_some().into();
+            let next_step = self.gate.window.lock().blocked(key, self.at, self.limit, latency, env.now());
+            match next_step {
+                Blocked::Wait(time) => {
+                    if let Some(permit) = env.timeout(time, &mut acquiring).await {
+                        permit.expect("nobody closes the semaphore").forget();
+                        self.room = 1;
+                    }
+                }
+                Blocked::GoBeyond => {
+                    self.beyond = Some(key.clone());
+                    self.at = env.now();
+                    return;
+                }
+                Blocked::SendUncounted => {
+                    self.at = env.now();
+                    return;
+                }
+            }
         }
         self.at = env.now();
-        while let Some(until) = self.pause() {
-            env.sleep_until(until).await;
+        while let Some(end_of_pause) = self.end_of_pause() {
+            env.sleep_until(end_of_pause).await;
             self.at = env.now();
         }
     }
 
-    fn pause(&self) -> Option<Moment> {
-        Some(lock(&self.gate.window).paused_until).filter(|until| *until > self.at)
+    /// When the pause of the window ends; `None` if the window is not paused at the time `self.at`.
+    fn end_of_pause(&self) -> Option<Moment> {
+        let paused_until = self.gate.window.lock().paused_until;
+        if paused_until > self.at { Some(paused_until) } else { None }
     }
 
-    /// How many of the `wanted` operations may be sent.
+    /// How many of the `wanted` operations may be sent. Operations that pass a full window are all sent.
     pub(super) fn count(&self, wanted: usize) -> usize {
         if self.room == 0 { wanted } else { self.room }
     }
 
-    /// Ends the operations, and adapts the limit to the time that they took.
+    /// Ends the operations, and adapts the window to the time that they took.
     pub(super) fn end(mut self, is_answered: bool, load: Load, now: Moment) {
-        let (room, took, limit) = (self.room, now - self.at, self.limit.min(load.answer_within));
-        let was_full = self.gate.room.available_permits() < room;
-        self.room = lock(&self.gate.window).end(Sample { room, took, limit, is_answered, was_full }, now);
+        let sample = Sample {
+            room: self.room,
+            took: now - self.at,
+            limit: self.limit.min(load.answer_within),
+            is_answered,
+            was_full: self.gate.free_room.available_permits() < self.room,
+        };
+        let freed_room = self.gate.window.lock().end(sample, now);
+        // The drop of `self` adds this room to the gate.
+        self.room = freed_room;
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
         match &self.beyond {
-            Some(key) => lock(&self.gate.window).beyond.retain(|other| other != key),
-            None => self.gate.room.add_permits(self.room),
+            Some(key) => self.gate.window.lock().beyond.retain(|other| other != key),
+            None => self.gate.free_room.add_permits(self.room),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

@@ -5,23 +5,30 @@ use std::time::Duration;
 use crate::base::env::Moment;
 use crate::base::key::Key;
 
-/// The smallest size, and the first. So many operations must not time out even if the store serves one in each 40 ms.
-const LEAST: usize = 8;
-const FIRST: usize = 32;
+/// The smallest size of a window, and its first size. So many operations must not time out even if the store serves one in each
+/// 40 ms.
+const SMALLEST_SIZE: usize = 8;
+const FIRST_SIZE: usize = 32;
+/// How many locks may each have an operation beyond a stalled window.
+const MOST_BEYOND: usize = 2 * FIRST_SIZE;
+/// A window grows by at most so many operations for each one that was answered quickly.
+const MOST_GROWTH: u128 = 7;
 /// A full window has stalled if no answer comes for so long, or for twice as long as the answers take.
 const STALL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct Window {
+    /// How many operations may be under way.
     pub(super) size: usize,
-    most: usize,
+    largest_size: usize,
     /// How long an answer of this lane takes without a load. The node's estimate cannot say that, because the operations of the lanes
     /// take different numbers of round trips. It only decides the size, and no time limit.
     fastest: Duration,
-    /// Changes with each slow answer.
-    is_odd: bool,
-    /// When the last room was taken without a wait, and when an operation with room got its answer.
+    /// Whether [`shrink`](Self::shrink) has rounded up the last time.
+    rounds_up: bool,
+    /// When an operation last filled the window without having waited.
     pub(super) filled_at: Moment,
+    /// When an operation with room last got its answer.
     answered_at: Moment,
     /// No operation is sent before this time.
     pub(super) paused_until: Moment,
@@ -35,8 +42,10 @@ pub(super) struct Sample {
     /// How much room they had taken.
     pub(super) room: usize,
     pub(super) took: Duration,
+    /// Their time limit.
     pub(super) limit: Duration,
     pub(super) is_answered: bool,
+    /// Whether the window had less free room at their end than they had taken.
     pub(super) was_full: bool,
 }
 
@@ -48,16 +57,16 @@ pub(super) enum Blocked {
     /// It is sent, and has to leave [`Window::beyond`] when it ends.
     GoBeyond,
     /// It is sent and not counted, because the store answers nothing. So it gets its error in time.
-    GiveUp,
+    SendUncounted,
 }
 
 impl Window {
-    pub(super) fn new(most: usize) -> Self {
+    pub(super) fn new(largest_size: usize) -> Self {
         Self {
-            size: FIRST.min(most),
-            most,
+            size: FIRST_SIZE.min(largest_size),
+            largest_size,
             fastest: Duration::MAX,
-            is_odd: false,
+            rounds_up: false,
             filled_at: Moment::default(),
             answered_at: Moment::default(),
             paused_until: Moment::default(),
@@ -65,35 +74,61 @@ impl Window {
         }
     }
 
-    /// Adapts the size. Returns how much room has become free.
+    /// Adapts the size to operations that have ended. Returns how much room has become free.
     pub(super) fn end(&mut self, sample: Sample, now: Moment) -> usize {
         let Sample { room, took, limit, is_answered, was_full } = sample;
         if is_answered && room > 0 {
-            self.answered_at = now;
-            self.fastest = self.fastest.min(took);
-            // So few operations are little load. If they are slow, the store may be farther away than it was.
-            if self.size <= FIRST {
-                self.fastest += (took - self.fastest) / FIRST as u32;
-            }
+            self.note_answer(took, now);
         }
-        // Distance is no load, so only the time beyond the fastest answer counts.
-        let (queued, before) = (took.saturating_sub(self.fastest), self.size);
-        if queued > limit / 4 || took > limit / 2 {
-            // Half of the room goes. Of single operations, every second one gives up its room.
-            self.is_odd = !self.is_odd;
-            let less = if is_answered { (room + usize::from(self.is_odd)) / 2 } else { room };
-            self.size = before.saturating_sub(less).max(LEAST.min(self.most));
-        } else if is_answered && was_full && queued < limit / 16 {
-            // The margin is wide, because the releases of these requests are still to come. Even a store that serves one
-            // operation after the other would answer so many more in time.
-            let more = ((limit / 16).as_micros() / took.as_micros().max(1)).clamp(1, 7) as usize;
-            self.size = (before + more * room).min(self.most);
+        // A distant store is slow without any load. So only the time beyond the fastest answer counts as a wait in the store.
+        let queued = took.saturating_sub(self.fastest);
+        let is_slow = queued > limit / 4 || took > limit / 2;
+        let is_quick = is_answered && queued < quick_time(limit);
+
+        let size_before = self.size;
+        if is_slow {
+            self.shrink(sample);
+        } else if is_quick && was_full {
+            self.grow(sample);
         }
-        room + self.size - before
+        // The operations free their own room, and the change of the size adds to that or takes from it.
+        room + self.size - size_before
     }
 
-    /// Decides about an operation that has waited since `begun`. The operations of a stalled window may only wait for their own
-    /// locks, as on Postgres while a transaction keeps a row. So other locks may send one operation each.
+    fn note_answer(&mut self, took: Duration, now: Moment) {
+        self.answered_at = now;
+        self.fastest = self.fastest.min(took);
+        // A small window is little load. If its answers are slow, the store may be farther away than it was. So the time of the
+        // fastest answer moves a little towards this one.
+        if self.size <= FIRST_SIZE {
+            let excess = took - self.fastest;
+            self.fastest += excess / FIRST_SIZE as u32;
+        }
+    }
+
+    /// Shrinks the window by half of the room of slow operations, or by all of it if they got no answer.
+    fn shrink(&mut self, sample: Sample) {
+        // The half is rounded up and down in turns. So of single operations, every second one gives up its room.
+        self.rounds_up = !self.rounds_up;
+        let half = if self.rounds_up { sample.room.div_ceil(2) } else { sample.room / 2 };
+        let lost_room = if sample.is_answered { half } else { sample.room };
+        let smallest_size = SMALLEST_SIZE.min(self.largest_size);
+        self.size = self.size.saturating_sub(lost_room).max(smallest_size);
+    }
+
+    /// Grows the window after a quick answer. Each operation adds room for as many as would fit into the [`quick_time`]. Even a
+    /// store that serves one operation after the other would answer so many more in time.
+    fn grow(&mut self, sample: Sample) {
+        let micros_per_answer = sample.took.as_micros().max(1);
+        let answers_that_fit = quick_time(sample.limit).as_micros() / micros_per_answer;
+        let growth_per_operation = answers_that_fit.clamp(1, MOST_GROWTH) as usize;
+        self.size = (self.size + growth_per_operation * sample.room).min(self.largest_size);
+    }
+
+    /// Decides the next step of an operation that has waited for room since `begun`.
+    ///
+    /// A window can stall although the store works: its operations may just be waiting for their own locks, as on Postgres while
+    /// a transaction keeps a row. So other locks may then send one operation each.
     pub(super) fn blocked(
         &mut self,
         key: &Key,
@@ -102,20 +137,39 @@ impl Window {
         latency: Duration,
         now: Moment,
     ) -> Blocked {
-        let stall = STALL.max(2 * latency);
-        let heard_at = self.answered_at.max(self.paused_until);
-        let (stalled_at, given_up_at) = (heard_at.max(self.filled_at) + stall, heard_at.max(begun) + limit);
-        if now >= given_up_at {
-            return Blocked::GiveUp;
+        // The store cannot answer while we send nothing, so its silence counts from the end of a pause.
+        let silent_since = self.answered_at.max(self.paused_until);
+        let give_up_at = silent_since.max(begun) + limit;
+        if now >= give_up_at {
+            return Blocked::SendUncounted;
         }
-        if now >= stalled_at && self.beyond.len() < self.most.min(2 * FIRST) && !self.beyond.contains(key) {
+
+        let time_to_stall = STALL.max(2 * latency);
+        let stalls_at = silent_since.max(self.filled_at) + time_to_stall;
+        let has_stalled = now >= stalls_at;
+        if has_stalled && self.may_go_beyond(key) {
             self.beyond.push(key.clone());
             return Blocked::GoBeyond;
         }
-        // The pauses grow, so that thousands of waiting operations cost little.
-        let pause = if now < stalled_at { stalled_at - now } else { stall };
-        Blocked::Wait(pause.max(now - begun).min(given_up_at - now))
+
+        let until_next_check = if has_stalled { time_to_stall } else { stalls_at - now };
+        // Each wait is at least as long as all earlier ones together, so that thousands of waiting operations cost little.
+        let waited = now - begun;
+        let time_left = give_up_at - now;
+        Blocked::Wait(until_next_check.max(waited).min(time_left))
     }
+
+    /// Each lock may have one operation beyond the window, up to a number of locks.
+    fn may_go_beyond(&self, key: &Key) -> bool {
+        let most_locks = MOST_BEYOND.min(self.largest_size);
+        self.beyond.len() < most_locks && !self.beyond.contains(key)
+    }
+}
+
+/// An answer is quick if it has waited in the store for less than this part of its time limit. The margin is wide, because the
+/// releases of these requests are still to come.
+fn quick_time(limit: Duration) -> Duration {
+    limit / 16
 }
 
 #[cfg(test)]
@@ -141,7 +195,8 @@ mod tests {
         ] {
             let mut window = Window { size, fastest: fastest * MS, ..Window::new(200) };
             let free = window.end(Sample { room: 10, took: took * MS, limit: LIMIT, is_answered, was_full }, Moment(0));
-            assert_eq!((window.size, free), (expected, expected + 10 - size), "{what}");
+            assert_eq!(window.size, expected, "{what}");
+            assert_eq!(free, 10 + expected - size, "{what}");
         }
     }
 
@@ -155,7 +210,7 @@ mod tests {
             ("a pause is no stall", "b", 250, 300, Blocked::Wait(300 * MS)),
             ("another lock", "b", 250, 0, Blocked::GoBeyond),
             ("too many locks", "c", 1_500, 0, Blocked::Wait(500 * MS)),
-            ("a silent store", "c", 2_000, 0, Blocked::GiveUp),
+            ("a silent store", "c", 2_000, 0, Blocked::SendUncounted),
         ] {
             window.paused_until = Moment(0) + paused_until * MS;
             let blocked = window.blocked(&Key::new(lock).unwrap(), Moment(0), LIMIT, MS, Moment(0) + now * MS);

@@ -150,28 +150,38 @@ pub enum Verdict {
 impl Verdict {
     /// Why nothing was written: the kind of error, one word for metrics, and a sentence. `None` if it was committed.
     pub(crate) fn refusal(&self) -> Option<(ErrorKind, &'static str, String)> {
-        let of = |key, problem| format!("the key {:?} {problem}", Shown(key));
-        Some(match self {
-            Self::Committed => return None,
-            Self::NotHeld { lock } => (ErrorKind::Lost, "lost", format!("the lock {lock:?} was no longer held")),
+        let about_key = |key, problem| format!("the key {:?} {problem}", Shown(key));
+        match self {
+            Self::Committed => None,
+            Self::NotHeld { lock } => {
+                let message = format!("the lock {lock:?} was no longer held");
+                Some((ErrorKind::Lost, "lost", message))
+            }
             Self::Unexpected { key } => {
-                (ErrorKind::RolledBack, "unexpected", of(key, "does not have the expected value"))
+                let message = about_key(key, "does not have the expected value");
+                Some((ErrorKind::RolledBack, "unexpected", message))
             }
             Self::WrongType { key } => {
-                (ErrorKind::Invalid, "refused", of(key, "has another type than the command works on"))
+                let message = about_key(key, "has another type than the command works on");
+                Some((ErrorKind::Invalid, "refused", message))
             }
             Self::NotANumber { key } => {
-                (ErrorKind::Invalid, "refused", of(key, "has no whole number, or the sum does not fit into 64 bits"))
+                let message = about_key(key, "has no whole number, or the sum does not fit into 64 bits");
+                Some((ErrorKind::Invalid, "refused", message))
             }
             Self::Denied { command, key } => {
                 let message = format!("the store does not allow this user to run {command} on {:?}", Shown(key));
-                (ErrorKind::Denied, "refused", message)
+                Some((ErrorKind::Denied, "refused", message))
             }
-            Self::Resolved => (ErrorKind::RolledBack, "resolved", "it was resolved before it was committed".to_owned()),
+            Self::Resolved => {
+                let message = "it was resolved before it was committed".to_owned();
+                Some((ErrorKind::RolledBack, "resolved", message))
+            }
             Self::TooLate => {
-                (ErrorKind::RolledBack, "late", "it was committed too late: see outcome_retention".to_owned())
+                let message = "it was committed too late: see outcome_retention".to_owned();
+                Some((ErrorKind::RolledBack, "late", message))
             }
-        })
+        }
     }
 }
 
@@ -180,7 +190,11 @@ pub(crate) struct Shown<'a>(pub(crate) &'a [u8]);
 
 impl fmt::Debug for Shown<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let start = String::from_utf8_lossy(&self.0[..self.0.len().min(80)]);
-        write!(f, "\"{}{}\"", start.escape_debug(), if self.0.len() > 80 { "…" } else { "" })
+        const MOST_BYTES: usize = 80;
+        let Self(key) = self;
+        let shown_bytes = key.len().min(MOST_BYTES);
+        let start = String::from_utf8_lossy(&key[..shown_bytes]);
+        let ellipsis = if key.len() > MOST_BYTES { "…" } else { "" };
+        write!(f, "\"{}{ellipsis}\"", start.escape_debug())
     }
 }

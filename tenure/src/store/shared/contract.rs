@@ -71,9 +71,11 @@ pub trait Store: Debug + Send + Sync + 'static {
     /// Reads several records, in few round trips if the store can. The results have the order of the keys. A listing reads a few
     /// hundred locks at a time.
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
+        const READS_AT_ONCE: usize = 64;
         let mut snapshots = Vec::with_capacity(keys.len());
-        for keys in keys.chunks(64) {
-            snapshots.extend(join_all(keys.iter().map(|key| self.read(key))).await);
+        for chunk in keys.chunks(READS_AT_ONCE) {
+            let reads = chunk.iter().map(|key| self.read(key));
+            snapshots.extend(join_all(reads).await);
         }
         snapshots
     }
@@ -150,7 +152,7 @@ pub struct Capabilities {
     pub fence: bool,
     /// The store notifies waiters of their grants. Without notifications the client [polls](Properties::poll).
     pub notifications: bool,
-    /// Programs without tenure can take the same locks. They ask again and again, and nobody notifies of them.
+    /// Programs without tenure can take the same locks. They poll the store, and send no notifications.
     pub polled: bool,
     /// How much later than asked for something may expire, in microseconds. etcd counts whole seconds.
     pub expiry_delay: Micros,

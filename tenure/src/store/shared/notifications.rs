@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use crate::base::sync::modelled::atomic::{AtomicU64, Ordering};
-use crate::base::sync::modelled::{AtomicWaker, Mutex, MutexGuard};
+use crate::base::sync::modelled::{AtomicWaker, Mutex};
 use crate::record::{Notification, NotificationKind, RequestId};
 
 /// What a [`Watch`] reports.
@@ -51,8 +51,8 @@ struct Shared {
     listeners: Mutex<Vec<Weak<dyn HoldListener>>>,
 }
 
-/// By request and by the address of the slot, because several tasks may watch one request. All attempts at a request in a quorum
-/// count as one.
+/// The slots of all watches. Several tasks may watch one request, so the key is the request and the [`address`] of the slot. All
+/// attempts at a request in a quorum count as one request.
 type Waiting = BTreeMap<(RequestId, usize), Arc<Slot>>;
 
 /// What a watch has not reported yet: the fence of a grant, [`CHANGED`] or [`NOTHING`].
@@ -74,14 +74,15 @@ impl Hub {
 
     /// Watches for notifications to a request, until the watch is dropped.
     pub fn watch(&self, id: RequestId) -> Watch {
-        let (id, slot) = (id.without_attempt(), Arc::<Slot>::default());
-        self.waiting().insert((id, Arc::as_ptr(&slot).addr()), slot.clone());
+        let id = id.without_attempt();
+        let slot = Arc::new(Slot::default());
+        self.0.waiting.lock().insert((id, address(&slot)), slot.clone());
         Watch(Source::Hub(Registration { id, hub: self.clone(), slot }))
     }
 
     /// Tells the listener from now on of locks that were taken away, as long as it lives.
     pub fn listen(&self, listener: Weak<dyn HoldListener>) {
-        let mut listeners = self.listeners();
+        let mut listeners = self.0.listeners.lock();
         listeners.retain(|listener| listener.strong_count() > 0);
         listeners.push(listener);
     }
@@ -96,7 +97,8 @@ impl Hub {
     pub fn deliver(&self, notification: &Notification) {
         match &notification.kind {
             NotificationKind::Granted(fence) => {
-                for slot in slots(&self.waiting(), notification.id) {
+                let waiting = self.0.waiting.lock();
+                for slot in slots(&waiting, notification.id) {
                     // This uses `swap` as all other writes to `unread` do. With a plain `store`, loom would let their
                     // `swap` read an older value, and the model would lose the notification.
                     slot.unread.swap(*fence, Ordering::AcqRel);
@@ -110,22 +112,28 @@ impl Hub {
 
     /// Reports [`Wakeup::Changed`] to those who watch a request: a notification may have been lost.
     pub fn wake(&self, id: RequestId) {
-        slots(&self.waiting(), id).for_each(Slot::wake);
+        let waiting = self.0.waiting.lock();
+        for slot in slots(&waiting, id) {
+            slot.report_change();
+        }
     }
 
-    /// The same for all requests.
+    /// Reports [`Wakeup::Changed`] to those who watch any request.
     pub fn wake_all(&self) {
-        self.waiting().values().for_each(|slot| slot.wake());
+        let waiting = self.0.waiting.lock();
+        for slot in waiting.values() {
+            slot.report_change();
+        }
     }
 
     /// Whether anybody watches that request.
     pub fn is_waiting(&self, id: RequestId) -> bool {
-        slots(&self.waiting(), id).next().is_some()
+        slots(&self.0.waiting.lock(), id).next().is_some()
     }
 
     /// Whether nobody watches any request.
     pub fn is_empty(&self) -> bool {
-        self.waiting().is_empty()
+        self.0.waiting.lock().is_empty()
     }
 
     /// Whether all clients of the store are closed and hold nothing, so that the store may close its connections.
@@ -133,47 +141,53 @@ impl Hub {
     pub(crate) fn is_done(&self) -> bool {
         self.0.is_done()
     }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.0.waiting.lock()
-    }
-
-    fn listeners(&self) -> MutexGuard<'_, Vec<Weak<dyn HoldListener>>> {
-        self.0.listeners.lock()
-    }
 }
 
 impl Shared {
-    fn each_listener(&self, mut tell: impl FnMut(&dyn HoldListener)) {
+    /// The listeners that still live. This uses a copy of the list, so that no listener is called while the mutex is locked.
+    fn live_listeners(&self) -> impl Iterator<Item = Arc<dyn HoldListener>> {
         let listeners = self.listeners.lock().clone();
-        listeners.iter().filter_map(Weak::upgrade).for_each(|listener| tell(&*listener));
+        listeners.into_iter().filter_map(|listener| listener.upgrade())
     }
 }
 
 impl HoldListener for Shared {
     fn broken(&self, id: RequestId, by: &str) {
-        self.each_listener(|listener| listener.broken(id, by));
+        for listener in self.live_listeners() {
+            listener.broken(id, by);
+        }
     }
 
     fn wanted(&self, id: RequestId) {
-        self.each_listener(|listener| listener.wanted(id));
+        for listener in self.live_listeners() {
+            listener.wanted(id);
+        }
     }
 
     fn is_done(&self) -> bool {
-        let mut is_done = true;
-        self.each_listener(|listener| is_done &= listener.is_done());
-        is_done
+        let mut are_all_done = true;
+        for listener in self.live_listeners() {
+            are_all_done &= listener.is_done();
+        }
+        are_all_done
     }
 }
 
+/// The address in memory, which tells the slots of one request apart.
+fn address(slot: &Arc<Slot>) -> usize {
+    Arc::as_ptr(slot).addr()
+}
+
+/// The slots of those who watch a request.
 fn slots(waiting: &Waiting, id: RequestId) -> impl Iterator<Item = &Slot> {
     let id = id.without_attempt();
-    waiting.range((id, 0)..=(id, usize::MAX)).map(|(_, slot)| &**slot)
+    let at_any_address = (id, usize::MIN)..=(id, usize::MAX);
+    waiting.range(at_any_address).map(|(_, slot)| slot.as_ref())
 }
 
 impl fmt::Debug for Hub {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hub").field("waiting", &self.waiting().len()).finish()
+        f.debug_struct("Hub").field("waiting", &self.0.waiting.lock().len()).finish()
     }
 }
 
@@ -186,7 +200,10 @@ enum Source {
     Hub(Registration),
     /// Several stores that decide together. A grant at one of them decides nothing, so it is reported as a change. Its fence is
     /// kept for the next request.
-    Stores(Arc<Watches>, Arc<AtomicU64>),
+    Stores {
+        watches: Arc<Watches>,
+        latest_fence: Arc<AtomicU64>,
+    },
 }
 
 /// The watches of one request at several stores, by the number of the store. Stores can be added while the request waits.
@@ -201,8 +218,24 @@ impl Watches {
     pub(crate) fn add(&self, store: usize, watch: impl FnOnce() -> Watch) {
         if let Entry::Vacant(entry) = self.by_store.lock().entry(store) {
             entry.insert(watch());
+            // The waiting task has to poll the new watch, too.
             self.waker.wake();
         }
+    }
+
+    /// Takes the next notification of any store. Only a grant changes `latest_fence`.
+    fn poll_next(&self, context: &mut Context<'_>, latest_fence: &AtomicU64) -> Poll<Wakeup> {
+        self.waker.register(context.waker());
+        let mut by_store = self.by_store.lock();
+        for watch in by_store.values_mut() {
+            let Poll::Ready(wakeup) = watch.poll_next(context) else { continue };
+            if let Wakeup::Granted(fence) = wakeup {
+                latest_fence.store(fence, Ordering::Release);
+            }
+            // A grant at one store decides nothing, so it is only reported as a change.
+            return Poll::Ready(Wakeup::Changed);
+        }
+        Poll::Pending
     }
 }
 
@@ -225,29 +258,20 @@ impl Watch {
 
     /// Watches at several stores that decide together. `fence` gets the fence of the latest grant.
     pub(crate) fn at_all(watches: Arc<Watches>, fence: Arc<AtomicU64>) -> Self {
-        Self(Source::Stores(watches, fence))
+        Self(Source::Stores { watches, latest_fence: fence })
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Wakeup> {
         match &mut self.0 {
             Source::Hub(registration) => registration.slot.poll(context),
-            Source::Stores(watches, fence) => {
-                watches.waker.register(context.waker());
-                let mut watches = watches.by_store.lock();
-                let mut notifications = watches.values_mut().map(|watch| watch.poll_next(context));
-                let Some(Poll::Ready(notification)) = notifications.find(Poll::is_ready) else { return Poll::Pending };
-                if let Wakeup::Granted(granted) = notification {
-                    fence.store(granted, Ordering::Release);
-                }
-                Poll::Ready(Wakeup::Changed)
-            }
+            Source::Stores { watches, latest_fence } => watches.poll_next(context, latest_fence),
         }
     }
 }
 
 impl Slot {
-    fn wake(&self) {
-        // A grant that was not reported yet says more.
+    fn report_change(&self) {
+        // This must not overwrite a grant that was not reported yet, because that grant says more.
         let _ = self.unread.compare_exchange(NOTHING, CHANGED, Ordering::AcqRel, Ordering::Relaxed);
         self.waker.wake();
     }
@@ -264,7 +288,7 @@ impl Slot {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.hub.waiting().remove(&(self.id, Arc::as_ptr(&self.slot).addr()));
+        self.hub.0.waiting.lock().remove(&(self.id, address(&self.slot)));
     }
 }
 

@@ -59,15 +59,18 @@ impl Properties {
     /// The pauses of a waiter, if the store has no notifications. They grow from `shortest` to `longest`, by default from 5 to
     /// 100 ms. A pause lasts at least a millisecond, and at most a third of the `queue_ttl`.
     pub fn poll(mut self, shortest: Duration, longest: Duration) -> Self {
-        let (least, most) = (Duration::from_millis(1), Duration::from_secs(3600));
-        let shortest = shortest.clamp(least, most);
-        self.waiting.poll = (shortest, longest.clamp(shortest, most));
+        const SHORTEST_ALLOWED: Duration = Duration::from_millis(1);
+        const LONGEST_ALLOWED: Duration = Duration::from_secs(3600);
+        let shortest = shortest.clamp(SHORTEST_ALLOWED, LONGEST_ALLOWED);
+        let longest = longest.clamp(shortest, LONGEST_ALLOWED);
+        self.waiting.poll = (shortest, longest);
         self
     }
 
     /// The [`queue_ttl`](crate::LockBuilder::queue_ttl) of clients that set none, kept within 10 ms and an hour. The default is 3 s.
     pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
-        self.waiting.queue_ttl = queue_ttl.clamp(Waiting::QUEUE_TTL.0, Waiting::QUEUE_TTL.1);
+        let (shortest, longest) = Waiting::QUEUE_TTL;
+        self.waiting.queue_ttl = queue_ttl.clamp(shortest, longest);
         self
     }
 
@@ -101,8 +104,9 @@ impl Default for Properties {
 pub(crate) struct Load {
     /// The most requests, and the most releases. A client begins with fewer.
     pub(crate) operations: usize,
+    /// The most reads.
     pub(crate) reads: usize,
-    /// More would wait at the node, where an urgent renewal cannot overtake them.
+    /// The most renewals. More would wait at the node, where an urgent renewal cannot overtake them.
     pub(crate) renewals: usize,
     /// A load must not delay the answers for so long, even if their time limit is longer.
     pub(crate) answer_within: Duration,
@@ -117,12 +121,12 @@ impl Load {
 pub(crate) struct Waiting {
     /// The shortest and the longest pause of the next waiter, if the store has no notifications.
     pub(crate) poll: (Duration, Duration),
-    /// The default of that option.
+    /// The default of the option `queue_ttl`.
     pub(crate) queue_ttl: Duration,
 }
 
 impl Waiting {
-    /// The valid values of a `queue_ttl`.
+    /// The shortest and the longest valid `queue_ttl`.
     pub(crate) const QUEUE_TTL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
     /// For a store whose requests are cheap.
     pub(crate) const USUAL: Self =

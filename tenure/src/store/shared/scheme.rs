@@ -77,12 +77,17 @@ pub(crate) struct Scheme {
 impl Family {
     /// The scheme of this family that `given` names, in any case of letters.
     pub(crate) fn find(&'static self, given: &str) -> Option<Scheme> {
-        let given = match given.split_once('+') {
-            Some((name, _)) if self.dialect.ignores_library && name.starts_with(self.name()) => name,
-            _ => given,
-        };
-        let name = self.names.iter().chain(self.tls_names).find(|name| name.eq_ignore_ascii_case(given))?;
+        let wanted = self.without_library(given);
+        let mut all_names = self.names.iter().chain(self.tls_names);
+        let name = all_names.find(|name| name.eq_ignore_ascii_case(wanted))?;
         Some(Scheme { name, is_tls: self.tls_names.contains(name), family: self })
+    }
+
+    /// Removes the `+library` from a scheme of this family, if the dialect ignores it.
+    fn without_library<'a>(&self, scheme: &'a str) -> &'a str {
+        let Some((name, _library)) = scheme.split_once('+') else { return scheme };
+        let is_of_this_family = name.starts_with(self.name());
+        if self.dialect.ignores_library && is_of_this_family { name } else { scheme }
     }
 
     pub(crate) fn name(&self) -> &'static str {

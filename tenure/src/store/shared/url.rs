@@ -11,17 +11,20 @@
     allow(dead_code, reason = "each store uses a part")
 )]
 
+use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use super::scheme::{LoginEnd, Scheme, Target};
+use super::scheme::{Dialect, LoginEnd, Scheme, Target};
 use crate::base::duration;
 use crate::base::error::{Error, Result, invalid};
 
 /// The longest URL, in bytes.
 const MAX: usize = 64 * 1024;
+/// How often the URL of a node may contain further nodes.
+const MOST_LEVELS: usize = 8;
 /// Options whose value is a URL, which may have secrets of its own.
 pub(crate) const NESTED: [&str; 2] = ["node", "listen_url"];
 
@@ -47,35 +50,47 @@ impl<'a> Url<'a> {
         }
         let scheme = scheme_of(text)?;
         let dialect = scheme.family.dialect;
-        // Nobody sees these, and they would lead to another file or prefix, and so to other locks.
-        if text.contains(['\r', '\n']) || (dialect.refuses_space_at_end && text.ends_with([' ', '\t'])) {
+        // The user cannot see these characters. They would lead to another file or prefix, and so to other locks.
+        let has_line_break = text.contains(['\r', '\n']);
+        let has_refused_space = dialect.refuses_space_at_end && text.ends_with([' ', '\t']);
+        if has_line_break || has_refused_space {
             return Err(invalid(
                 "the store's URL contains a line break or ends with a space, as from a file with Windows line ends. Remove that, \
                  or percent-encode it if it is meant",
             ));
         }
-        let rest = text.split_once(':').map_or("", |(_, rest)| rest);
-        let Some(rest) = rest.strip_prefix("//").filter(|_| dialect.target != Target::File) else {
-            let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
-            let options = Options::parse(scheme, query)?;
-            return Ok(Self { scheme, login: None, hosts: None, path, options, is_insecure: false });
+        let (_, after_colon) = text.split_once(':').unwrap_or_default();
+        match after_colon.strip_prefix("//") {
+            Some(after_slashes) if dialect.target != Target::File => Self::parse_with_hosts(scheme, after_slashes),
+            _ => Self::parse_without_hosts(scheme, after_colon),
+        }
+    }
+
+    /// Reads `path[?options]`.
+    fn parse_without_hosts(scheme: Scheme, text: &'a str) -> Result<Self> {
+        let (path, query) = text.split_once('?').unwrap_or((text, ""));
+        let options = Options::parse(scheme, query)?;
+        Ok(Self { scheme, login: None, hosts: None, path, options, is_insecure: false })
+    }
+
+    /// Reads `[login@]hosts[/path][?options][#insecure]`.
+    fn parse_with_hosts(scheme: Scheme, text: &'a str) -> Result<Self> {
+        let dialect = scheme.family.dialect;
+        let allows_insecure = dialect.reserves_hash || scheme.is_tls;
+        let (text, is_insecure) = match text.strip_suffix("#insecure") {
+            Some(without_suffix) if allows_insecure => (without_suffix, true),
+            _ => (text, false),
         };
-        let insecure = rest.strip_suffix("#insecure").filter(|_| dialect.reserves_hash || scheme.is_tls);
-        let (login, place) = split_login(dialect.login_end, insecure.unwrap_or(rest));
-        let (place, query) = place.split_once('?').unwrap_or((place, ""));
-        let (hosts, path) = place.split_at(place.find('/').unwrap_or(place.len()));
-        let mut ports = hosts.split(',').filter(|host| !host.ends_with(']')).filter_map(|host| host.rsplit_once(':'));
-        // The `@` that should end the login is elsewhere.
-        let is_cut = hosts.contains('@')
-            || (path.contains('@') && !hosts.is_empty() && (!dialect.allows_at_in_path || login.is_none()))
-            || (!hosts.is_empty() && path.split_once('@').is_some_and(|(_, rest)| rest.contains([':', '/'])))
-            || (query.contains('@') && ports.any(|(_, port)| !port.bytes().all(|byte| byte.is_ascii_digit())))
-            || login.is_some_and(|login| login.contains('?') && login.contains("password="));
-        if is_cut || (dialect.reserves_hash && insecure.unwrap_or(rest).contains('#')) {
+        let (login, after_login) = split_login(dialect.login_end, text);
+        let (hosts_and_path, query) = after_login.split_once('?').unwrap_or((after_login, ""));
+        let (hosts, path) = split_before('/', hosts_and_path);
+
+        let has_stray_hash = dialect.reserves_hash && text.contains('#');
+        if has_stray_hash || is_login_unclear(dialect, login, hosts, path, query) {
             return Err(unclear(scheme));
         }
         let options = Options::parse(scheme, query)?;
-        Ok(Self { scheme, login, hosts: Some(hosts), path, options, is_insecure: insecure.is_some() })
+        Ok(Self { scheme, login, hosts: Some(hosts), path, options, is_insecure })
     }
 
     /// The decoded user, unless it is empty.
@@ -89,34 +104,86 @@ impl<'a> Url<'a> {
 
     /// The decoded password before the `@`.
     pub(crate) fn password(&self) -> Result<Option<String>> {
-        self.login.and_then(|login| login.split_once(':')).map(|(_, password)| decode(password, "password")).transpose()
+        let Some(login) = self.login else { return Ok(None) };
+        let Some((_user, password)) = login.split_once(':') else { return Ok(None) };
+        Ok(Some(decode(password, "password")?))
     }
 
     /// The hosts, of which there is at least one.
     pub(crate) fn addresses(&self, default_port: u16) -> Result<Vec<Address>> {
         let name = self.scheme.name;
-        let hosts =
-            self.hosts.ok_or_else(|| invalid(format!("the {name} URL has no '://': expected {name}://host")))?;
-        let wrong = |n: usize| invalid(format!("host {n} of the {name} URL is invalid: expected host:port,host:port"));
-        (1..)
-            .zip(hosts.split(','))
-            .map(|(n, host)| Address::parse(host, default_port).ok_or_else(|| wrong(n)))
-            .collect()
+        let Some(hosts) = self.hosts else {
+            return Err(invalid(format!("the {name} URL has no '://': expected {name}://host")));
+        };
+        let mut addresses = Vec::new();
+        for (index, host) in hosts.split(',').enumerate() {
+            let Some(address) = Address::parse(host, default_port) else {
+                let number = index + 1;
+                let message = format!("host {number} of the {name} URL is invalid: expected host:port,host:port");
+                return Err(invalid(message));
+            };
+            addresses.push(address);
+        }
+        Ok(addresses)
     }
 }
 
 /// The login, and what follows its `@`.
 fn split_login(end: LoginEnd, text: &str) -> (Option<&str>, &str) {
-    let before = |ends: &[char]| text.split(ends).next().unwrap_or_default();
-    let at = match end {
-        LoginEnd::FirstBeforePath => before(&['/']).find('@'),
-        LoginEnd::LastBeforeOptions => before(&['?']).rfind('@'),
-        LoginEnd::LastBeforeBoth => before(&['/', '?']).rfind('@'),
+    let text_before = |separators: &[char]| text.split(separators).next().unwrap_or_default();
+    let position = match end {
+        LoginEnd::FirstBeforePath => text_before(&['/']).find('@'),
+        LoginEnd::LastBeforeOptions => text_before(&['?']).rfind('@'),
+        LoginEnd::LastBeforeBoth => text_before(&['/', '?']).rfind('@'),
     };
-    at.map_or((None, text), |at| (Some(&text[..at]), &text[at + 1..]))
+    match position {
+        Some(position) => (Some(&text[..position]), &text[position + 1..]),
+        None => (None, text),
+    }
 }
 
-fn unclear(Scheme { name, .. }: Scheme) -> Error {
+/// Splits the text before the first separator. Without a separator, the second part is empty.
+fn split_before(separator: char, text: &str) -> (&str, &str) {
+    let position = text.find(separator).unwrap_or(text.len());
+    text.split_at(position)
+}
+
+/// Whether the parts of a URL suggest that the login should end at another `@`. That happens if a password is not percent-encoded.
+/// A piece of the password is then in another part, which a message might show.
+fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &str, query: &str) -> bool {
+    // The password may contain an `@`, as in `user:pass@word@host`.
+    if hosts.contains('@') {
+        return true;
+    }
+    // The password may contain a `/`, as in `user:pass/word@host`.
+    if !hosts.is_empty()
+        && let Some((_, after_at)) = path.split_once('@')
+    {
+        let is_at_allowed = dialect.allows_at_in_path && login.is_some();
+        let looks_like_address = after_at.contains([':', '/']);
+        if looks_like_address || !is_at_allowed {
+            return true;
+        }
+    }
+    // The password may contain a `?`, as in `user:pass?word@host`. Its beginning is then where a port should be.
+    if query.contains('@') && hosts.split(',').any(has_port_that_is_no_number) {
+        return true;
+    }
+    // The `@` may be in an option, as in `host?password=pass@word`.
+    login.is_some_and(|login| login.contains('?') && login.contains("password="))
+}
+
+fn has_port_that_is_no_number(host: &str) -> bool {
+    // The colons are those of an IPv6 address, which has no port.
+    if host.ends_with(']') {
+        return false;
+    }
+    let Some((_, port)) = host.rsplit_once(':') else { return false };
+    !port.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn unclear(scheme: Scheme) -> Error {
+    let name = scheme.name;
     invalid(format!(
         "the {name} URL has an '@' or a '#' in the wrong place: expected {name}://user:password@host:port, with @ : / ? # % & in a \
          user or password percent-encoded"
@@ -133,13 +200,22 @@ pub(crate) struct Address {
 impl Address {
     /// Reads `host`, `host:7000` or `[::1]:7000`.
     pub(crate) fn parse(text: &str, default_port: u16) -> Option<Self> {
-        let (host, port) = match text.strip_prefix('[') {
-            Some(text) => text.split_once(']')?,
-            None => text.split_at(text.find(':').unwrap_or(text.len())),
+        let (written_host, after_host) = match text.strip_prefix('[') {
+            Some(after_bracket) => after_bracket.split_once(']')?,
+            None => split_before(':', text),
         };
-        let port = if port.is_empty() { default_port } else { port.strip_prefix(':')?.parse().ok()? };
-        let host = decode(host, "host").ok()?;
-        ((1..=255).contains(&host.len()) && !host.contains(char::is_control)).then_some(Self { host, port })
+        let port = if after_host.is_empty() {
+            default_port
+        } else {
+            let digits = after_host.strip_prefix(':')?;
+            digits.parse().ok()?
+        };
+        let host = decode(written_host, "host").ok()?;
+        let has_valid_length = (1..=255).contains(&host.len());
+        if !has_valid_length || host.contains(char::is_control) {
+            return None;
+        }
+        Some(Self { host, port })
     }
 }
 
@@ -171,26 +247,37 @@ pub(crate) struct Pair<'a> {
 impl Pair<'_> {
     pub(crate) fn is_secret(&self) -> bool {
         let name = self.name.to_ascii_lowercase();
-        ["pass", "pwd", "secret", "_token", "_key"].iter().any(|word| name.contains(word)) && !name.ends_with("file")
+        let names_secret = ["pass", "pwd", "secret", "_token", "_key"].iter().any(|word| name.contains(word));
+        let is_only_path = name.ends_with("file");
+        names_secret && !is_only_path
     }
 }
 
 impl<'a> Options<'a> {
     fn parse(scheme: Scheme, query: &'a str) -> Result<Self> {
-        let (mut left, mut is_doubtful) = (Vec::new(), query.contains('@'));
+        let mut pairs = Vec::new();
+        // If the query has an `@`, all of it may be the end of a password.
+        let mut is_doubtful = query.contains('@');
         for written in query.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = written.split_once('=').unwrap_or((written, ""));
-            if name.contains('@') && scheme.family.dialect.target != Target::File {
+            let may_have_login = scheme.family.dialect.target != Target::File;
+            if may_have_login && name.contains('@') {
                 return Err(unclear(scheme));
             }
             let pair = Pair { written, name: decode(name, "option")?, value: decode(value, "option")?, is_doubtful };
-            if NESTED.contains(&&*pair.name) && pair.value.matches("?node=").count() > 8 {
-                return Err(invalid("the store's URL has nodes within nodes more than 8 times: use fewer levels"));
+            let is_url = NESTED.contains(&pair.name.as_str());
+            if is_url && pair.value.matches("?node=").count() > MOST_LEVELS {
+                return Err(invalid(format!(
+                    "the store's URL has nodes within nodes more than {MOST_LEVELS} times: use fewer levels"
+                )));
             }
-            is_doubtful |= pair.is_secret();
-            left.push(pair);
+            // A secret may contain an `&`, so each later option may be a piece of it.
+            if pair.is_secret() {
+                is_doubtful = true;
+            }
+            pairs.push(pair);
         }
-        Ok(Self { scheme, left, known: Vec::new() })
+        Ok(Self { scheme, left: pairs, known: Vec::new() })
     }
 
     /// All decoded values of an option, in their order.
@@ -213,34 +300,52 @@ impl<'a> Options<'a> {
         Ok(values.pop())
     }
 
-    /// The same, as `read` understands it. The error quotes the value, so do not use it for secrets.
+    /// Takes an option that may be given once, and converts its value with `read`. The error quotes the value, so do not use
+    /// this for secrets.
     pub(crate) fn read<T>(
         &mut self,
         name: &'static str,
         expected: &str,
         read: impl FnOnce(&str) -> Option<T>,
     ) -> Result<Option<T>> {
-        self.take(name)?.map(|value| read(&value).ok_or_else(|| wrong_value(name, &value, expected))).transpose()
+        let Some(text) = self.take(name)? else { return Ok(None) };
+        match read(&text) {
+            Some(value) => Ok(Some(value)),
+            None => Err(wrong_value(name, &text, expected)),
+        }
     }
 
     /// An option that has one of a few values.
     pub(crate) fn choice<T: Copy>(&mut self, name: &'static str, values: &[(&str, T)]) -> Result<Option<T>> {
         let expected = values.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
-        self.read(name, &expected, |value| Some(values.iter().find(|(word, _)| word.eq_ignore_ascii_case(value))?.1))
+        let value_of = |text: &str| {
+            let (_, value) = values.iter().find(|(word, _)| word.eq_ignore_ascii_case(text))?;
+            Some(*value)
+        };
+        self.read(name, &expected, value_of)
     }
 
     /// An option that is a time within `range`.
     pub(crate) fn duration(&mut self, name: &'static str, range: (Duration, Duration)) -> Result<Option<Duration>> {
         let time = self.read(name, "a time such as 500ms or 2s", |text| duration::parse(text).ok())?;
-        time.map(|time| duration::within(name, time, range).map(|()| time)).transpose()
+        if let Some(time) = time {
+            duration::within(name, time, range)?;
+        }
+        Ok(time)
     }
 
     /// Of an option that is given several times, only the last value counts from now on.
     pub(crate) fn keep_last(&mut self) {
-        let mut seen = std::collections::HashSet::new();
-        self.left.reverse();
-        self.left.retain(|pair| seen.insert(pair.name.clone()));
-        self.left.reverse();
+        let mut seen_names = HashSet::new();
+        let mut kept = Vec::new();
+        for pair in self.left.drain(..).rev() {
+            let is_last_of_name = seen_names.insert(pair.name.clone());
+            if is_last_of_name {
+                kept.push(pair);
+            }
+        }
+        kept.reverse();
+        self.left = kept;
     }
 
     /// The options that were not taken, as they were written, with their secrets.
@@ -253,49 +358,70 @@ impl<'a> Options<'a> {
         self.finish_with(&self.known.join(", "))
     }
 
-    /// The same with other words for the `known` options.
+    /// Like [`finish`](Self::finish), but the error describes the valid options with the text `known`.
     pub(crate) fn finish_with(&self, known: &str) -> Result<()> {
         let Some(Pair { name, is_doubtful, .. }) = self.left.first() else { return Ok(()) };
-        let nearest = self.known.iter().map(|known| (distance(&short(name).to_lowercase(), known), known)).min();
-        let meant = nearest.filter(|(distance, known)| *distance <= (known.len() / 3).min(2));
-        let option = match meant {
-            Some((_, known)) => format!("{name:?}. Did you mean {known}?"),
+        let option = match self.similar_name(name) {
+            Some(similar) => format!("{name:?}. Did you mean {similar}?"),
+            // The name may be a piece of a password.
             None if *is_doubtful => "of that name (not shown: percent-encode ? and & in passwords).".to_owned(),
             None => format!("{:?}.", short(name)),
         };
         let scheme = self.scheme.name;
         Err(invalid(format!("{scheme} URLs have no option {option} The options are {known}")))
     }
+
+    /// The known name that is nearest to `unknown`, if the difference is small enough for a typing error.
+    fn similar_name(&self, unknown: &str) -> Option<&'static str> {
+        let typed = short(unknown).to_lowercase();
+        let (edits, nearest) = self.known.iter().map(|known| (edit_distance(&typed, known), *known)).min()?;
+        // One edit is allowed for each three bytes of the name, and two at most.
+        let allowed_edits = (nearest.len() / 3).min(2);
+        if edits <= allowed_edits { Some(nearest) } else { None }
+    }
 }
 
 /// The error for an option's value.
 pub(crate) fn wrong_value(name: &str, value: &str, expected: &str) -> Error {
     // What comes before an `@` may be the end of a password.
-    let value = value.rsplit_once('@').map_or_else(|| value.to_owned(), |(_, rest)| format!("…@{rest}"));
-    invalid(format!("invalid option {name}={:?}: expected {expected}", short(&value)))
+    let shown = match value.rsplit_once('@') {
+        Some((_, after_at)) => format!("…@{after_at}"),
+        None => value.to_owned(),
+    };
+    invalid(format!("invalid option {name}={:?}: expected {expected}", short(&shown)))
 }
 
 /// Percent-decodes a part of a URL. `part` is its name in the error.
 pub(crate) fn decode(text: &str, part: &str) -> Result<String> {
-    let text = percent_decode_str(text).decode_utf8();
-    Ok(text.map_err(|_| invalid(format!("the {part} in the store's URL is not UTF-8 after percent-decoding")))?.into())
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) => Ok(decoded.into_owned()),
+        Err(_) => Err(invalid(format!("the {part} in the store's URL is not UTF-8 after percent-decoding"))),
+    }
 }
 
 /// As much of a user's input as a message should quote.
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn short(text: &str) -> String {
-    text.char_indices().nth(200).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+    const MOST_CHARACTERS: usize = 200;
+    match text.char_indices().nth(MOST_CHARACTERS) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
 }
 
-/// How many bytes have to be added, removed or replaced to make one word of the other.
-fn distance(one: &str, other: &str) -> usize {
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (i, a) in one.bytes().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in other.bytes().enumerate() {
-            let least = (diagonal + usize::from(a != b)).min(row[j] + 1).min(row[j + 1] + 1);
-            diagonal = std::mem::replace(&mut row[j + 1], least);
+/// How many bytes have to be added, removed or replaced to turn one word into the other. This is the Levenshtein distance.
+fn edit_distance(from: &str, to: &str) -> usize {
+    // `row[n]` is the distance from the bytes of `from` that were read so far to the first `n` bytes of `to`.
+    let mut row: Vec<usize> = (0..=to.len()).collect();
+    for from_byte in from.bytes() {
+        let mut next_row = vec![row[0] + 1];
+        for (n, to_byte) in to.bytes().enumerate() {
+            let by_replacing = if from_byte == to_byte { row[n] } else { row[n] + 1 };
+            let by_adding = next_row[n] + 1;
+            let by_removing = row[n + 1] + 1;
+            next_row.push(by_replacing.min(by_adding).min(by_removing));
         }
+        row = next_row;
     }
-    row[other.len()]
+    row[to.len()]
 }

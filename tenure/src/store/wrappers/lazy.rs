@@ -13,7 +13,7 @@ use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::{Notification, Op, Reply, RequestId, Txid};
 use crate::store::shared::{
     Capabilities, Commit, CommitStore, HoldListener, Hub, Note, NoteStore, Properties, Snapshot, Store, Verdict, Watch,
@@ -36,7 +36,7 @@ type Opened = Result<Arc<dyn Store>>;
 
 struct Inner {
     kind: &'static str,
-    /// Those of the store until it is open.
+    /// The properties that count until the store is open.
     properties: Properties,
     open: Box<dyn Fn() -> BoxFuture<'static, Opened> + Send + Sync>,
     store: OnceLock<Arc<dyn Store>>,
@@ -45,11 +45,26 @@ struct Inner {
     early: Mutex<Early>,
 }
 
+/// The state that only matters until the store is open.
 #[derive(Default)]
 struct Early {
-    /// The result of the latest attempt to open, which all operations share.
-    attempt: Option<watch::Receiver<Option<Result<()>>>>,
+    /// The latest attempt to open, which all operations share.
+    attempt: Option<watch::Receiver<Opening>>,
+    /// The requests that are watched through the hub, with their locks.
     watched: BTreeMap<RequestId, Key>,
+}
+
+/// The state of an attempt to open the store.
+enum Opening {
+    UnderWay,
+    Succeeded,
+    Failed(Error),
+}
+
+impl Opening {
+    fn has_ended(&self) -> bool {
+        !matches!(self, Self::UnderWay)
+    }
 }
 
 /// An attempt that hangs must not keep the next one from being made.
@@ -62,52 +77,74 @@ impl Lazy {
         properties: Properties,
         open: impl Fn() -> BoxFuture<'static, Opened> + Send + Sync + 'static,
     ) -> Self {
-        let (store, hub, early) = Default::default();
-        Self(Arc::new(Inner { kind, properties, open: Box::new(open), store, hub, early }))
+        Self(Arc::new(Inner {
+            kind,
+            properties,
+            open: Box::new(open),
+            store: OnceLock::new(),
+            hub: Hub::new(),
+            early: Mutex::default(),
+        }))
     }
 
-    fn early(&self) -> MutexGuard<'_, Early> {
-        self.0.early.lock()
-    }
-
+    /// The store. If it is not open yet, this waits for an attempt to open it.
     async fn store(&self) -> Result<&dyn Store> {
-        if self.0.store.get().is_none()
-            && let Ok(result) = self.attempt().wait_for(Option::is_some).await
-        {
-            result.clone().transpose()?;
+        if self.0.store.get().is_none() {
+            let mut attempt = self.attempt();
+            // The wait itself only fails if the attempt's task has ended without a result.
+            if let Ok(opening) = attempt.wait_for(Opening::has_ended).await
+                && let Opening::Failed(error) = &*opening
+            {
+                return Err(error.clone());
+            }
         }
-        let store = self.0.store.get().map(|store| &**store);
-        store.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the task that opened the store has ended. Try again"))
+        match self.0.store.get() {
+            Some(store) => Ok(store.as_ref()),
+            None => Err(Error::new(ErrorKind::Unavailable, "the task that opened the store has ended. Try again")),
+        }
     }
 
     /// The running attempt, or a new one. It is a task, because opening may take longer than any one operation waits.
-    fn attempt(&self) -> watch::Receiver<Option<Result<()>>> {
-        let mut early = self.early();
+    fn attempt(&self) -> watch::Receiver<Opening> {
+        let mut early = self.0.early.lock();
         if let Some(attempt) = &early.attempt
-            && attempt.borrow().as_ref().map_or(attempt.has_changed().is_ok(), Result::is_ok)
+            && is_worth_waiting_for(attempt)
         {
             return attempt.clone();
         }
-        let (lazy, (done, attempt)) = (self.clone(), watch::channel(None));
-        self.0.properties.executor.spawn(async move { _ = done.send(Some(lazy.open().await)) });
+        let lazy = self.clone();
+        let (sender, attempt) = watch::channel(Opening::UnderWay);
+        self.0.properties.executor.spawn(async move {
+            let opening = match lazy.open().await {
+                Ok(()) => Opening::Succeeded,
+                Err(error) => Opening::Failed(error),
+            };
+            let _ = sender.send(opening);
+        });
+        // Each attempt forgets the requests that nobody watches any more, so that the map does not grow during an outage.
         early.watched.retain(|id, _| self.0.hub.is_waiting(*id));
-        early.attempt.insert(attempt).clone()
+        early.attempt = Some(attempt.clone());
+        attempt
     }
 
+    /// Opens the store, and connects it to those who already watch or listen.
     async fn open(&self) -> Result<()> {
-        let store = match Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await {
-            None => {
-                let message = format!("the store did not open within {OPEN_TIMEOUT:?}");
-                return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
-            }
-            // The caller's operation was not sent.
-            Some(Err(error)) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
-            Some(opened) => opened?,
+        let Some(opened) = Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await else {
+            let message = format!("the store did not open within {OPEN_TIMEOUT:?}");
+            return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
+        };
+        let store = match opened {
+            Ok(store) => store,
+            // The caller's operation was not sent, so its error must not say that the store may have carried it out.
+            Err(error) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
+            Err(error) => return Err(error),
         };
         store.listen(self.0.hub.relay());
-        let mut early = self.early();
+        // The mutex stays locked until the store is set. So `watch` either adds its request before this loop, or finds the store.
+        let mut early = self.0.early.lock();
         for (id, key) in std::mem::take(&mut early.watched) {
-            self.0.properties.executor.spawn(forward(store.watch(&key, id), id, self.0.hub.clone()));
+            let watch = store.watch(&key, id);
+            self.0.properties.executor.spawn(forward(watch, id, self.0.hub.clone()));
         }
         let _ = self.0.store.set(store);
         Ok(())
@@ -126,10 +163,23 @@ impl Lazy {
     }
 }
 
+/// Whether an attempt to open has succeeded, or still may.
+fn is_worth_waiting_for(attempt: &watch::Receiver<Opening>) -> bool {
+    match *attempt.borrow() {
+        // `has_changed` fails if the attempt's task has ended without a result.
+        Opening::UnderWay => attempt.has_changed().is_ok(),
+        Opening::Succeeded => true,
+        Opening::Failed(_) => false,
+    }
+}
+
 /// Wakes a waiter that began to watch before the store was open, for as long as it waits.
 async fn forward(mut watch: Watch, id: RequestId, hub: Hub) {
+    /// How often this checks whether the waiter is still there.
+    const CHECK_EVERY: Duration = Duration::from_secs(1);
     while hub.is_waiting(id) {
-        if Env::system().timeout(Duration::from_secs(1), watch.next()).await.is_some() {
+        let notification = Env::system().timeout(CHECK_EVERY, watch.next()).await;
+        if notification.is_some() {
             hub.wake(id);
         }
     }
@@ -157,7 +207,8 @@ impl Store for Lazy {
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
-        let mut early = self.early();
+        // The mutex is locked first, so that the store cannot open between the check and the insertion.
+        let mut early = self.0.early.lock();
         let Some(store) = self.0.store.get() else {
             early.watched.insert(id, key.clone());
             return self.0.hub.watch(id);
@@ -167,13 +218,19 @@ impl Store for Lazy {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let unopened =
-            Capabilities { queue: self.0.properties.has_queue, kept_since: u64::MAX, ..Capabilities::new(self.0.kind) };
-        self.0.store.get().map_or(unopened, |store| store.capabilities())
+        if let Some(store) = self.0.store.get() {
+            return store.capabilities();
+        }
+        // This value says that nobody knows since when the store has kept its data.
+        let kept_since = u64::MAX;
+        Capabilities { queue: self.0.properties.has_queue, kept_since, ..Capabilities::new(self.0.kind) }
     }
 
     fn properties(&self) -> Option<Properties> {
-        self.0.store.get().map_or(Some(self.0.properties), |store| store.properties())
+        match self.0.store.get() {
+            Some(store) => store.properties(),
+            None => Some(self.0.properties),
+        }
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
@@ -234,11 +291,17 @@ impl Store for Lazy {
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {
-        self.0.store.get().map_or(Some(self), |store| store.note_store())
+        match self.0.store.get() {
+            Some(store) => store.note_store(),
+            None => Some(self),
+        }
     }
 
     fn commit_store(&self) -> Option<&dyn CommitStore> {
-        self.0.store.get().map_or(Some(self), |store| store.commit_store())
+        match self.0.store.get() {
+            Some(store) => store.commit_store(),
+            None => Some(self),
+        }
     }
 }
 

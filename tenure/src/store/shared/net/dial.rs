@@ -13,7 +13,7 @@ use crate::base::env::{Env, look_up};
 /// How long an attempt runs alone before the next one begins. RFC 8305 recommends this time.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The addresses of a host. Only a name needs a thread.
+/// The addresses of a host. The lookup of a name blocks, so it gets a thread. An IP address needs no lookup.
 pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -25,9 +25,13 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
 /// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
 pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStream> {
     let attempts = addresses(host, port).await?.into_iter().map(TcpStream::connect).collect();
-    let stream = first(env, HEAD_START, attempts).await;
-    let stream =
-        stream.map_err(|mut errors| errors.pop().unwrap_or_else(|| io::Error::other("the name has no address")))?;
+    let stream = match first(env, HEAD_START, attempts).await {
+        Ok(stream) => stream,
+        Err(mut errors) => {
+            let last_error = errors.pop();
+            return Err(last_error.unwrap_or_else(|| io::Error::other("the name has no address")));
+        }
+    };
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -39,14 +43,22 @@ pub(crate) async fn first<T, E>(
     head_start: Duration,
     attempts: Vec<impl Future<Output = Result<T, E>>>,
 ) -> Result<T, Vec<E>> {
-    let (mut attempts, mut running, mut errors) = (attempts.into_iter(), FuturesUnordered::new(), Vec::new());
+    let mut not_begun = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
-        running.extend(attempts.next());
-        match env.timeout(head_start, running.next()).await {
-            Some(Some(Ok(connected))) => return Ok(connected),
-            Some(Some(Err(error))) => errors.push(error),
-            Some(None) => return Err(errors),
-            None => {}
+        if let Some(attempt) = not_begun.next() {
+            running.push(attempt);
+        }
+        let Some(ended) = env.timeout(head_start, running.next()).await else {
+            // The head start is over.
+            continue;
+        };
+        match ended {
+            Some(Ok(connected)) => return Ok(connected),
+            Some(Err(error)) => errors.push(error),
+            // No attempt is running any more, so all have failed.
+            None => return Err(errors),
         }
     }
 }

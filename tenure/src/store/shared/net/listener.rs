@@ -7,10 +7,11 @@ use tracing::Level;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Env, Moment};
 use crate::base::error::Result;
-use crate::record::Notification;
+use crate::record::{Inbox, Notification};
 use crate::store::shared::Hub;
 
-/// A connection that has listened for so long ends a row of failures. A server that accepts and hangs up at once does not.
+/// After a connection has listened for so long, the delays between attempts start anew. So they keep growing if a server accepts
+/// connections and hangs up at once.
 const STABLE: Duration = Duration::from_millis(500);
 
 /// Where one connection reports what it hears.
@@ -18,19 +19,21 @@ const STABLE: Duration = Duration::from_millis(500);
 pub(crate) struct Listener {
     env: Env,
     hub: Hub,
-    since: Arc<OnceLock<Moment>>,
+    /// When the server confirmed the subscription.
+    began_at: Arc<OnceLock<Moment>>,
 }
 
 impl Listener {
     /// The server has confirmed the subscription. All waiters ask again, because they may have missed a notification.
     pub(crate) fn began(&self) {
-        let _ = self.since.set(self.env.now());
+        let _ = self.began_at.set(self.env.now());
         self.hub.wake_all();
     }
 
     /// Delivers the text of a notification, and ignores any other text.
     pub(crate) fn deliver(&self, text: &str) {
-        if let Some(notification) = Notification::parse(text, "".into()) {
+        // The notification has arrived, so its inbox does not matter.
+        if let Some(notification) = Notification::parse(text, Inbox::from("")) {
             self.hub.deliver(&notification);
         }
     }
@@ -43,14 +46,17 @@ where
 {
     let mut backoff = Backoff::default();
     loop {
-        let since = Arc::new(OnceLock::new());
-        if let Err(error) = listen(Listener { env: env.clone(), hub: hub.clone(), since: since.clone() }).await {
+        let began_at = Arc::new(OnceLock::new());
+        let listener = Listener { env: env.clone(), hub: hub.clone(), began_at: began_at.clone() };
+        if let Err(error) = listen(listener).await {
             env::log(Level::DEBUG, move || tracing::debug!(%error, "no notifications for a while"));
         }
-        if since.get().is_some_and(|since| env.now() - *since >= STABLE) {
+        let was_stable = began_at.get().is_some_and(|began_at| env.now() - *began_at >= STABLE);
+        if was_stable {
             backoff = Backoff::default();
         }
-        env.sleep(backoff.failed(&env)).await;
+        let delay = backoff.failed(&env);
+        env.sleep(delay).await;
     }
 }
 
@@ -60,7 +66,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_connection_that_lasted_resets_the_backoff() {
-        let (env, mut starts) = (&Env::simulated(1), Vec::new());
+        let env = &Env::simulated(1);
+        let mut starts = Vec::new();
         let listen = |listener: Listener| {
             starts.push(env.now());
             let lasts = if starts.len() == 10 { STABLE } else { Duration::ZERO };

@@ -26,9 +26,10 @@ pub(crate) fn no_unix_sockets(instead: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("tenure cannot use Unix sockets on Windows. Connect by TCP: {instead}"))
 }
 
-/// Reads a file that a URL names. It may be the wrong one, and of any size.
+/// Reads a file that a URL names. It may be the wrong one, and of any size, so a file of more than `max` bytes is an error.
 pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
-    /// A pipe, as from the shell's `<(command)`, has its contents only once, and each connection needs them. By device and inode.
+    /// A pipe, as from the shell's `<(command)`, can be read only once, but each connection needs its contents. So they are
+    /// kept here, by the pipe's device and inode.
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
     env::check_may_block();
     let Some(id) = system::pipe_id(path)? else { return read(path, max) };
@@ -36,15 +37,22 @@ pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     if let Some(bytes) = pipes.get(&id) {
         return Ok(bytes.clone());
     }
-    read(path, max).inspect(|bytes| _ = pipes.insert(id, bytes.clone()))
+    let bytes = read(path, max)?;
+    pipes.insert(id, bytes.clone());
+    Ok(bytes)
 }
 
 /// The contents, without the byte order mark that some editors write.
 fn read(path: &Path, max: usize) -> io::Result<Vec<u8>> {
+    const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
     let mut bytes = Vec::new();
+    // One byte more than `max` shows that the file is too large.
     std::fs::File::open(path)?.take(max as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > max {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("the file has more than {max} bytes")));
     }
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes))
+    match bytes.strip_prefix(BYTE_ORDER_MARK) {
+        Some(contents) => Ok(contents.to_vec()),
+        None => Ok(bytes),
+    }
 }

@@ -35,13 +35,14 @@ const MAX_FILE: usize = 64 * 1024;
 impl Password {
     /// A password that never changes.
     pub fn new(password: impl Into<String>) -> Self {
-        Self(Source::Text(password.into().into()))
+        let password: String = password.into();
+        Self(Source::Text(Arc::from(password)))
     }
 
     /// The text of a file, without the line break at its end. In a URL, this is the option `password_file`.
     pub fn file(path: impl Into<PathBuf>) -> Self {
-        // The process may change its folder.
-        let path = path.into();
+        let path: PathBuf = path.into();
+        // The path is made absolute, because the process may change its working directory.
         Self(Source::File(std::path::absolute(&path).unwrap_or(path)))
     }
 
@@ -54,26 +55,21 @@ impl Password {
         F: Future<Output = Result<String, E>> + Send + 'static,
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        Self(Source::Provider(Arc::new(move || {
+        let provide_boxed = move || -> BoxFuture<'static, Result<String>> {
             let password = provide();
-            Box::pin(async move {
-                password.await.map_err(|error| {
-                    let error = error.into();
-                    Error::with_source(ErrorKind::Unavailable, format!("the password provider failed: {error}"), error)
-                })
-            })
-        })))
+            Box::pin(async move { password.await.map_err(provider_failed) })
+        };
+        Self(Source::Provider(Arc::new(provide_boxed)))
     }
 
     /// The password that a URL gives: either `written` in it, or by the option `password_file`.
     pub(crate) fn of_url(written: Option<String>, options: &mut Options<'_>) -> Result<Option<Self>> {
-        match (written, options.take("password_file")?) {
-            (Some(text), Some(_)) if !text.is_empty() => {
-                Err(invalid("the store's URL has both a password and password_file: remove one"))
-            }
-            (_, Some(path)) => Ok(Some(Self::file(path))),
-            (written, None) => Ok(written.map(Self::new)),
+        let Some(path) = options.take("password_file")? else { return Ok(written.map(Self::new)) };
+        let has_written_password = written.is_some_and(|password| !password.is_empty());
+        if has_written_password {
+            return Err(invalid("the store's URL has both a password and password_file: remove one"));
         }
+        Ok(Some(Self::file(path)))
     }
 
     /// The password as it is now. The caller sets the time limit.
@@ -87,19 +83,29 @@ impl Password {
     }
 }
 
+fn provider_failed(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    let error = error.into();
+    Error::with_source(ErrorKind::Unavailable, format!("the password provider failed: {error}"), error)
+}
+
+/// Reads the password in a file.
 fn read(path: &Path) -> Result<String> {
-    let failed = |kind, why: &str| {
-        Error::new(kind, format!("password_file={}: {why}", short(&path.to_string_lossy()))).because(Cause::BadFile)
-    };
     let bytes = super::read_file(path, MAX_FILE).map_err(|error| {
-        failed(ErrorKind::Invalid, &format!("{error}. Name a file with the password that this user can read"))
+        let why = format!("{error}. Name a file with the password that this user can read");
+        bad_file(path, ErrorKind::Invalid, &why)
     })?;
-    let text = String::from_utf8(bytes).map_err(|_| failed(ErrorKind::Invalid, "expected text in UTF-8"))?;
-    match text.trim_end_matches(['\r', '\n']) {
-        // Somebody may be writing it just now.
-        "" => Err(failed(ErrorKind::Unavailable, "the file is empty. Write the password into it")),
-        password => Ok(password.to_owned()),
+    let text = String::from_utf8(bytes).map_err(|_| bad_file(path, ErrorKind::Invalid, "expected text in UTF-8"))?;
+    let password = text.trim_end_matches(['\r', '\n']);
+    if password.is_empty() {
+        // This error is transient, because somebody may be writing the file just now.
+        return Err(bad_file(path, ErrorKind::Unavailable, "the file is empty. Write the password into it"));
     }
+    Ok(password.to_owned())
+}
+
+fn bad_file(path: &Path, kind: ErrorKind, why: &str) -> Error {
+    let message = format!("password_file={}: {why}", short(&path.to_string_lossy()));
+    Error::new(kind, message).because(Cause::BadFile)
 }
 
 impl fmt::Debug for Password {

@@ -11,7 +11,7 @@ use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
 use crate::base::time_limit::{self, Straggler, Timed};
 
-/// All stores of the process share it. So the next attempt to open a store learns from the last one.
+/// What this process knows about a server. All its stores share this, so the next attempt to open a store learns from the last one.
 #[derive(Debug, Default)]
 pub(crate) struct KnownServer {
     pub(crate) health: Arc<Health>,
@@ -20,14 +20,16 @@ pub(crate) struct KnownServer {
 }
 
 impl KnownServer {
+    /// Finds or creates the entry of a server. It also forgets the servers that nobody uses, and that have no recent answer.
     pub(crate) fn named(name: &str) -> Arc<Self> {
         static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
         let mut servers = SERVERS.get().lock();
         let now = Env::system().now();
         servers.retain(|_, server| {
+            let is_used = Arc::strong_count(server) > 1;
             // An attempt that is still awaited has a reference to the health.
-            let is_used = Arc::strong_count(server) > 1 || Arc::strong_count(&server.health) > 1;
-            is_used || !server.health.slowest(now).is_zero()
+            let is_awaited = Arc::strong_count(&server.health) > 1;
+            is_used || is_awaited || server.health.slowest(now) > Duration::ZERO
         });
         servers.entry(name.to_owned()).or_default().clone()
     }
@@ -49,6 +51,7 @@ impl KnownServer {
         match time_limit::wait(&env, Some(&self.health), due, Executor::Thread.bind(attempt)).await {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {
+                // The attempt goes on in the background, so that the next limit can allow for a slow server.
                 self.straggler.await_answer(&env, Executor::Thread, late);
                 None
             }

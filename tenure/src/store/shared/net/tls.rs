@@ -67,7 +67,7 @@ pub(crate) struct Tls {
 /// The largest PEM file, in bytes.
 const MAX_FILE: usize = 16 << 20;
 
-/// It takes milliseconds to read them, so a process does it once.
+/// The authorities that the system trusts. It takes milliseconds to read them, so a process does it once.
 static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
 
@@ -88,10 +88,13 @@ impl Tls {
 
     /// Full verification, with the options `ca`, `cert`, `key` and `server_name` of a URL.
     pub(crate) fn of_url(conventions: &'static Conventions, options: &mut Options<'_>) -> Result<Self> {
-        // The process may change its folder.
-        let mut path = |name| options.read(name, "the path of a PEM file", |path| std::path::absolute(path).ok());
-        let (ca, cert, key) = (path("ca")?, path("cert")?, path("key")?);
-        Ok(Self { ca, cert, key, server_name: options.take("server_name")?, ..Self::new(conventions) })
+        // The paths are made absolute, because the process may change its working directory.
+        let mut take_path = |name| options.read(name, "the path of a PEM file", |path| std::path::absolute(path).ok());
+        let ca = take_path("ca")?;
+        let cert = take_path("cert")?;
+        let key = take_path("key")?;
+        let server_name = options.take("server_name")?;
+        Ok(Self { ca, cert, key, server_name, ..Self::new(conventions) })
     }
 
     /// Reads the files. Call it for each connection.
@@ -105,19 +108,19 @@ impl Tls {
     }
 
     fn read_config(&self) -> Result<ClientConfig> {
-        // If the program has installed a provider of cryptography, that one is used.
-        #[allow(deprecated, reason = "it lacks post-quantum algorithms; a program that wants them installs its own")]
-        let ours = || Arc::new(rustls::crypto::ring::default_provider());
-        let provider = CryptoProvider::get_default().cloned().unwrap_or_else(ours);
+        let provider = crypto_provider();
+        let trust = if self.verify == Verify::Nothing { None } else { Some(self.trust(&provider)?) };
         let verifier = Verifier {
-            trust: (self.verify != Verify::Nothing).then(|| self.trust(&provider)).transpose()?,
+            trust,
             checks_name: self.verify == Verify::Full,
             accepts_common_name: self.conventions.accepts_common_name && self.ca.is_some(),
             algorithms: provider.signature_verification_algorithms,
         };
         let only_tls13 = [&rustls::version::TLS13];
+        let versions = if self.needs_tls13 { &only_tls13 } else { rustls::DEFAULT_VERSIONS };
+        // rustls offers a verifier of one's own only behind `dangerous`.
         let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(if self.needs_tls13 { &only_tls13 } else { rustls::DEFAULT_VERSIONS })
+            .with_protocol_versions(versions)
             .map_err(|error| invalid(format!("the program's provider of cryptography cannot be used: {error}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
@@ -125,7 +128,9 @@ impl Tls {
             Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
             None => builder.with_no_client_auth(),
         };
-        config.alpn_protocols = self.conventions.alpn.map(<[u8]>::to_vec).into_iter().collect();
+        if let Some(protocol) = self.conventions.alpn {
+            config.alpn_protocols = vec![protocol.to_vec()];
+        }
         Ok(config)
     }
 
@@ -136,143 +141,221 @@ impl Tls {
             .map_err(|_| invalid(format!("{:?} is no valid name for TLS: give a host's name or address", short(name))))
     }
 
+    /// Reads the trusted authorities and the lists of revoked certificates.
     fn trust(&self, provider: &Arc<CryptoProvider>) -> Result<Trust> {
         env::check_may_block();
-        let [ca, ..] = self.conventions.file_options;
-        let certificates = match &self.ca {
-            Some(path) => read_pem(ca, path, "certificate")?,
-            // Anybody can get a certificate for some name from a public authority.
-            None if self.verify == Verify::Authority => {
-                return Err(invalid(format!(
-                    "without a check of the server's name, any public certificate would do. Name the server's authority with \
-                     {ca}=FILE, or verify the name too"
-                )));
-            }
-            None => SYSTEM_ROOTS.clone(),
+        let authorities = self.read_authorities()?;
+        let root_store = self.root_store(&authorities)?;
+        let revocation_lists = match &self.crl {
+            Some(path) => read_pem("sslcrl", path, "revocation list")?,
+            None => Vec::new(),
         };
+        let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(root_store), provider.clone())
+            .with_crls(revocation_lists)
+            .build()
+            .map_err(|error| invalid(format!("the revocation list cannot be used: {error}")).because(Cause::BadFile))?;
+        // Only `chains` checks what is revoked. So with a revocation list, our own rules in `Verifier` get no roots to trust.
+        let roots = if self.crl.is_some() { Vec::new() } else { authorities };
+        Ok(Trust { chains, roots })
+    }
+
+    /// The certificates of the user's authorities, or else those of the system.
+    fn read_authorities(&self) -> Result<Vec<CertificateDer<'static>>> {
+        let [ca_option, ..] = self.conventions.file_options;
+        if let Some(path) = &self.ca {
+            return read_pem(ca_option, path, "certificate");
+        }
+        // Anybody can get a certificate for some name from a public authority.
+        if self.verify == Verify::Authority {
+            return Err(invalid(format!(
+                "without a check of the server's name, any public certificate would do. Name the server's authority with \
+                 {ca_option}=FILE, or verify the name too"
+            )));
+        }
+        Ok(SYSTEM_ROOTS.clone())
+    }
+
+    /// The authorities in the form that rustls needs. It is an error if there are none.
+    fn root_store(&self, authorities: &[CertificateDer<'static>]) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
-        // A small container has no roots of its own.
+        roots.add_parsable_certificates(authorities.iter().cloned());
         #[cfg(feature = "redis")]
-        if self.ca.is_none()
-            && self.conventions.adds_public_roots
-            && ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().all(|name| std::env::var_os(name).is_none())
-        {
+        if self.adds_public_roots() {
             roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         }
         if roots.is_empty() {
+            let [ca_option, ..] = self.conventions.file_options;
             return Err(match &self.ca {
-                Some(path) => wrong_file(ca, path, "the file contains no certificate that can be read"),
+                Some(path) => wrong_file(ca_option, path, "the file contains no certificate that can be read"),
                 None => invalid(format!(
-                    "this machine trusts no authority for TLS. Install ca-certificates, correct SSL_CERT_FILE, or give {ca}=FILE"
+                    "this machine trusts no authority for TLS. Install ca-certificates, correct SSL_CERT_FILE, or give \
+                     {ca_option}=FILE"
                 )),
             });
         }
-        let lists = self.crl.as_ref().map(|path| read_pem("sslcrl", path, "revocation list")).transpose()?;
-        let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
-            .with_crls(lists.unwrap_or_default())
-            .build()
-            .map_err(|error| invalid(format!("the revocation list cannot be used: {error}")).because(Cause::BadFile))?;
-        // Only `chains` knows what is revoked.
-        Ok(Trust { chains, roots: if self.crl.is_some() { Vec::new() } else { certificates } })
+        Ok(roots)
     }
 
+    /// Whether the public authorities that are compiled in are trusted, because a small container has none of its own. They are
+    /// left out if the user has named authorities, by an option or by a variable of the environment.
+    #[cfg(feature = "redis")]
+    fn adds_public_roots(&self) -> bool {
+        let is_unset = |variable| std::env::var_os(variable).is_none();
+        self.ca.is_none() && self.conventions.adds_public_roots && is_unset("SSL_CERT_FILE") && is_unset("SSL_CERT_DIR")
+    }
+
+    /// Reads the client's certificate and its key; `None` if the client has no certificate.
     fn identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>> {
-        let [ca, cert, key] = self.conventions.file_options;
-        let (cert_path, key_path) = match (&self.cert, &self.key) {
-            (None, None) => return Ok(None),
-            (None, Some(_)) => return Err(invalid(format!("the option {key} needs a certificate: add {cert}=FILE"))),
-            (Some(cert), key) => (cert, key.as_ref().unwrap_or(cert)),
+        let [ca_option, cert_option, key_option] = self.conventions.file_options;
+        let Some(cert_path) = &self.cert else {
+            if self.key.is_some() {
+                return Err(invalid(format!("the option {key_option} needs a certificate: add {cert_option}=FILE")));
+            }
+            return Ok(None);
         };
-        let chain: Vec<CertificateDer<'_>> = read_pem(cert, cert_path, "certificate")?;
-        let private = read_key(key, key_path).map_err(|error| match self.key {
-            None => wrong_file(cert, cert_path, format!("the file contains no private key. Add {key}=FILE. If it has the server's authority, give it as {ca}=FILE instead")),
-            Some(_) => error,
-        })?;
-        let private = provider.key_provider.load_private_key(private).map_err(|why| wrong_file(key, key_path, why))?;
-        // The same check in rustls refuses a certificate of X.509 version 1.
-        if private.public_key().zip(public_key(&chain[0]).ok()).is_some_and(|(ours, certified)| ours != certified) {
-            return Err(wrong_file(key, key_path, format!("this is not the key of the certificate in {cert}")));
+        let chain: Vec<CertificateDer<'_>> = read_pem(cert_option, cert_path, "certificate")?;
+
+        // Without a file of its own, the key is in the file of the certificate.
+        let key_path = self.key.as_ref().unwrap_or(cert_path);
+        let key_der = match read_key(key_option, key_path) {
+            Ok(key_der) => key_der,
+            Err(error) if self.key.is_some() => return Err(error),
+            Err(_) => {
+                let why = format!(
+                    "the file contains no private key. Add {key_option}=FILE. If it has the server's authority, give it as \
+                     {ca_option}=FILE instead"
+                );
+                return Err(wrong_file(cert_option, cert_path, why));
+            }
+        };
+        let key =
+            provider.key_provider.load_private_key(key_der).map_err(|why| wrong_file(key_option, key_path, why))?;
+
+        // rustls could compare the keys too, but its check refuses a certificate of X.509 version 1.
+        if let Some(of_key) = key.public_key()
+            && let Ok(of_certificate) = public_key(&chain[0])
+            && of_key != of_certificate
+        {
+            let why = format!("this is not the key of the certificate in {cert_option}");
+            return Err(wrong_file(key_option, key_path, why));
         }
-        Ok(Some(CertifiedKey::new(chain, private)))
+        Ok(Some(CertifiedKey::new(chain, key)))
     }
 
     /// Explains an error whose cause is TLS, if another attempt would not help. With TLS 1.3, a server refuses the client's
     /// certificate only after the handshake: pass the error of the first reply too.
     pub(crate) fn explain(&self, server: &str, error: &(dyn std::error::Error + 'static)) -> Option<Error> {
-        use AlertDescription as Alert;
-        use CertificateError as Why;
-        let [ca, cert, key] = self.conventions.file_options;
-        let failure = std::iter::successors(Some(error), |error| match error.downcast_ref::<io::Error>() {
-            Some(error) => error.get_ref().map(|inner| inner as _),
-            None => error.source(),
-        })
-        .find_map(|error| error.downcast_ref::<rustls::Error>())?;
-        let (kind, what) = match failure {
+        let failure = find_tls_error(error)?;
+        let error_with = |kind, message: String| Error::with_source(kind, message, failure.clone());
+        match failure {
             rustls::Error::InvalidCertificate(why) => {
-                let advice = match why {
-                    Why::NotValidForName | Why::NotValidForNameContext { .. } => {
-                        self.conventions.if_name_is_wrong.to_owned()
-                    }
-                    Why::Expired | Why::ExpiredContext { .. } | Why::NotValidYet | Why::NotValidYetContext { .. } => {
-                        "Renew it, or correct this machine's clock".to_owned()
-                    }
-                    Why::Revoked => "Give the server a new one".to_owned(),
-                    _ => format!("Name its authority with {ca}=FILE"),
-                };
-                (
-                    ErrorKind::Unsupported,
-                    format!("is not trusted, because its certificate is not valid ({why}). {advice}"),
-                )
+                let advice = self.advice_for_server_certificate(why);
+                let message =
+                    format!("{server} is not trusted, because its certificate is not valid ({why}). {advice}");
+                Some(error_with(ErrorKind::Unsupported, message).because(Cause::NotTrusted))
             }
-            rustls::Error::AlertReceived(Alert::CertificateRequired | Alert::BadCertificate) if self.cert.is_none() => {
-                (ErrorKind::Denied, format!("wants a client certificate. Add {cert}=FILE&{key}=FILE"))
+            rustls::Error::AlertReceived(alert) => {
+                let refusal = self.explain_alert(*alert)?;
+                Some(error_with(ErrorKind::Denied, format!("{server} {refusal}")).because(Cause::NotTrusted))
             }
-            rustls::Error::AlertReceived(Alert::HandshakeFailure) => {
-                let which = if self.cert.is_none() { "a" } else { "another" };
-                let wants = format!("it wants {which} client certificate ({cert}=FILE&{key}=FILE)");
-                let lacks =
-                    "it has only old ciphers, or a key on the curve P-521. Give it a key of RSA, P-256 or P-384";
-                (ErrorKind::Denied, format!("refused TLS: {wants}. Or {lacks}"))
-            }
-            rustls::Error::AlertReceived(
-                alert @ (Alert::CertificateRequired
-                | Alert::BadCertificate
-                | Alert::UnknownCA
-                | Alert::DecryptError
-                | Alert::CertificateExpired
-                | Alert::CertificateRevoked
-                | Alert::CertificateUnknown
-                | Alert::UnsupportedCertificate),
-            ) => (
-                ErrorKind::Denied,
-                format!(
-                    "refused the client certificate ({alert:?}). Give {cert} a valid one from an authority that it trusts"
-                ),
-            ),
             rustls::Error::InvalidMessage(_) => {
                 let message = format!("{server} does not answer with TLS. Correct the port, or connect without TLS");
-                return Some(Error::with_source(ErrorKind::Unsupported, message, failure.clone()));
+                Some(error_with(ErrorKind::Unsupported, message))
             }
-            _ => return None,
+            _ => None,
+        }
+    }
+
+    /// What the user can do if the client refuses the server's certificate for that reason.
+    fn advice_for_server_certificate(&self, why: &CertificateError) -> String {
+        use CertificateError as Why;
+        let [ca_option, ..] = self.conventions.file_options;
+        match why {
+            Why::NotValidForName | Why::NotValidForNameContext { .. } => self.conventions.if_name_is_wrong.to_owned(),
+            Why::Expired | Why::ExpiredContext { .. } | Why::NotValidYet | Why::NotValidYetContext { .. } => {
+                "Renew it, or correct this machine's clock".to_owned()
+            }
+            Why::Revoked => "Give the server a new one".to_owned(),
+            _ => format!("Name its authority with {ca_option}=FILE"),
+        }
+    }
+
+    /// Why the server has refused the client, as the text after the server's name. `None` if the alert is about something else.
+    fn explain_alert(&self, alert: AlertDescription) -> Option<String> {
+        use AlertDescription as Alert;
+        let [_, cert_option, key_option] = self.conventions.file_options;
+        let options = format!("{cert_option}=FILE&{key_option}=FILE");
+        match alert {
+            Alert::CertificateRequired | Alert::BadCertificate if self.cert.is_none() => {
+                Some(format!("wants a client certificate. Add {options}"))
+            }
+            Alert::HandshakeFailure => {
+                let which = if self.cert.is_none() { "a" } else { "another" };
+                Some(format!(
+                    "refused TLS: it wants {which} client certificate ({options}). Or it has only old ciphers, or a key on the \
+                     curve P-521. Give it a key of RSA, P-256 or P-384"
+                ))
+            }
+            Alert::CertificateRequired
+            | Alert::BadCertificate
+            | Alert::UnknownCA
+            | Alert::DecryptError
+            | Alert::CertificateExpired
+            | Alert::CertificateRevoked
+            | Alert::CertificateUnknown
+            | Alert::UnsupportedCertificate => Some(format!(
+                "refused the client certificate ({alert:?}). Give {cert_option} a valid one from an authority that it trusts"
+            )),
+            _ => None,
+        }
+    }
+}
+
+/// The provider of cryptography that the program has installed, or else that of `ring`.
+fn crypto_provider() -> Arc<CryptoProvider> {
+    match CryptoProvider::get_default() {
+        Some(installed) => installed.clone(),
+        #[allow(deprecated, reason = "it lacks post-quantum algorithms; a program that wants them installs its own")]
+        None => Arc::new(rustls::crypto::ring::default_provider()),
+    }
+}
+
+/// Finds the error of rustls among `error` and its sources.
+fn find_tls_error<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    loop {
+        if let Some(tls_error) = error.downcast_ref::<rustls::Error>() {
+            return Some(tls_error);
+        }
+        error = match error.downcast_ref::<io::Error>() {
+            // The `source` of an I/O error would skip the error that it wraps.
+            Some(io_error) => io_error.get_ref()?,
+            None => error.source()?,
         };
-        Some(Error::with_source(kind, format!("{server} {what}"), failure.clone()).because(Cause::NotTrusted))
     }
 }
 
 /// All items of one type in a PEM file: at least one.
 fn read_pem<T: PemObject>(option: &str, path: &Path, what: &str) -> Result<Vec<T>> {
     let pem = super::read_file(path, MAX_FILE).map_err(|error| wrong_file(option, path, error))?;
-    // The parser's own error may quote a line of a key.
-    let items = T::pem_slice_iter(&pem).collect::<Result<Vec<T>, _>>().ok().filter(|items| !items.is_empty());
-    items.ok_or_else(|| wrong_file(option, path, format!("the file contains no {what}. Expected a PEM file")))
+    let parsed: Result<Vec<T>, _> = T::pem_slice_iter(&pem).collect();
+    match parsed {
+        Ok(items) if !items.is_empty() => Ok(items),
+        // The parser's own error is not shown, because it may quote a line of a key.
+        _ => Err(wrong_file(option, path, format!("the file contains no {what}. Expected a PEM file"))),
+    }
 }
 
 /// The first key in a PEM file. As in libpq, the file may also be in DER.
 fn read_key(option: &str, path: &Path) -> Result<PrivateKeyDer<'static>> {
-    let der = || PrivateKeyDer::try_from(super::read_file(path, MAX_FILE).ok()?).ok();
-    let keys = read_pem(option, path, "private key without a passphrase");
-    keys.map(|mut keys| keys.swap_remove(0)).or_else(|error| der().ok_or(error))
+    match read_pem(option, path, "private key without a passphrase") {
+        Ok(mut keys) => Ok(keys.swap_remove(0)),
+        Err(pem_error) => read_der_key(path).ok_or(pem_error),
+    }
+}
+
+fn read_der_key(path: &Path) -> Option<PrivateKeyDer<'static>> {
+    let bytes = super::read_file(path, MAX_FILE).ok()?;
+    PrivateKeyDer::try_from(bytes).ok()
 }
 
 fn wrong_file(option: &str, path: &Path, why: impl Display) -> Error {

@@ -32,34 +32,57 @@ pub(super) struct Verifier {
 
 #[derive(Debug)]
 pub(super) struct Trust {
+    /// Verifies by the rules of rustls.
     pub(super) chains: Arc<WebPkiServerVerifier>,
+    /// The trusted authorities for the three further cases. Without any, those cases are refused.
     pub(super) roots: Vec<CertificateDer<'static>>,
 }
 
 impl Verifier {
-    /// Whether the certificate is a root itself, or is of version 1 and signed by a root.
+    /// Whether the certificate is a root itself, or is of version 1 and signed by a root. It is an error if such a certificate is
+    /// not valid at this time.
     fn is_trusted_directly(&self, trust: &Trust, der: &CertificateDer<'_>, now: UnixTime) -> Result<bool, Error> {
-        let Ok(Certificate { tbs_certificate: leaf, signature_algorithm, signature }) = Certificate::from_der(der)
-        else {
-            return Ok(false);
+        let Ok(certificate) = Certificate::from_der(der) else { return Ok(false) };
+        let leaf = &certificate.tbs_certificate;
+        let signed_bytes = leaf.to_der().map_err(|_| CertificateError::BadEncoding)?;
+
+        let is_root = leaf.subject == leaf.issuer && trust.roots.iter().any(|root| root == der);
+        let is_issuer = |root: TbsCertificate| {
+            root.subject == leaf.issuer && may_sign(&root, now) && self.has_signed(&root, &certificate, &signed_bytes)
         };
-        let signed = leaf.to_der().map_err(|_| CertificateError::BadEncoding)?;
-        let has_signed = |root: TbsCertificate| {
-            let mut algorithms =
-                self.algorithms.all.iter().filter(|it| is(&signature_algorithm, &it.signature_alg_id()));
-            root.subject == leaf.issuer
-                && (root.version == Version::V1
-                    || matches!(root.get(), Ok(Some((_, BasicConstraints { ca: true, .. })))))
-                && !limits_names(&root)
-                && check_time(&root, now).is_ok()
-                && algorithms.any(|algorithm| verifies(*algorithm, &root, &signed, signature.raw_bytes()))
-        };
-        let is_trusted = (leaf.subject == leaf.issuer && trust.roots.iter().any(|root| root == der))
-            || (leaf.version == Version::V1 && trust.roots.iter().flat_map(parse).any(has_signed));
+        let mut roots = trust.roots.iter().filter_map(|root| parse(root).ok());
+        let is_trusted = is_root || (leaf.version == Version::V1 && roots.any(is_issuer));
         if is_trusted {
-            check_time(&leaf, now)?;
+            check_time(leaf, now)?;
         }
         Ok(is_trusted)
+    }
+
+    /// Whether the signature in the certificate is one that `root` has made for `signed_bytes`.
+    fn has_signed(&self, root: &TbsCertificate, certificate: &Certificate, signed_bytes: &[u8]) -> bool {
+        let signature = certificate.signature.raw_bytes();
+        self.algorithms.all.iter().any(|algorithm| {
+            is_same_algorithm(&certificate.signature_algorithm, &algorithm.signature_alg_id())
+                && is_valid_signature(*algorithm, root, signed_bytes, signature)
+        })
+    }
+
+    /// Whether the certificate has the server's name as its common name, and that is enough.
+    fn is_valid_by_common_name(
+        &self,
+        trust: &Trust,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+    ) -> bool {
+        if !self.accepts_common_name || trust.roots.is_empty() {
+            return false;
+        }
+        let has_name = parse(certificate).is_ok_and(|leaf| has_common_name(&leaf, name));
+        // An authority may be limited to certain names, and rustls has not compared the common name with them. So the common name
+        // only counts if no authority has such a limit.
+        let is_unlimited = |der: &CertificateDer<'_>| parse(der).is_ok_and(|authority| !limits_names(&authority));
+        has_name && chain.iter().chain(&trust.roots).all(is_unlimited)
     }
 }
 
@@ -74,22 +97,23 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::{NotValidForName, NotValidForNameContext};
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
-        let named = match trust.chains.verify_server_cert(certificate, chain, name, ocsp, now) {
+        let name_check = match trust.chains.verify_server_cert(certificate, chain, name, ocsp, now) {
             Ok(verified) => return Ok(verified),
-            // The name is verified last, so everything else is valid.
+            // rustls verifies the name last, so everything else is valid.
             Err(error @ Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => Err(error),
-            Err(_) if self.is_trusted_directly(trust, certificate, now)? => ParsedCertificate::try_from(certificate)
-                .map_or(Err(NotValidForName.into()), |parsed| verify_server_name(&parsed, name)),
-            Err(error) => return Err(error),
+            Err(error) => {
+                if !self.is_trusted_directly(trust, certificate, now)? {
+                    return Err(error);
+                }
+                check_name(certificate, name)
+            }
         };
-        // Nobody has compared a common name with the names to which an authority is limited.
-        let is_unlimited = |der: &CertificateDer<'_>| parse(der).is_ok_and(|authority| !limits_names(&authority));
-        let has_name = self.accepts_common_name
-            && parse(certificate).is_ok_and(|leaf| has_common_name(&leaf, name))
-            && !trust.roots.is_empty()
-            && chain.iter().chain(&trust.roots).all(is_unlimited);
-        if self.checks_name && !has_name {
-            named?;
+        // The certificate is trusted. Only its name may still be wrong.
+        if let Err(wrong_name) = name_check
+            && self.checks_name
+            && !self.is_valid_by_common_name(trust, certificate, chain, name)
+        {
+            return Err(wrong_name);
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -103,12 +127,20 @@ impl ServerCertVerifier for Verifier {
         if ParsedCertificate::try_from(certificate).is_ok() {
             return verify_tls12_signature(message, certificate, signature, &self.algorithms);
         }
+        // rustls cannot read this certificate, as with one of version 1. So this checks the signature with the certificate's key.
         let signer = parse(certificate)?;
-        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
-        match of_scheme.flat_map(|(_, all)| *all).any(|one| verifies(*one, &signer, message, signature.signature())) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        for (scheme, algorithms) in self.algorithms.mapping {
+            if *scheme != signature.scheme {
+                continue;
+            }
+            if algorithms
+                .iter()
+                .any(|algorithm| is_valid_signature(*algorithm, &signer, message, signature.signature()))
+            {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
         }
+        Err(Error::InvalidCertificate(CertificateError::BadSignature))
     }
 
     fn verify_tls13_signature(
@@ -120,6 +152,7 @@ impl ServerCertVerifier for Verifier {
         if ParsedCertificate::try_from(certificate).is_ok() {
             return verify_tls13_signature(message, certificate, signature, &self.algorithms);
         }
+        // rustls cannot read this certificate, as with one of version 1. So it gets only the certificate's key.
         verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signature, &self.algorithms)
     }
 
@@ -128,52 +161,93 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
+/// The signed part of a certificate of any version.
 fn parse(der: &CertificateDer<'_>) -> Result<TbsCertificate, CertificateError> {
-    Ok(Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate)
+    let certificate = Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)?;
+    Ok(certificate.tbs_certificate)
 }
 
 /// The key in a certificate of any version.
 pub(super) fn public_key(der: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
-    Ok(parse(der)?.subject_public_key_info.to_der().map_err(|_| CertificateError::BadEncoding)?.into())
+    let key = parse(der)?.subject_public_key_info;
+    let bytes = key.to_der().map_err(|_| CertificateError::BadEncoding)?;
+    Ok(SubjectPublicKeyInfoDer::from(bytes))
 }
 
-fn verifies(
+/// Whether a root may vouch for a certificate of version 1.
+fn may_sign(root: &TbsCertificate, now: UnixTime) -> bool {
+    // A root of version 1 has no extensions, so it cannot say that it is an authority.
+    let says_it_is_authority = matches!(root.get(), Ok(Some((_, BasicConstraints { ca: true, .. }))));
+    let is_authority = root.version == Version::V1 || says_it_is_authority;
+    is_authority && !limits_names(root) && check_time(root, now).is_ok()
+}
+
+/// Whether `signer` has made that signature for `text` with that algorithm.
+fn is_valid_signature(
     algorithm: &dyn SignatureVerificationAlgorithm,
-    by: &TbsCertificate,
+    signer: &TbsCertificate,
     text: &[u8],
     signature: &[u8],
 ) -> bool {
-    let key = &by.subject_public_key_info;
-    is(&key.algorithm, &algorithm.public_key_alg_id())
+    let key = &signer.subject_public_key_info;
+    is_same_algorithm(&key.algorithm, &algorithm.public_key_alg_id())
         && algorithm.verify_signature(key.subject_public_key.raw_bytes(), text, signature).is_ok()
 }
 
 /// Whether a certificate names the algorithm that rustls knows by `id`.
-fn is(algorithm: &AlgorithmIdentifierOwned, id: &[u8]) -> bool {
+fn is_same_algorithm(algorithm: &AlgorithmIdentifierOwned, id: &[u8]) -> bool {
     let mut buffer = [0; 128];
     let mut writer = x509_cert::der::SliceWriter::new(&mut buffer);
-    algorithm.encode_value(&mut writer).is_ok() && writer.finish().is_ok_and(|encoded| encoded == id)
+    let written = algorithm.encode_value(&mut writer);
+    written.is_ok() && writer.finish().is_ok_and(|encoded| encoded == id)
 }
 
 fn check_time(certificate: &TbsCertificate, now: UnixTime) -> Result<(), CertificateError> {
-    match now.as_secs() {
-        now if now < certificate.validity.not_before.to_unix_duration().as_secs() => Err(CertificateError::NotValidYet),
-        now if now > certificate.validity.not_after.to_unix_duration().as_secs() => Err(CertificateError::Expired),
-        _ => Ok(()),
+    let valid_from = certificate.validity.not_before.to_unix_duration().as_secs();
+    let valid_until = certificate.validity.not_after.to_unix_duration().as_secs();
+    if now.as_secs() < valid_from {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now.as_secs() > valid_until {
+        return Err(CertificateError::Expired);
+    }
+    Ok(())
+}
+
+/// Checks the server's name by the rules of rustls. A certificate that rustls cannot read has no valid name.
+fn check_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+    match ParsedCertificate::try_from(certificate) {
+        Ok(parsed) => verify_server_name(&parsed, name),
+        Err(_) => Err(Error::InvalidCertificate(CertificateError::NotValidForName)),
     }
 }
 
+/// Whether an authority may only sign for certain names. A limit that cannot be read counts too.
 fn limits_names(authority: &TbsCertificate) -> bool {
     !matches!(authority.get::<NameConstraints>(), Ok(None))
 }
 
 /// The common name counts only in a certificate without other names. A `*` stands for the first label of a host's name.
 fn has_common_name(certificate: &TbsCertificate, name: &ServerName<'_>) -> bool {
-    let common = certificate.subject.0.iter().flat_map(|part| part.0.iter()).find(|part| part.oid == COMMON_NAME);
-    let (Some(common), Ok(None)) = (common, certificate.get::<SubjectAltName>()) else { return false };
-    let (common, host) = (common.value.value(), name.to_str());
-    match (common.strip_prefix(b"*."), host.split_once('.'), name) {
-        (Some(domain), Some((_, rest)), ServerName::DnsName(_)) => domain.eq_ignore_ascii_case(rest.as_bytes()),
-        _ => common.eq_ignore_ascii_case(host.as_bytes()),
+    let has_only_common_name = matches!(certificate.get::<SubjectAltName>(), Ok(None));
+    if !has_only_common_name {
+        return false;
     }
+    let Some(common_name) = common_name(certificate) else { return false };
+    let host = name.to_str();
+    let is_dns_name = matches!(name, ServerName::DnsName(_));
+    if is_dns_name
+        && let Some(wildcard_domain) = common_name.strip_prefix(b"*.")
+        && let Some((_first_label, domain)) = host.split_once('.')
+    {
+        return wildcard_domain.eq_ignore_ascii_case(domain.as_bytes());
+    }
+    common_name.eq_ignore_ascii_case(host.as_bytes())
+}
+
+/// The first common name in the certificate's subject.
+fn common_name(certificate: &TbsCertificate) -> Option<&[u8]> {
+    let mut attributes = certificate.subject.0.iter().flat_map(|part| part.0.iter());
+    let attribute = attributes.find(|attribute| attribute.oid == COMMON_NAME)?;
+    Some(attribute.value.value())
 }

@@ -6,15 +6,19 @@ use tracing::Level;
 use super::BreakerState;
 use crate::base::env::{self, Env, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
-use crate::base::sync::modelled::{Mutex, MutexGuard};
+use crate::base::sync::modelled::Mutex;
 use crate::record::Op;
 
 /// The thresholds of a breaker, and its state.
 #[derive(Debug)]
 pub(super) struct Circuit {
+    /// The kind of the store, for messages.
     pub(super) kind: &'static str,
+    /// How many failures in a row open the circuit.
     pub(super) failures: u32,
+    /// How long an open circuit waits before each trial.
     pub(super) cool_down: Duration,
+    /// A request that is dropped after so long without an answer counts as a failure.
     pub(super) silence: Duration,
     pub(super) env: Env,
     pub(super) status: Mutex<Status>,
@@ -43,6 +47,7 @@ struct Open {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pass {
     Always,
+    /// Only as the trial, which is the one request after each cool-down that tests the store.
     AsTrial,
 }
 
@@ -60,23 +65,21 @@ impl Circuit {
 
     pub(super) fn state(&self) -> BreakerState {
         let now = self.env.now();
-        match self.status().open {
+        match self.status.lock().open {
             None => BreakerState::Closed,
             Some(Open { has_trial: true, .. }) => BreakerState::HalfOpen,
             Some(Open { trial_at, .. }) => BreakerState::Open { retry_in: trial_at - now },
         }
     }
 
-    fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock()
-    }
-
     /// Lets a request pass, or returns the error for it.
     pub(super) fn admit(&self, pass: Pass) -> Result<Request<'_>> {
         let sent = self.env.now();
-        let mut status = self.status();
+        let mut status = self.status.lock();
         let mut is_trial = false;
-        if let Some(open) = status.open.filter(|_| pass == Pass::AsTrial) {
+        if pass == Pass::AsTrial
+            && let Some(open) = status.open
+        {
             if sent < open.trial_at {
                 return Err(self.refusal(&status, open, sent));
             }
@@ -87,18 +90,22 @@ impl Circuit {
     }
 
     fn refusal(&self, status: &Status, open: Open, now: Moment) -> Error {
-        let next = match open.has_trial {
-            true => "when the present trial is answered".to_owned(),
-            false => format!("in {:?}", open.trial_at - now),
+        let next = if open.has_trial {
+            "when the present trial is answered".to_owned()
+        } else {
+            format!("in {:?}", open.trial_at - now)
         };
-        let last = status.last_error.as_ref().map_or("it did not answer".to_owned(), ToString::to_string);
+        let last = match &status.last_error {
+            Some(error) => error.to_string(),
+            None => "it did not answer".to_owned(),
+        };
         let message = format!(
             "the circuit breaker of the {} store is open after {} failures in a row, the last one: {last}. Nothing was sent. The \
              next request passes {next}",
             self.kind, self.failures
         );
         match &status.last_error {
-            // The cause of the last failure is not that of this one: no new connection or longer wait would help.
+            // The refusal must not inherit the cause of the last failure, because no new connection or longer wait would help.
             Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).because(Cause::Other),
             None => Error::new(ErrorKind::Unavailable, message),
         }
@@ -106,7 +113,7 @@ impl Circuit {
 
     /// The store answered a request that was sent at `sent`.
     fn answered(&self, sent: Moment) {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         if let Some(open) = status.open {
             // A request that was sent before the failures does not show that they are over.
             if sent < open.since {
@@ -115,27 +122,33 @@ impl Circuit {
             let line = format!("the circuit breaker of the {} store closed: it answers again", self.kind);
             env::log(Level::INFO, move || tracing::info!(target: "tenure", "{line}"));
         }
+        // This closes the circuit, and forgets the failures.
         *status = Status::default();
     }
 
+    /// A request has failed with that error, or without one if the store did not answer.
     fn failed(&self, is_trial: bool, error: Option<&Error>) {
         let now = self.env.now();
-        let mut status = self.status();
+        let mut status = self.status.lock();
         let trial_at = now + self.cool_down;
         status.last_error = error.cloned();
         match status.open {
             None => {
                 status.failures += 1;
                 if status.failures >= self.failures {
-                    let (kind, failures) = (self.kind, self.failures);
-                    let line = format!("the circuit breaker of the {kind} store opened after {failures} failures");
+                    let line = format!(
+                        "the circuit breaker of the {} store opened after {} failures",
+                        self.kind, self.failures
+                    );
                     env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{line}"));
                     status.open = Some(Open { since: now, trial_at, has_trial: false });
                 }
             }
+            // The trial has failed, so a new cool-down begins.
             Some(open) if is_trial && open.has_trial => {
                 status.open = Some(Open { trial_at, has_trial: false, ..open });
             }
+            // Other failures do not lengthen the cool-down.
             Some(_) => {}
         }
     }
@@ -143,8 +156,12 @@ impl Circuit {
     /// A trial was cancelled before it was answered. The next request may be one.
     fn trial_cancelled(&self) {
         let now = self.env.now();
-        if let Some(open) = self.status().open.as_mut().filter(|open| open.has_trial) {
-            (open.trial_at, open.has_trial) = (now, false);
+        let mut status = self.status.lock();
+        if let Some(open) = &mut status.open
+            && open.has_trial
+        {
+            open.trial_at = now;
+            open.has_trial = false;
         }
     }
 }
@@ -154,6 +171,7 @@ pub(super) struct Request<'a> {
     circuit: &'a Circuit,
     sent: Moment,
     is_trial: bool,
+    /// Whether its result was recorded.
     is_judged: bool,
 }
 
@@ -179,7 +197,9 @@ impl Drop for Request<'_> {
         if self.is_judged {
             return;
         }
-        if self.circuit.env.now() - self.sent >= self.circuit.silence {
+        let waited = self.circuit.env.now() - self.sent;
+        if waited >= self.circuit.silence {
+            // The store has not answered, so this failure has no error.
             self.circuit.failed(self.is_trial, None);
         } else if self.is_trial {
             self.circuit.trial_cancelled();

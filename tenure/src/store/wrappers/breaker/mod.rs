@@ -72,31 +72,32 @@ struct Inner {
 #[derive(Debug)]
 struct NodeCircuit {
     circuit: Arc<Circuit>,
-    /// One of the node's keys. When another node has it, this one may be gone, and nothing would close its circuit.
+    /// One of the node's keys. If that key moves to another node, this node may be gone. Its circuit is then removed, because no
+    /// answer would ever close it.
     key: Key,
 }
 
 impl Inner {
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
-        self.nodes.lock()
-    }
-
+    /// Removes the circuits of the nodes that may be gone, and returns the others.
     fn present_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         nodes.retain(|number, node| self.store.node_of(&node.key) == *number);
         nodes
     }
 
+    /// The circuit of the node that has the key. The first call for a node creates it.
     fn circuit_of(&self, key: &Key) -> Arc<Circuit> {
         let number = self.store.node_of(key);
         if number == 0 {
             return self.circuit.clone();
         }
-        if let Some(node) = self.nodes().get(&number) {
+        if let Some(node) = self.nodes.lock().get(&number) {
             return node.circuit.clone();
         }
-        let new = || NodeCircuit { circuit: Arc::new(self.circuit.sibling()), key: key.clone() };
-        self.present_nodes().entry(number).or_insert_with(new).circuit.clone()
+        let create = || NodeCircuit { circuit: Arc::new(self.circuit.sibling()), key: key.clone() };
+        let mut nodes = self.present_nodes();
+        let node = nodes.entry(number).or_insert_with(create);
+        node.circuit.clone()
     }
 
     /// Sends a request through the circuit of the key's node.
@@ -106,38 +107,44 @@ impl Inner {
         request.end(send.await)
     }
 
-    /// Sends requests in one batch for each node and pass. A batch counts as one request.
+    /// Sends the items in one batch for each node and [`Pass`]. The replies have the order of the items.
     async fn guard_many<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
         &self,
         items: &[I],
-        about: fn(&I) -> (&Key, Pass),
+        key_and_pass: fn(&I) -> (&Key, Pass),
         send: impl Fn(Vec<I>) -> F,
     ) -> Vec<Result<T>> {
-        let mut batches: BTreeMap<(usize, Pass), Vec<usize>> = BTreeMap::new();
-        for (place, (key, pass)) in items.iter().map(about).enumerate() {
-            batches.entry((self.store.node_of(key), pass)).or_default().push(place);
+        let batches = self.positions_by_batch(items, key_and_pass);
+        let mut requests = Vec::new();
+        for positions in &batches {
+            // All items of a batch have the same node and pass.
+            let first = &items[positions[0]];
+            let (key, pass) = key_and_pass(first);
+            let circuit = self.circuit_of(key);
+            let batch = positions.iter().map(|position| items[*position].clone()).collect();
+            requests.push(guard_batch(circuit, pass, batch, &send));
         }
-        let mut batches: Vec<Vec<usize>> = batches.into_values().collect();
+        let replies = join_all(requests).await.into_iter().flatten();
+
+        // The map puts the replies back into the order of the items.
+        let positions = batches.iter().flatten();
+        let by_position: BTreeMap<&usize, Result<T>> = positions.zip(replies).collect();
+        by_position.into_values().collect()
+    }
+
+    /// Divides the items into one batch for each node and [`Pass`], and returns the positions of the items of each batch.
+    fn positions_by_batch<I>(&self, items: &[I], key_and_pass: fn(&I) -> (&Key, Pass)) -> Vec<Vec<usize>> {
+        let mut by_node_and_pass: BTreeMap<(usize, Pass), Vec<usize>> = BTreeMap::new();
+        for (position, item) in items.iter().enumerate() {
+            let (key, pass) = key_and_pass(item);
+            let node = self.store.node_of(key);
+            by_node_and_pass.entry((node, pass)).or_default().push(position);
+        }
+        let mut batches: Vec<Vec<usize>> = by_node_and_pass.into_values().collect();
+        // The batches are sent in the order of their first items. Otherwise the answer to a later renewal could close the circuit
+        // for a request that came before it.
         batches.sort_unstable();
-        let (send, mut sent) = (&send, Vec::new());
-        for places in &batches {
-            let (key, pass) = about(&items[places[0]]);
-            let (circuit, batch): (_, Vec<I>) =
-                (self.circuit_of(key), places.iter().map(|place| items[*place].clone()).collect());
-            sent.push(async move {
-                let mut request = match circuit.admit(pass) {
-                    Ok(request) => request,
-                    Err(refusal) => return vec![Err(refusal); batch.len()],
-                };
-                let replies = send(batch).await;
-                // One answer shows that the node is up.
-                let answered = replies.iter().any(|reply| !reply.as_ref().is_err_and(Error::is_transient));
-                request.judge(replies.iter().find_map(|reply| reply.as_ref().err()).filter(|_| !answered));
-                replies
-            });
-        }
-        let replies = join_all(sent).await.into_iter().flatten();
-        batches.iter().flatten().zip(replies).collect::<BTreeMap<_, _>>().into_values().collect()
+        batches
     }
 
     fn notes(&self) -> Result<&dyn NoteStore> {
@@ -145,6 +152,26 @@ impl Inner {
             .note_store()
             .ok_or_else(|| Error::new(ErrorKind::Unsupported, "the store behind the breaker has no notes"))
     }
+}
+
+/// Sends a batch through a circuit, for which it counts as one request.
+async fn guard_batch<I, T: Clone, F: Future<Output = Vec<Result<T>>>>(
+    circuit: Arc<Circuit>,
+    pass: Pass,
+    batch: Vec<I>,
+    send: &impl Fn(Vec<I>) -> F,
+) -> Vec<Result<T>> {
+    let mut request = match circuit.admit(pass) {
+        Ok(request) => request,
+        Err(refusal) => return vec![Err(refusal); batch.len()],
+    };
+    let replies = send(batch).await;
+    // The batch only counts as a failure if all its items have failed, because one answer shows that the node is up.
+    let have_all_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
+    let first_error = replies.iter().find_map(|reply| reply.as_ref().err());
+    let failure = if have_all_failed { first_error } else { None };
+    request.judge(failure);
+    replies
 }
 
 /// The state of a [`Breaker`].
@@ -170,15 +197,25 @@ impl Breaker {
 
     /// A breaker around the store, with other thresholds.
     pub fn builder(store: Arc<dyn Store>) -> BreakerBuilder {
-        let (cool_down, silence) = (Duration::from_secs(2), Duration::from_millis(250));
-        BreakerBuilder { store, failures: 5, cool_down, silence, env: Env::system() }
+        BreakerBuilder {
+            store,
+            failures: 5,
+            cool_down: Duration::from_secs(2),
+            silence: Duration::from_millis(250),
+            env: Env::system(),
+        }
     }
 
     /// Its present state. Around several nodes it is `Closed` only if it is closed for all of them.
     pub fn state(&self) -> BreakerState {
         let nodes = self.0.present_nodes();
-        let mut states = nodes.values().map(|node| node.circuit.state());
-        states.find(|state| *state != BreakerState::Closed).unwrap_or_else(|| self.0.circuit.state())
+        for node in nodes.values() {
+            let state = node.circuit.state();
+            if state != BreakerState::Closed {
+                return state;
+            }
+        }
+        self.0.circuit.state()
     }
 
     /// Its present state for the node that has that lock.
@@ -240,8 +277,8 @@ impl BreakerBuilder {
         }
         within("cool_down", cool_down, (Duration::from_millis(1), Duration::from_secs(3600)))?;
         within("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
-        let (kind, status) = (store.capabilities().kind, Default::default());
-        let circuit = Circuit { kind, failures, cool_down, silence, env, status };
+        let kind = store.capabilities().kind;
+        let circuit = Circuit { kind, failures, cool_down, silence, env, status: Default::default() };
         Ok(Breaker(Arc::new(Inner { store, circuit: Arc::new(circuit), nodes: Mutex::default() })))
     }
 }
@@ -311,7 +348,9 @@ impl Store for Breaker {
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {
-        self.0.store.note_store().and(Some(&*self.0))
+        let has_notes = self.0.store.note_store().is_some();
+        // `Inner` passes each call through the circuit.
+        if has_notes { Some(&*self.0) } else { None }
     }
 
     /// A commit is made under a hold, so it always passes.
