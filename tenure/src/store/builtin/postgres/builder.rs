@@ -11,21 +11,25 @@ use super::connection::pool::Pool;
 use super::locks::join::Lines;
 use super::locks::legacy::Turns;
 use super::notifications::Listener;
+use super::schema::LockTable;
 use super::upkeep::Upkeep;
 use super::url::{MAX_POOL_SIZE, Options};
 use super::{Inner, Postgres};
 use crate::base::env::{self, Env, Executor};
-use crate::base::error::{Result, invalid};
+use crate::base::error::{Error, Result, invalid};
 use crate::store::shared::{Hub, Password};
 use crate::store::wrappers::Lazy;
 
 /// How long it may take until the store listens.
-const LISTENING: Duration = Duration::from_secs(10);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default for the most statements at once over the program's own client.
+const STATEMENTS_OVER_CLIENT: usize = 32;
 
 /// Opens a store in Postgres. [`Postgres::builder`] and [`Postgres::over`] create it.
 #[derive(Clone)]
 pub struct PostgresBuilder {
     source: Source,
+    /// Where to listen for notifications, if that is not the source.
     listener: Option<Options>,
     schemas: Vec<String>,
     pool_size: usize,
@@ -42,12 +46,19 @@ impl PostgresBuilder {
     pub(super) fn of_url(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
         let listener = options.listen_url.as_deref().map(Options::parse).transpose()?;
-        let (schemas, pool_size) = (options.schemas.clone(), options.pool_size);
-        Ok(Self { source: Source::Url(options.into()), listener, schemas, pool_size, password: None })
+        let schemas = options.schemas.clone();
+        let pool_size = options.pool_size;
+        Ok(Self { source: Source::Url(Box::new(options)), listener, schemas, pool_size, password: None })
     }
 
     pub(super) fn of_client(connect: Connect) -> Self {
-        Self { source: Source::Client(connect), listener: None, schemas: Vec::new(), pool_size: 32, password: None }
+        Self {
+            source: Source::Client(connect),
+            listener: None,
+            schemas: Vec::new(),
+            pool_size: STATEMENTS_OVER_CLIENT,
+            password: None,
+        }
     }
 
     /// Receives notifications over one more connection, which must lead to the same database, and not through a pooler in
@@ -79,7 +90,10 @@ impl PostgresBuilder {
 
     /// A store that opens when it is first needed, so that the program can start while the server is down.
     pub fn lazy(self) -> Lazy {
-        let executor = if let Source::Url(_) = self.source { Executor::Thread } else { Executor::Caller };
+        let executor = match self.source {
+            Source::Url(_) => Executor::Thread,
+            Source::Client(_) => Executor::Caller,
+        };
         Lazy::on(executor, "postgres", move || self.clone().open())
     }
 
@@ -96,17 +110,9 @@ impl PostgresBuilder {
         if !(1..=MAX_POOL_SIZE).contains(&self.pool_size) {
             return Err(invalid(format!("invalid pool_size {}: expected 1 to {MAX_POOL_SIZE}", self.pool_size)));
         }
-        let connections = match &self.source {
-            Source::Url(options) => Connections::Own(Pool::new(self.complete(options), String::new())),
-            Source::Client(connect) => Connections::Borrowed(connect.clone(), Semaphore::new(self.pool_size).into()),
-        };
-        let mut database = Database::new(connections);
+        let mut database = Database::new(self.connections());
         let (table, others) = database.find_table(&self.schemas).await?;
-        database.was_complete = table.has_apply;
-        database.schema = (!table.is_default(&others)).then(|| table.schema.as_str().into());
-        if let (None, Connections::Own(pool)) = (&database.schema, &database.connections) {
-            pool.connector.expect_table_in(&table.schema);
-        }
+        use_table(&mut database, &table, &others);
         if table.may_lock && !table.is_current {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {
@@ -130,36 +136,80 @@ impl PostgresBuilder {
         })))
     }
 
+    fn connections(&self) -> Connections {
+        match &self.source {
+            Source::Url(options) => {
+                // A pooler may be in between, and it would pass the settings of a session on to other programs.
+                let no_settings = String::new();
+                Connections::Own(Pool::new(self.complete(options), no_settings))
+            }
+            Source::Client(connect) => {
+                Connections::Borrowed { connect: connect.clone(), permits: Arc::new(Semaphore::new(self.pool_size)) }
+            }
+        }
+    }
+
+    /// The options of a URL, with the settings of this builder.
     fn complete(&self, options: &Options) -> Options {
         let mut options = options.clone();
         options.pool_size = self.pool_size;
-        if self.password.is_some() {
-            (options.password, options.password_source) = (self.password.clone(), "the store's builder");
+        if let Some(password) = &self.password {
+            options.password = Some(password.clone());
+            options.password_source = "the store's builder";
         }
         options
     }
 
+    /// Opens the connection for notifications. If no notifications arrive, the store works without them.
     async fn listen(&self, database: &Database, hub: &Hub) -> Option<Listener> {
         let options = match (&self.listener, &self.source) {
             (Some(options), _) => self.complete(options),
             (None, Source::Url(options)) => self.complete(options),
             (None, Source::Client(_)) => return None,
         };
-        let opened = Env::system().timeout(LISTENING, Listener::open(options, database, hub.clone())).await;
-        let Some(Ok(Some(listener))) = opened else {
-            let (server, error) =
-                (database.location().to_owned(), opened.and_then(Result::err).map(tracing::field::display));
-            env::log(Level::INFO, move || {
-                tracing::info!(server, error, "no notifications arrive: waiters ask again and again")
-            });
-            return None;
+        let in_time = Env::system().timeout(LISTEN_TIMEOUT, Listener::open(options, database, hub.clone())).await;
+        let listener = match in_time {
+            Some(Ok(Some(listener))) => listener,
+            Some(Err(error)) => {
+                log_missing_notifications(database, Some(error));
+                return None;
+            }
+            // The listener has found that no notifications arrive, or it has taken too long.
+            Some(Ok(None)) | None => {
+                log_missing_notifications(database, None);
+                return None;
+            }
         };
-        // Poolers that give each transaction another session deliver no notifications.
-        if let (None, Connections::Own(pool)) = (&self.listener, &database.connections) {
+        // A pooler that gives each transaction another session delivers no notifications. So if they arrive over the pool's own URL,
+        // no such pooler is in between.
+        if self.listener.is_none()
+            && let Connections::Own(pool) = &database.connections
+        {
             pool.set_direct();
         }
         Some(listener)
     }
+}
+
+/// Makes the statements of `database` use this table, and none of the `others`.
+fn use_table(database: &mut Database, table: &LockTable, others: &[LockTable]) {
+    database.was_complete = table.has_apply;
+    if table.is_default(others) {
+        // The statements rely on the search path, so each new connection has to check that it leads to the same table.
+        if let Connections::Own(pool) = &database.connections {
+            pool.connector.expect_table_in(&table.schema);
+        }
+    } else {
+        database.schema = Some(Arc::from(table.schema.as_str()));
+    }
+}
+
+fn log_missing_notifications(database: &Database, error: Option<Error>) {
+    let server = database.location().to_owned();
+    let error = error.map(tracing::field::display);
+    env::log(Level::INFO, move || {
+        tracing::info!(server, error, "no notifications arrive: waiters ask again and again")
+    });
 }
 
 impl fmt::Debug for PostgresBuilder {

@@ -12,11 +12,12 @@ use async_trait::async_trait;
 use tokio_postgres::{Client, Error as Failure, Transaction};
 
 use super::connection::database::{Connections, Database};
-use super::connection::pool::{Class, Lent, Pool};
+use super::connection::pool::{Class, Lent, Plan, Pool};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
-use super::errors::{explain, is_away};
+use super::errors::explain;
 use super::schema::{LockTable, set_search_path};
+use super::sqlstate::is_away;
 use super::url::Options;
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -48,6 +49,7 @@ impl PostgresServer {
         options.insist_on_target();
         let settings = SETTINGS.to_owned() + &set_search_path("SESSION", &options.schemas);
         let pool = Pool::new(options, settings);
+        // This opens the first connection, and so shows that the server can be reached.
         pool.lend().await?.give_back();
         Ok(Self(pool))
     }
@@ -75,7 +77,10 @@ impl PostgresServer {
     /// Creates the tables for locks, and makes sure that clients of this URL find them.
     pub(super) async fn migrate_locks(&self) -> Result<()> {
         self.run_in_schema(super::Postgres::MIGRATION).await?;
-        self.lock_tables().await?.0.has_rule(self.location()).map(drop)
+        let (table, _others) = self.lock_tables().await?;
+        // This fails if the table lacks its key.
+        table.has_rule(self.location())?;
+        Ok(())
     }
 
     /// Runs SQL in one transaction, with the search path that the URL names.
@@ -103,7 +108,7 @@ impl PostgresServer {
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
         let mut lent = self.0.lend().await?;
-        let before = lent.session.cancelled_waits();
+        let cancelled_waits_before = lent.session.cancelled_waits();
         let tx = lent.session.client.transaction().await.map_err(|error| self.explain(error))?;
         // An error drops the connection, with its open transaction.
         let value = match work(&tx).await? {
@@ -116,7 +121,8 @@ impl PostgresServer {
                 value
             }
         };
-        self.finish_write(lent, before).map(|()| value)
+        self.finish_write(lent, cancelled_waits_before)?;
+        Ok(value)
     }
 
     /// Runs statements that change nothing, or whose effect does not matter when the reply is lost.
@@ -143,9 +149,10 @@ impl PostgresServer {
     /// The statement may have been carried out.
     pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
         let lent = self.0.lend().await?;
-        let before = lent.session.cancelled_waits();
+        let cancelled_waits_before = lent.session.cancelled_waits();
         let value = work(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
-        self.finish_write(lent, before).map(|()| value)
+        self.finish_write(lent, cancelled_waits_before)?;
+        Ok(value)
     }
 
     /// Checks that the server writes to disk before it answers.
@@ -173,8 +180,9 @@ impl PostgresServer {
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
-    fn finish_write(&self, lent: Lent, cancelled_waits: u64) -> Result<()> {
-        let is_unconfirmed = lent.session.cancelled_waits() != cancelled_waits;
+    /// Gives the connection back. It fails if a commit on it has stopped waiting for a synchronous standby meanwhile.
+    fn finish_write(&self, lent: Lent, cancelled_waits_before: u64) -> Result<()> {
+        let is_unconfirmed = lent.session.cancelled_waits() != cancelled_waits_before;
         lent.give_back();
         if is_unconfirmed { Err(unconfirmed(self.location())) } else { Ok(()) }
     }
@@ -186,7 +194,8 @@ impl PostgresServer {
 
     /// Explains an error of a write, which may have been carried out unless the server itself says otherwise.
     fn explain_write(&self, error: Failure) -> Error {
-        if error.as_db_error().is_some_and(|answer| !is_away(answer.code().code())) {
+        let is_refused = error.code().is_some_and(|state| !is_away(state.code()));
+        if is_refused {
             return self.explain(error);
         }
         let message =
@@ -198,8 +207,10 @@ impl PostgresServer {
 #[async_trait]
 impl PostgresClient for PostgresServer {
     async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-        let reserved = self.0.reserve(Class { is_renewal: true, ..Class::SLOW }).await;
-        reserved.map_err(|error| PostgresError::NotSent(error.into()))?.query(statement, parameters, true).await
+        // This pool serves no holds, so the statement may take the place that is kept for renewals.
+        let class = Class { is_renewal: true, ..Class::SLOW };
+        let reserved = self.0.reserve(class).await.map_err(|error| PostgresError::NotSent(error.into()))?;
+        reserved.query(statement, parameters, Plan::MayBeKept).await
     }
 }
 

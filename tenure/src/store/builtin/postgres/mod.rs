@@ -33,6 +33,7 @@ mod locks;
 mod notes;
 mod notifications;
 mod schema;
+mod sqlstate;
 mod upkeep;
 mod url;
 
@@ -146,7 +147,9 @@ impl Postgres {
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
         let url = url.to_owned();
-        Box::pin(unblock(move || Self::builder(&url)).await?.open()).await
+        // Reading the URL may read files, such as a service file.
+        let builder = unblock(move || Self::builder(&url)).await?;
+        Box::pin(builder.open()).await
     }
 
     /// The same with further settings, such as a password that changes.
@@ -213,6 +216,7 @@ impl Postgres {
 impl Inner {
     /// A store that no client uses keeps no connection open.
     fn set_used(&self, is_used: bool) {
+        // In the child of a fork, the connections belong to the parent.
         if self.database.process.is_inherited() {
             return;
         }
@@ -220,10 +224,12 @@ impl Inner {
             pool.keep_idle(is_used);
         }
         self.upkeep.set_used(is_used);
-        match &self.listener {
-            Some(listener) if is_used => listener.resume(&self.hub),
-            Some(listener) => listener.stop(),
-            None => {}
+        if let Some(listener) = &self.listener {
+            if is_used {
+                listener.resume(&self.hub);
+            } else {
+                listener.stop();
+            }
         }
     }
 }
@@ -240,18 +246,21 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        // A closed client may still release or renew, and no further `flush` would close the connections.
+        // Only an acquisition puts the store back into use. A closed client may still release or renew, and after that no further
+        // `flush` would close the connections.
         if let Op::Acquire(_) = op {
             self.0.set_used(true);
         }
         let reply = locks::apply::one(&self.0, key, op).await;
-        upkeep::start(&self.0, reply.is_ok());
+        let may_write = reply.is_ok();
+        upkeep::start(&self.0, may_write);
         reply
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
         let replies = locks::apply::many(&self.0, ops).await;
-        upkeep::start(&self.0, replies.iter().any(Result::is_ok));
+        let may_write = replies.iter().any(Result::is_ok);
+        upkeep::start(&self.0, may_write);
         replies
     }
 
@@ -261,7 +270,8 @@ impl Store for Postgres {
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let snapshots = locks::read::snapshots(&self.0, keys).await;
-        upkeep::start(&self.0, false);
+        let may_write = false;
+        upkeep::start(&self.0, may_write);
         snapshots.unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 

@@ -24,10 +24,12 @@ const GET: &str = r"SELECT CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE
 #[async_trait]
 impl NoteStore for Database {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        match &*self.query_one(Class::QUICK, GET, &[&encode(key)]).await? {
+        let answer = self.query_one(Class::QUICK, GET, &[&encode(key)]).await?;
+        match answer.as_str() {
             "" => Ok(None),
             "standby" => {
-                // The standby refuses a write. That ends the connection, and the next one may reach the primary.
+                // This statement is meant to fail, because a standby refuses a write. The pool then closes the connection, and the next
+                // one may reach the primary.
                 let _ = self.query(Class::QUICK, "SELECT name FROM @tenure_note WHERE false FOR UPDATE", &[]).await;
                 let what = "is a standby, whose state of jobs may be old. Connect to the primary";
                 Err(Error::new(ErrorKind::Unavailable, format!("{} {what}", self.location())))
@@ -37,11 +39,9 @@ impl NoteStore for Database {
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        parse(
-            &self
-                .write_one(Class::QUICK, RAISE, &[&encode(key), &note.version.to_string(), &to_hex(&note.value)])
-                .await?,
-        )
+        let parameters: [&str; 3] = [&encode(key), &note.version.to_string(), &to_hex(&note.value)];
+        let answer = self.write_one(Class::QUICK, RAISE, &parameters).await?;
+        parse(&answer)
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
@@ -49,14 +49,16 @@ impl NoteStore for Database {
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.write(Class::SLOW, "DELETE FROM @tenure_note WHERE name = $1 RETURNING name", &[&encode(key)])
-            .await
-            .map(drop)
+        self.write(Class::SLOW, "DELETE FROM @tenure_note WHERE name = $1 RETURNING name", &[&encode(key)]).await?;
+        Ok(())
     }
 }
 
+/// Reads a note's version, a space, and its value in hex.
 fn parse(text: &str) -> Result<Note> {
-    let note =
-        text.split_once(' ').and_then(|(version, value)| Note::new(version.parse().ok()?, from_hex(value)?).ok());
-    note.ok_or_else(|| unexpected(text))
+    let read = || {
+        let (version, value) = text.split_once(' ')?;
+        Note::new(version.parse().ok()?, from_hex(value)?).ok()
+    };
+    read().ok_or_else(|| unexpected(text))
 }

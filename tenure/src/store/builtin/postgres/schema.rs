@@ -5,6 +5,7 @@
 use serde::Deserialize;
 
 use super::errors::{refused, unexpected};
+use super::sqlstate;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 
 /// A table `tenure_lock`, as this user sees it.
@@ -13,10 +14,11 @@ use crate::base::error::{Cause, Error, ErrorKind, Result};
 pub struct LockTable {
     /// Its schema.
     pub schema: String,
-    /// The place of that in the search path.
+    /// The position of the schema in the search path, if it is there.
     position: Option<usize>,
     /// The schema is only in the search path because it has the user's name.
     is_implied: bool,
+    /// The user has the right `USAGE` on the schema.
     may_enter: bool,
     may_read: bool,
     /// The user may change it, and call its functions.
@@ -25,6 +27,7 @@ pub struct LockTable {
     pub is_current: bool,
     /// The server has the rule, of this version or of an earlier one.
     pub(super) has_apply: bool,
+    /// The table has a unique index. A restore adds that last.
     has_key: bool,
     /// The user has the same rights on `tenure_request` and its functions, if that table exists.
     pub has_all_rights: bool,
@@ -59,8 +62,14 @@ impl LockTable {
         if self.has_key {
             Ok(self.has_apply && self.has_all_rights)
         } else {
-            Err(refused(location, "42P10", "tenure_lock"))
+            Err(refused(location, sqlstate::MISSING_KEY, "tenure_lock"))
         }
+    }
+
+    /// The position of its schema among the `named` ones, or in the search path if none are named. `None` if the client does not look
+    /// in that schema.
+    fn rank(&self, named: &[String]) -> Option<usize> {
+        if named.is_empty() { self.position } else { named.iter().position(|name| *name == self.schema) }
     }
 
     /// Whether the search path leads to this table, and to none of the others.
@@ -72,7 +81,8 @@ impl LockTable {
 /// The table that the rows of [`TABLES`] lead to now. It fails if that hides the table in the schema `ours`, which the store has opened.
 pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours: &str) -> Result<LockTable> {
     let (table, others) = choose(location, rows, named)?;
-    if others.iter().all(|other| other.schema != ours) {
+    let is_ours_hidden = others.iter().any(|other| other.schema == ours);
+    if !is_ours_hidden {
         return Ok(table);
     }
     let what = format!("a new table for locks in the schema {:?} hides the one in {ours:?}", table.schema);
@@ -82,50 +92,65 @@ pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours
     ))
 }
 
-/// Of the rows of [`TABLES`], the table in the first of the named schemas that has one, or in the search path. And all
-/// other tables.
+/// Picks the table to use from the rows of [`TABLES`], and returns it with all other tables.
+///
+/// It is the table in the first of the `named` schemas that has one. If no schemas are named, the search path takes their place.
 pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
-    let tables = rows.iter().map(|row| serde_json::from_str(row).map_err(|_| unexpected(row)));
-    let mut others = tables.collect::<Result<Vec<LockTable>>>()?;
-    let rank = |table: &LockTable| {
-        if named.is_empty() { table.position } else { named.iter().position(|name| *name == table.schema) }
-    };
-    others.sort_by_key(|table| rank(table).unwrap_or(usize::MAX));
-    let fail = |kind, what: String| Err(Error::new(kind, format!("{location} {what}")));
-    if others.is_empty() {
+    let mut tables = Vec::new();
+    for row in rows {
+        let table: LockTable = serde_json::from_str(row).map_err(|_| unexpected(row))?;
+        tables.push(table);
+    }
+    if tables.is_empty() {
         let what =
             "lacks the table for locks. If a restore is running, wait for its end. Otherwise run `tenure migrate`";
         return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).because(Cause::NeedsMigration));
     }
-    let table = others.remove(0);
-    let name = &table.schema;
-    if rank(&table).is_none() {
-        let usage = if table.may_enter { "" } else { "grant this user USAGE on it, and " };
-        return fail(
-            ErrorKind::Missing,
-            format!(
-                "has its table for locks in the schema {name:?}, where this client does not look. To share these locks, {usage}name that \
-             schema with ?schema= or in the search_path. For separate locks, name another schema and migrate"
-            ),
-        );
+
+    // The tables without a rank come last.
+    tables.sort_by_key(|table| table.rank(named).unwrap_or(usize::MAX));
+    let table = tables.remove(0);
+    let others = tables;
+    if table.rank(named).is_none() {
+        return Err(out_of_sight(location, &table));
     }
-    if let Some(hidden) =
-        others.first().filter(|other| named.is_empty() && table.is_implied && other.position.is_some())
+
+    // If only the user's name has led to this table, other users would take the next table in the search path.
+    let is_only_for_this_user = named.is_empty() && table.is_implied;
+    if is_only_for_this_user
+        && let Some(next) = others.first()
+        && next.position.is_some()
     {
-        return fail(
-            ErrorKind::Mismatch,
-            format!(
-                "has two tables for locks: this user would take the one in the schema {name:?}, and others the one in {:?}. They would \
-             not exclude each other. Drop one with its functions, or name one with ?schema=",
-                hidden.schema
-            ),
-        );
+        return Err(two_tables(location, &table, next));
     }
-    match (table.may_enter, table.may_read) {
-        (false, _) => Err(refused(location, "42501", &format!("permission denied for schema {name}"))),
-        (_, false) => Err(refused(location, "42501", "permission denied for table tenure_lock")),
-        _ => Ok((table, others)),
+
+    if !table.may_enter {
+        let text = format!("permission denied for schema {}", table.schema);
+        return Err(refused(location, sqlstate::INSUFFICIENT_PRIVILEGE, &text));
     }
+    if !table.may_read {
+        return Err(refused(location, sqlstate::INSUFFICIENT_PRIVILEGE, "permission denied for table tenure_lock"));
+    }
+    Ok((table, others))
+}
+
+fn out_of_sight(location: &str, table: &LockTable) -> Error {
+    let name = &table.schema;
+    let usage = if table.may_enter { "" } else { "grant this user USAGE on it, and " };
+    let what = format!(
+        "has its table for locks in the schema {name:?}, where this client does not look. To share these locks, {usage}name that \
+         schema with ?schema= or in the search_path. For separate locks, name another schema and migrate"
+    );
+    Error::new(ErrorKind::Missing, format!("{location} {what}"))
+}
+
+fn two_tables(location: &str, table: &LockTable, hidden: &LockTable) -> Error {
+    let what = format!(
+        "has two tables for locks: this user would take the one in the schema {:?}, and others the one in {:?}. They would \
+         not exclude each other. Drop one with its functions, or name one with ?schema=",
+        table.schema, hidden.schema
+    );
+    Error::new(ErrorKind::Mismatch, format!("{location} {what}"))
 }
 
 /// The statement that sets the search path of a `SESSION`, or `LOCAL`ly. Empty without schemas.

@@ -10,11 +10,18 @@ use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment};
 use crate::base::error::{ErrorKind, Result};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 
-const EVERY: Duration = Duration::from_secs(10);
+/// The usual pause between two checks of the table, and between two cleanings.
+const PAUSE: Duration = Duration::from_secs(10);
+/// The pause between two checks while the table is unusable.
+const PAUSE_WHILE_UNUSABLE: Duration = Duration::from_millis(500);
+/// The pause between two batches of one cleaning. It is short, because thousands of names may come and go each second.
+const PAUSE_BETWEEN_BATCHES: Duration = Duration::from_millis(100);
+/// How long a check may take, and how long a batch of a cleaning may take.
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// The requests of locks whose row was deleted.
+/// Deletes the requests of locks whose row was deleted.
 const ORPHANS: &str = "DELETE FROM @tenure_request WHERE key = ANY (ARRAY(
     SELECT key FROM @tenure_request one WHERE until < (SELECT @tenure_now() - 60000000)
     AND NOT EXISTS (SELECT FROM @tenure_lock WHERE name = one.name) LIMIT 10000 FOR UPDATE SKIP LOCKED)) RETURNING ''::text";
@@ -29,15 +36,17 @@ pub(super) struct Upkeep {
 struct State {
     has_rule: Result<bool>,
     checked_at: Moment,
+    /// When the next batch of a cleaning is due.
     clean_at: Moment,
-    /// The name after which the next unused rows are looked for.
-    after: String,
+    /// The last name that the cleaning has looked at. It is empty if the next batch begins a new cleaning.
+    cleaned_up_to: String,
 }
 
 impl Upkeep {
     pub(super) fn new(table: &LockTable, location: &str) -> Self {
         let now = Env::system().now();
-        let state = State { has_rule: table.has_rule(location), checked_at: now, clean_at: now, after: String::new() };
+        let state =
+            State { has_rule: table.has_rule(location), checked_at: now, clean_at: now, cleaned_up_to: String::new() };
         Self { schema: table.schema.clone(), state: Mutex::new(state), is_used: watch::Sender::new(true) }
     }
 
@@ -50,64 +59,81 @@ impl Upkeep {
 
     /// Whether the server carries out the rule. It fails while the table lacks its key, or another one hides it.
     pub(super) fn has_rule(&self) -> Result<bool> {
-        self.state().has_rule.clone()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        self.state.lock().has_rule.clone()
     }
 }
 
-/// Does what is due, in the background. A client that only reads deletes nothing.
+/// The work that is due.
+struct Due {
+    check: bool,
+    clean: bool,
+}
+
+/// Does what is due, in the background. Without `may_write` it deletes nothing, so a client that only reads never writes.
 pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
-    let (now, mut state) = (Env::system().now(), store.upkeep.state());
-    let pause = if state.has_rule.is_ok() { EVERY } else { EVERY / 20 };
-    let (checks, cleans) = (now - state.checked_at >= pause, may_write && now >= state.clean_at);
-    if checks {
+    let now = Env::system().now();
+    let mut state = store.upkeep.state.lock();
+    let pause = if state.has_rule.is_ok() { PAUSE } else { PAUSE_WHILE_UNUSABLE };
+    let due = Due { check: now - state.checked_at >= pause, clean: may_write && now >= state.clean_at };
+    if due.check {
         state.checked_at = now;
     }
-    if cleans {
-        // Not another one while this one may still run.
-        state.clean_at = now + 2 * EVERY;
+    if due.clean {
+        // No other batch may begin while this one may still run. It runs after the check, and each of them has its time limit.
+        state.clean_at = now + 2 * TIME_LIMIT;
     }
-    if checks || cleans {
-        let (executor, store) = (store.database.executor(), store.clone());
-        executor.spawn(async move {
-            let work = async {
-                if checks {
-                    Env::system().timeout(EVERY, check(&store)).await;
-                }
-                if cleans {
-                    Env::system().timeout(EVERY, clean(&store)).await;
-                }
-            };
-            let mut is_used = store.upkeep.is_used.subscribe();
-            tokio::select! {
-                biased;
-                _ = is_used.wait_for(|is_used| !is_used) => {}
-                () = work => {}
-            }
-        });
+    if due.check || due.clean {
+        store.database.executor().spawn(work_while_used(store.clone(), due));
     }
 }
 
-async fn check(Inner { database, upkeep, .. }: &Inner) {
+async fn work_while_used(store: Arc<Inner>, due: Due) {
+    let work = async {
+        if due.check {
+            Env::system().timeout(TIME_LIMIT, check_table(&store)).await;
+        }
+        if due.clean {
+            Env::system().timeout(TIME_LIMIT, clean_batch(&store)).await;
+        }
+    };
+    let mut is_used = store.upkeep.is_used.subscribe();
+    tokio::select! {
+        biased;
+        _ = is_used.wait_for(|is_used| !is_used) => {}
+        () = work => {}
+    }
+}
+
+/// Looks at the table for locks again, in order to notice a migration, a missing key, or another table that hides it.
+async fn check_table(store: &Inner) {
+    let Inner { database, upkeep, .. } = store;
     let Ok(rows) = database.query(Class::QUICK, schema::TABLES, &[]).await else { return };
-    let named = Vec::from_iter(database.schema.as_deref().map(str::to_owned));
-    match schema::find_again(database.location(), &rows, &named, &upkeep.schema) {
-        Err(error) if error.kind() != ErrorKind::Mismatch => {}
-        found => upkeep.state().has_rule = found.and_then(|table| table.has_rule(database.location())),
-    }
+    let named_schemas = match &database.schema {
+        Some(schema) => vec![schema.to_string()],
+        None => Vec::new(),
+    };
+    let has_rule = match schema::find_again(database.location(), &rows, &named_schemas, &upkeep.schema) {
+        Ok(table) => table.has_rule(database.location()),
+        // Another table hides ours, so operations have to fail.
+        Err(error) if error.kind() == ErrorKind::Mismatch => Err(error),
+        // After any other error, the store keeps what it knew.
+        Err(_) => return,
+    };
+    upkeep.state.lock().has_rule = has_rule;
 }
 
-async fn clean(Inner { database, upkeep, .. }: &Inner) {
-    let after = upkeep.state().after.clone();
-    let last = database.query_one(Class::SLOW, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
-    if after.is_empty() && upkeep.has_rule().unwrap_or(false) {
+/// Deletes the unused rows among the next names of the table, and plans the next batch.
+async fn clean_batch(store: &Inner) {
+    let Inner { database, upkeep, .. } = store;
+    let after = upkeep.state.lock().cleaned_up_to.clone();
+    // The function returns the last name that it has looked at. An empty name or an error ends this cleaning.
+    let last_name = database.query_one(Class::SLOW, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
+    let is_first_batch = after.is_empty();
+    if is_first_batch && upkeep.has_rule().unwrap_or(false) {
         let _ = database.query(Class::SLOW, ORPHANS, &[]).await;
     }
-    let mut state = upkeep.state();
-    // Thousands of names may come and go each second.
-    state.clean_at = Env::system().now() + if last.is_empty() { EVERY } else { EVERY / 100 };
-    state.after = last;
+    let pause = if last_name.is_empty() { PAUSE } else { PAUSE_BETWEEN_BATCHES };
+    let mut state = upkeep.state.lock();
+    state.clean_at = Env::system().now() + pause;
+    state.cleaned_up_to = last_name;
 }

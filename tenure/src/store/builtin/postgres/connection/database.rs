@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::pool::{Class, Pool, Reserved, Rows};
+use super::pool::{Class, Plan, Pool, Reserved, Rows};
 use super::standby;
 use super::user_connection::{PostgresClient, PostgresError, literal};
 use crate::base::env::{Executor, start, with_result};
@@ -13,21 +13,29 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::unexpected;
 use crate::store::builtin::postgres::schema::{self, LockTable, quoted};
+use crate::store::builtin::postgres::sqlstate;
 
 /// Clones the program's client.
 pub(crate) type Connect = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
 
-/// How often a statement is sent again after a serialization failure: any statement, and a joined one. One busy lock
-/// must not delay the others in a joined statement for long.
-const RETRIES: (u32, u32) = (100, 2);
+/// How often a statement is sent again after a serialization failure.
+const RETRIES: u32 = 100;
+/// The same for a statement that [reads the table](Reservation::reading_table). It serves several locks, and one busy lock must not
+/// delay the others for long.
+const RETRIES_WHEN_READING_TABLE: u32 = 2;
 /// Locks the table as a writer. A transaction that reads the table before its functions write it can deadlock with `REINDEX`.
 const WRITER: &str = "writer AS (DELETE FROM @tenure_lock WHERE false), ";
 
 #[derive(Clone)]
 pub(crate) enum Connections {
+    /// Our own pool.
     Own(Arc<Pool>),
-    /// The program's pool serves in the order of arrival, so only few statements may be in it. Renewals need no permit.
-    Borrowed(Connect, Arc<Semaphore>),
+    /// The program's client.
+    Borrowed {
+        connect: Connect,
+        /// The program's pool serves in the order of arrival, so only few statements may be in it. Renewals need no permit.
+        permits: Arc<Semaphore>,
+    },
 }
 
 #[derive(Clone)]
@@ -35,7 +43,7 @@ pub(crate) struct Database {
     pub(crate) connections: Connections,
     /// The schema of the tables, unless the session's search path finds them.
     pub(crate) schema: Option<Arc<str>>,
-    /// It had all tables when the store was opened.
+    /// The database had all tables when the store was opened.
     pub(crate) was_complete: bool,
     pub(crate) process: Process,
 }
@@ -44,12 +52,21 @@ pub(crate) struct Database {
 pub(crate) struct Reservation<'a> {
     database: &'a Database,
     way: Way<'a>,
-    is_joined: bool,
+    /// See [`Self::reading_table`].
+    reads_table: bool,
 }
 
 enum Way<'a> {
     Own(Reserved),
     Borrowed { connect: &'a Connect, _permit: Option<OwnedSemaphorePermit> },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// The store does not make sure that the synchronous standbys have what the statement writes, if it writes at all.
+    Query,
+    /// The synchronous standbys must have what the statement writes.
+    Write,
 }
 
 impl Database {
@@ -61,19 +78,24 @@ impl Database {
     pub(crate) fn location(&self) -> &str {
         match &self.connections {
             Connections::Own(pool) => pool.connector.location(),
-            Connections::Borrowed(..) => "Postgres",
+            Connections::Borrowed { .. } => "Postgres",
         }
     }
 
     pub(crate) fn executor(&self) -> Executor {
-        if let Connections::Own(_) = self.connections { Executor::Thread } else { Executor::Caller }
+        match self.connections {
+            Connections::Own(_) => Executor::Thread,
+            Connections::Borrowed { .. } => Executor::Caller,
+        }
     }
 
     /// Runs work that others wait for in a task, because the caller might never be polled again.
     pub(crate) fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
         match self.executor() {
-            Executor::Thread => _ = Executor::Thread.spawn(work),
-            // The caller may drop a guard, and then block the runtime.
+            Executor::Thread => {
+                Executor::Thread.spawn(work);
+            }
+            // `start` takes the first step at once, because the caller may drop a guard and then block the runtime.
             Executor::Caller => start(work),
         }
     }
@@ -93,18 +115,22 @@ impl Database {
     pub(crate) fn reserve(&self, class: Class) -> BoxFuture<'_, Result<Reservation<'_>>> {
         Box::pin(async move {
             let way = match &self.connections {
-                Connections::Own(pool) => Way::Own(pool.reserve(class).await.map_err(|error| self.as_outage(error))?),
-                Connections::Borrowed(connect, _) if class.is_renewal => Way::Borrowed { connect, _permit: None },
-                Connections::Borrowed(connect, room) => {
-                    Way::Borrowed { connect, _permit: room.clone().acquire_owned().await.ok() }
+                Connections::Own(pool) => {
+                    let reserved = pool.reserve(class).await.map_err(|error| self.treat_missing_as_outage(error))?;
+                    Way::Own(reserved)
+                }
+                Connections::Borrowed { connect, permits } => {
+                    let permit = if class.is_renewal { None } else { permits.clone().acquire_owned().await.ok() };
+                    Way::Borrowed { connect, _permit: permit }
                 }
             };
-            Ok(Reservation { database: self, way, is_joined: false })
+            Ok(Reservation { database: self, way, reads_table: false })
         })
     }
 
-    /// A restore drops the tables and creates them again. That must end no wait, campaign or schedule.
-    fn as_outage(&self, error: Error) -> Error {
+    /// A restore drops the tables and creates them again. That must end no wait, campaign or schedule. So if the tables were there
+    /// before, their absence is a transient error.
+    fn treat_missing_as_outage(&self, error: Error) -> Error {
         let is_gone = self.was_complete && error.kind() == ErrorKind::Missing;
         if is_gone { Error::with_source(ErrorKind::Unavailable, error.to_string(), error) } else { error }
     }
@@ -116,7 +142,7 @@ impl Database {
 
     /// Runs a statement that returns rows.
     pub(crate) async fn query(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        self.run(class, statement, parameters, false).await
+        self.run(Kind::Query, class, statement, parameters).await
     }
 
     pub(crate) async fn query_one(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<String> {
@@ -129,83 +155,119 @@ impl Database {
     }
 
     pub(crate) async fn write(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        self.run(class, statement, parameters, true).await
+        self.run(Kind::Write, class, statement, parameters).await
     }
 
+    /// Reserves a connection and runs the statement, both in a task.
     fn run(
         &self,
+        kind: Kind,
         class: Class,
         statement: &str,
         parameters: &[&str],
-        is_write: bool,
     ) -> BoxFuture<'_, Result<Vec<String>>> {
-        let (database, statement) = (self.clone(), statement.to_owned());
+        let database = self.clone();
+        let statement = statement.to_owned();
         let parameters: Vec<String> = parameters.iter().map(ToString::to_string).collect();
         Box::pin(self.in_task(async move {
-            let (reservation, parameters) = (database.reserve(class).await?, parameters.iter().map(String::as_str));
-            let parameters: Vec<&str> = parameters.collect();
-            match is_write {
-                true => reservation.write(&statement, &parameters).await,
-                false => reservation.query(&statement, &parameters).await,
+            let reservation = database.reserve(class).await?;
+            let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
+            match kind {
+                Kind::Query => reservation.query(&statement, &parameters).await,
+                Kind::Write => reservation.write(&statement, &parameters).await,
             }
         }))
-    }
-
-    /// Adds the settings that a statement needs: the search path by which the functions find the tables, and those for standbys. A
-    /// pooler keeps no setting of a session, so each statement sets them: Postgres checks a condition without columns before it
-    /// reads any row.
-    fn complete(&self, statement: &str, is_write: bool, is_joined: bool) -> String {
-        let schema = self.schema.as_deref().filter(|_| statement.contains('@')).map(quoted);
-        let at = schema.as_ref().map_or(String::new(), |schema| format!("{schema}."));
-        let [writer, statement] = [if is_joined { WRITER } else { "" }, statement].map(|text| text.replace('@', &at));
-        let path = schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
-        let settings: Vec<&str> = path.as_deref().into_iter().chain(is_write.then_some(standby::WAIT)).collect();
-        if settings.is_empty() && !is_joined {
-            return statement;
-        }
-        let mark = if is_write && matches!(self.connections, Connections::Borrowed(..)) { standby::MARK } else { "" };
-        let settings = if settings.is_empty() { "true" } else { &settings.join(" AND ") };
-        format!(
-            "WITH {writer}result (answer) AS MATERIALIZED ({statement}) SELECT answer{mark} FROM result WHERE {settings}"
-        )
     }
 }
 
 impl Reservation<'_> {
-    /// The same for a statement that reads the table for locks itself. The server has to plan it each time: a prepared
-    /// one would keep scanning a table that has grown since.
-    pub(crate) fn joined(self) -> Self {
-        Self { is_joined: true, ..self }
+    /// The same for a joined statement that reads the table for locks itself, and not only through our functions. The server has to
+    /// plan it each time: a prepared one would keep scanning a table that has grown since.
+    pub(crate) fn reading_table(self) -> Self {
+        Self { reads_table: true, ..self }
     }
 
     /// See [`Database::query`].
     pub(crate) async fn query(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        self.run(&self.database.complete(statement, false, self.is_joined), parameters).await
+        self.run(&self.complete(Kind::Query, statement), parameters).await
     }
 
     /// See [`Database::write_one`].
     pub(crate) async fn write(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        let (database, class) = (self.database, Class { is_renewal: true, ..Class::QUICK });
-        let rows = self.run(&database.complete(statement, true, self.is_joined), parameters).await?;
+        let database = self.database;
+        let rows = self.run(&self.complete(Kind::Write, statement), parameters).await?;
+        // The questions about the standbys make reservations of their own. They have the priority of renewals.
         drop(self);
+        let class = Class { is_renewal: true, ..Class::QUICK };
         let ask = |position: String| async move { database.query(class, standby::LACKING, &[&position]).await };
         standby::confirm(database.location(), rows, ask).await
     }
 
+    /// Puts the schema in the place of each `@`, and adds the settings that the statement needs: the search path by which the
+    /// functions find the tables, and the settings for standbys.
+    ///
+    /// A pooler keeps no setting of a session, so each statement makes its own settings, in conditions that are always true.
+    /// Postgres checks a condition without columns before it reads any row.
+    fn complete(&self, kind: Kind, statement: &str) -> String {
+        let schema = match &self.database.schema {
+            Some(schema) if statement.contains('@') => Some(quoted(schema)),
+            _ => None,
+        };
+        let prefix = match &schema {
+            Some(schema) => format!("{schema}."),
+            None => String::new(),
+        };
+        let statement = statement.replace('@', &prefix);
+
+        let set_path =
+            schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
+        let mut settings: Vec<&str> = Vec::new();
+        if let Some(set_path) = &set_path {
+            settings.push(set_path);
+        }
+        if kind == Kind::Write {
+            settings.push(standby::WAIT);
+        }
+        if settings.is_empty() && !self.reads_table {
+            return statement;
+        }
+
+        let writer = if self.reads_table { WRITER.replace('@', &prefix) } else { String::new() };
+        // The program's client does not pass on the warning of a cancelled wait for a standby, so the store has to ask afterwards.
+        let is_borrowed = matches!(self.database.connections, Connections::Borrowed { .. });
+        let mark = if kind == Kind::Write && is_borrowed { standby::MARK } else { "" };
+        let condition = if settings.is_empty() { "true" } else { &settings.join(" AND ") };
+        format!(
+            "WITH {writer}result (answer) AS MATERIALIZED ({statement}) SELECT answer{mark} FROM result WHERE {condition}"
+        )
+    }
+
+    /// Sends the statement, and repeats it after a serialization failure.
     async fn run(&self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        let mut retries = 0..if self.is_joined { RETRIES.1 } else { RETRIES.0 };
+        let mut retries_left = if self.reads_table { RETRIES_WHEN_READING_TABLE } else { RETRIES };
         loop {
             match self.send(statement, parameters).await {
+                Ok(rows) => return Ok(rows),
                 // Somebody else changed the row first. With READ COMMITTED, the statement would have seen the new row.
-                Err(PostgresError::Refused { code, .. }) if code == "40001" && retries.next().is_some() => {}
-                rows => return rows.map_err(|error| self.database.as_outage(error.explain(self.database.location()))),
+                Err(PostgresError::Refused { code, .. })
+                    if code == sqlstate::SERIALIZATION_FAILURE && retries_left > 0 =>
+                {
+                    retries_left -= 1;
+                }
+                Err(error) => {
+                    let error = error.explain(self.database.location());
+                    return Err(self.database.treat_missing_as_outage(error));
+                }
             }
         }
     }
 
     async fn send(&self, statement: &str, parameters: &[&str]) -> Rows {
         match &self.way {
-            Way::Own(reserved) => reserved.query(statement, parameters, !self.is_joined).await,
+            Way::Own(reserved) => {
+                let plan = if self.reads_table { Plan::EachTime } else { Plan::MayBeKept };
+                reserved.query(statement, parameters, plan).await
+            }
             Way::Borrowed { connect, .. } => connect().query(statement, parameters).await,
         }
     }

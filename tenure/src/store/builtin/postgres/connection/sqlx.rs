@@ -5,24 +5,41 @@
 
 use super::user_connection::literal;
 
-/// The statement with a quoted value in the place of each `$1`, `$2` and so on.
+/// The statement with a quoted value in the place of each `$1`, `$2` and so on. Text in quotes stays as it is.
 fn with_values(statement: &str, parameters: &[&str]) -> String {
-    let (mut text, mut rest) = (String::new(), statement);
-    while let Some(at) = rest.find(['$', '\'', '"']) {
-        let (mark, after) = rest[at..].split_at(1);
-        let (length, value) = if mark == "$" {
-            let digits = after.bytes().take_while(u8::is_ascii_digit).count();
-            (digits, after[..digits].parse().ok().and_then(|n: usize| parameters.get(n.checked_sub(1)?)))
-        } else {
-            (after.find(mark).map_or(after.len(), |end| end + 1), None)
-        };
-        match value {
-            Some(value) => text.extend([&rest[..at], "(", &literal(value), "::text)"]),
-            None => text.push_str(&rest[..=at + length]),
+    let mut text = String::new();
+    let mut rest = statement;
+    while let Some(token_start) = rest.find(['$', '\'', '"']) {
+        let (before, from_token) = rest.split_at(token_start);
+        let (token, after) = from_token.split_at(token_length(from_token));
+        text.push_str(before);
+        match value_for(token, parameters) {
+            Some(value) => text.extend(["(", &literal(value), "::text)"]),
+            None => text.push_str(token),
         }
-        rest = &after[length..];
+        rest = after;
     }
     text + rest
+}
+
+/// The length of the token at the start of `text`: a `$` with its digits, or a quoted text with both quotes.
+fn token_length(text: &str) -> usize {
+    let (opening, rest) = text.split_at(1);
+    if opening == "$" {
+        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+        return opening.len() + digits;
+    }
+    match rest.find(opening) {
+        Some(quoted_length) => quoted_length + 2 * opening.len(),
+        None => text.len(),
+    }
+}
+
+/// The parameter that a token such as `$1` stands for.
+fn value_for<'a>(token: &str, parameters: &[&'a str]) -> Option<&'a str> {
+    let number: usize = token.strip_prefix('$')?.parse().ok()?;
+    let index = number.checked_sub(1)?;
+    parameters.get(index).copied()
 }
 
 /// The same code for each version. `$sql` makes a query of a `&str`.

@@ -19,8 +19,8 @@ pub(super) const WAIT: &str = "(SELECT current_setting('synchronous_standby_name
 pub(super) const MARK: &str = " || CASE WHEN current_setting('synchronous_standby_names') <> ''
     AND current_setting('synchronous_commit') <> 'off' AND txid_current_if_assigned() IS NOT NULL THEN '!' ELSE '' END";
 
-/// Returns the position in the log, or the present end of the log, if too few standbys have it. A user without `pg_read_all_stats` only
-/// sees that a standby is connected.
+/// Takes a position in the log. An empty text means the present end of the log. Returns that position if too few standbys have it, and
+/// otherwise no row. A user without `pg_read_all_stats` only sees that a standby is connected.
 pub(super) const LACKING: &str = "
     SELECT wanted::text FROM coalesce(nullif($1, '')::pg_lsn, pg_current_wal_flush_lsn()) wanted,
         current_setting('synchronous_standby_names') names
@@ -37,17 +37,26 @@ pub(super) async fn confirm<F>(location: &str, mut rows: Vec<String>, ask: impl 
 where
     F: Future<Output = Result<Vec<String>>>,
 {
-    let marked = rows.iter_mut().filter(|row| row.ends_with('!')).map(String::pop).count();
-    if marked == 0 {
+    let mut is_marked = false;
+    for row in &mut rows {
+        if row.ends_with('!') {
+            row.pop();
+            is_marked = true;
+        }
+    }
+    if !is_marked {
         return Ok(rows);
     }
+    // The first question has no position, so it is about the present end of the log. The later ones ask for that same position.
     let mut position = String::new();
     for pause in PAUSES {
-        // The write was made, so no error may say that nothing has changed.
-        let lacking = ask(position).await;
-        let failed = |error| Error::with_source(ErrorKind::NoReply, unconfirmed(location).to_string(), error);
-        let Some(lacking) = lacking.map_err(failed)?.pop() else { return Ok(rows) };
-        position = lacking;
+        let mut lacking = match ask(position).await {
+            Ok(lacking) => lacking,
+            // The write was made, so no error may say that nothing has changed.
+            Err(error) => return Err(Error::with_source(ErrorKind::NoReply, unconfirmed(location).to_string(), error)),
+        };
+        let Some(lacking_position) = lacking.pop() else { return Ok(rows) };
+        position = lacking_position;
         Env::system().sleep(Duration::from_millis(pause)).await;
     }
     Err(unconfirmed(location))

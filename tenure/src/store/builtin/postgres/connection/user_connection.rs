@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::base::error::{Cause, Error, ErrorKind, Result};
-use crate::store::builtin::postgres::errors::{is_away, refused};
+use crate::store::builtin::postgres::errors::refused;
+use crate::store::builtin::postgres::sqlstate::is_away;
 
 /// A way to run statements on a Postgres server: a connection, a pool or a transaction that the program has.
 ///
@@ -49,13 +50,15 @@ impl PostgresError {
     /// The error of this crate. `location` is the server, as messages name it.
     pub(crate) fn explain(self, location: &str) -> Error {
         match self {
-            // Our own connections explain it themselves.
-            Self::NotSent(error) => error.downcast::<Error>().map_or_else(
-                |error| {
-                    Error::with_source(ErrorKind::Unavailable, format!("{location} has no connection: {error}"), error)
-                },
-                |error| *error,
-            ),
+            Self::NotSent(error) => match error.downcast::<Error>() {
+                // Our own connections have explained it already.
+                Ok(ours) => *ours,
+                Err(error) => {
+                    let message = format!("{location} has no connection: {error}");
+                    Error::with_source(ErrorKind::Unavailable, message, error)
+                }
+            },
+            // With these codes, the server may have carried out the statement all the same.
             Self::Refused { code, message } if is_away(&code) => {
                 Self::NoReply(format!("{code} {message}").into()).explain(location)
             }

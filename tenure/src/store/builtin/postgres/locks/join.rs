@@ -5,20 +5,24 @@
 //!   other operations ─▶ ┘ they skip a lock whose row is kept                    that wait for its row
 //! ```
 //!
-//! Each of these has a *line* of operations. A line sends its next statement at once, unless that would be tiny beside
-//! those under way. So about eight statements of similar size are under way, however far away the server is.
+//! A row is *kept* while another transaction has locked it.
 //!
-//! An operation goes directly to the line of its lock if the store has nothing else to do. Except for a renewal, it also
-//! does if that line exists.
+//! Operations wait in *lines*: one for renewals, one for other operations, and one for each lock whose row has to be waited for. A
+//! line sends its next statement at once, unless that statement would be tiny beside those under way. So about eight statements of
+//! similar size are under way, however far away the server is.
+//!
+//! An operation goes directly to the line of its lock if the store has nothing else to do. An operation other than a renewal also
+//! goes there if that line already exists.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::runtime;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::statement::{self, KEPT, Operation};
 use crate::base::env::{self, Env, Executor, Moment};
@@ -28,32 +32,33 @@ use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::connection::pool::{Class, ROW_WAIT, SUSPECT};
 
 /// The most operations in a statement. Their rows stay locked until it ends.
-const MOST: usize = 128;
+const MAX_OPERATIONS: usize = 128;
 /// The same for the line of one lock, whose operations run the whole rule and keep a connection for themselves.
-const MOST_OF_ONE_LOCK: usize = 32;
-/// The next statement of a line needs this share of the operations that are under way.
-const SHARE: usize = 8;
+const MAX_OPERATIONS_OF_ONE_LOCK: usize = 32;
+/// The same for a statement of renewals that has waited long for its connection. The next connection may come too late for the
+/// renewals that this statement leaves behind.
+const MAX_OVERDUE_RENEWALS: usize = 32 * MAX_OPERATIONS;
+/// A line aims at so many statements of similar size under way.
+const PARALLEL_STATEMENTS: usize = 8;
 /// So many operations on one lock get a line of their own. They would delay the other locks in their statement.
 const CROWD: usize = 8;
 
 /// The lines that have operations waiting or under way.
 pub(crate) struct Lines {
-    lines: Mutex<HashMap<Name, Line>>,
+    lines: Mutex<HashMap<LineId, Line>>,
     /// How many statements may wait for one row. Each takes a connection.
-    for_each_lock: usize,
-    /// One for each statement that may wait. They leave one connection for renewals, and one for other locks.
-    for_all_locks: Semaphore,
-    /// The joined statements of renewals that are under way, and when each was sent.
-    renewals: Mutex<Vec<(Moment, Weak<Holds>)>>,
+    statements_per_lock: usize,
+    /// Each statement that may wait for a row needs a permit. So those statements leave one connection to renewals, and one to
+    /// other locks.
+    row_waits: Semaphore,
+    /// The joined statements of renewals that are under way.
+    sent_renewals: Mutex<Vec<SentRenewals>>,
 }
 
-/// By the lock and the id.
-type Holds = HashSet<(Arc<str>, String)>;
-
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Name {
+struct LineId {
     kind: Kind,
-    /// Over the program's connection, each runtime has its own lines, because any of them may be blocked.
+    /// Over the program's connection, each runtime has its own lines, because any runtime may be blocked.
     runtime: Option<runtime::Id>,
 }
 
@@ -61,6 +66,7 @@ struct Name {
 enum Kind {
     Renewals,
     Others,
+    /// The line of the lock with this name.
     Lock(Arc<str>),
 }
 
@@ -70,39 +76,81 @@ struct Line {
     under_way: Vec<Statement>,
 }
 
+/// An operation, and the caller that waits for its answer.
 struct Waiting {
     operation: Operation,
-    reply_to: oneshot::Sender<Result<String>>,
+    reply_to: Caller,
 }
+
+type Caller = oneshot::Sender<Result<String>>;
 
 struct Statement {
     number: u128,
     begun: Moment,
-    /// Zero while it waits for a connection. Then it takes all operations that have come meanwhile.
+    /// How many operations it has. This is zero only while the statement waits for a connection. With the connection, it takes the
+    /// operations that have come meanwhile.
     operations: usize,
+}
+
+/// The hold that an operation is about.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct HoldId {
+    lock: Arc<str>,
+    request: String,
+}
+
+/// What other statements know of a joined statement of renewals.
+struct SentRenewals {
+    sent_at: Moment,
+    /// The holds that it renews. They are gone once the statement has ended.
+    holds: Weak<HashSet<HoldId>>,
+}
+
+/// The renewals of a joined statement. They count as under way until this is dropped.
+struct Renewals {
+    _holds: Arc<HashSet<HoldId>>,
+    /// The holds that an earlier, slow statement is still renewing.
+    repeated: HashSet<HoldId>,
+}
+
+/// A statement counts as under way until this is dropped.
+struct Sending {
+    store: Arc<Inner>,
+    line_id: LineId,
+    number: u128,
 }
 
 impl Lines {
     pub(crate) fn new(pool_size: usize) -> Self {
-        let for_all_locks = Semaphore::new(pool_size.saturating_sub(2).max(1));
+        let connections_for_row_waits = pool_size.saturating_sub(2).max(1);
         Self {
             lines: Mutex::default(),
-            for_each_lock: if pool_size > 4 { 2 } else { 1 },
-            for_all_locks,
-            renewals: Mutex::default(),
+            statements_per_lock: if pool_size > 4 { 2 } else { 1 },
+            row_waits: Semaphore::new(connections_for_row_waits),
+            sent_renewals: Mutex::default(),
         }
     }
 
-    /// Notes the renewals of a statement. Returns those of them that a slow statement has under way already.
-    fn begin_renewals(&self, holds: &Arc<Holds>) -> Holds {
-        let (mut renewals, now) = (self.renewals.lock(), Env::system().now());
-        renewals.retain(|(_, earlier)| earlier.strong_count() > 0);
-        renewals.push((now, Arc::downgrade(holds)));
-        let slow = renewals.iter().filter(|(sent, _)| now - *sent > 2 * SUSPECT);
-        slow.filter_map(|(_, earlier)| earlier.upgrade()).flat_map(|earlier| &*earlier & &**holds).collect()
+    /// Notes the renewals of a statement, and finds those of them that a slow statement has under way already.
+    fn begin_renewals(&self, operations: &[Operation]) -> Renewals {
+        let holds: Arc<HashSet<HoldId>> = Arc::new(operations.iter().map(HoldId::of).collect());
+
+        let mut sent_renewals = self.sent_renewals.lock();
+        let now = Env::system().now();
+        sent_renewals.retain(SentRenewals::is_under_way);
+        sent_renewals.push(SentRenewals { sent_at: now, holds: Arc::downgrade(&holds) });
+
+        let mut repeated = HashSet::new();
+        for earlier in sent_renewals.iter() {
+            let is_slow = now - earlier.sent_at > 2 * SUSPECT;
+            if is_slow && let Some(earlier_holds) = earlier.holds.upgrade() {
+                repeated.extend(earlier_holds.intersection(&holds).cloned());
+            }
+        }
+        Renewals { _holds: holds, repeated }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Name, Line>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<LineId, Line>> {
         self.lines.lock()
     }
 }
@@ -112,161 +160,309 @@ pub(super) fn send(
     store: &Arc<Inner>,
     operations: Vec<Operation>,
 ) -> Vec<impl Future<Output = Result<String>> + use<>> {
-    let (mut lines, mut names, mut answers) = (store.lines.lock(), Vec::new(), Vec::new());
-    let is_alone = lines.is_empty() && operations.len() == 1;
+    let mut line_ids = Vec::new();
+    let mut answers = Vec::new();
+    let mut lines = store.lines.lock();
+    let is_only_work = lines.is_empty() && operations.len() == 1;
     for operation in operations {
-        let name = match Name::new(store, Kind::Lock(operation.name.clone())) {
-            own if is_alone => own,
-            own if operation.is_renewal => Name { kind: Kind::Renewals, ..own },
-            own if lines.contains_key(&own) => own,
-            own => Name { kind: Kind::Others, ..own },
+        let line_of_lock = LineId::of_lock(store, &operation);
+        let line_id = if is_only_work {
+            line_of_lock
+        } else if operation.is_renewal {
+            line_of_lock.with_kind(Kind::Renewals)
+        } else if lines.contains_key(&line_of_lock) {
+            line_of_lock
+        } else {
+            line_of_lock.with_kind(Kind::Others)
         };
         let (reply_to, answer) = oneshot::channel();
-        lines.entry(name.clone()).or_default().waiting.push_back(Waiting { operation, reply_to });
-        names.push(name);
-        let ended = |_| Err(Error::new(ErrorKind::NoReply, "the task that sent the statement has ended. Try again"));
-        answers.push(async move { answer.await.unwrap_or_else(ended) });
+        let line = lines.entry(line_id.clone()).or_default();
+        line.waiting.push_back(Waiting { operation, reply_to });
+        line_ids.push(line_id);
+        answers.push(receive(answer));
     }
     drop(lines);
-    names.dedup();
-    names.iter().for_each(|name| advance(store, name));
+    advance_each(store, line_ids);
     answers
 }
 
+async fn receive(answer: oneshot::Receiver<Result<String>>) -> Result<String> {
+    match answer.await {
+        Ok(answer) => answer,
+        Err(_) => Err(Error::new(ErrorKind::NoReply, "the task that sent the statement has ended. Try again")),
+    }
+}
+
+fn advance_each(store: &Arc<Inner>, mut line_ids: Vec<LineId>) {
+    line_ids.dedup();
+    for line_id in &line_ids {
+        advance(store, line_id);
+    }
+}
+
 /// Begins the next statement of a line if it is due, and removes a line that has nothing left.
-fn advance(store: &Arc<Inner>, name: &Name) {
-    let (mut lines, env) = (store.lines.lock(), Env::system());
-    let Some(line) = lines.get_mut(name) else { return };
+fn advance(store: &Arc<Inner>, line_id: &LineId) {
+    let env = Env::system();
+    let mut lines = store.lines.lock();
+    let Some(line) = lines.get_mut(line_id) else { return };
     let now = env.now();
-    // Their connection may be dead, or their runtime may rest.
-    line.under_way.retain(|statement| now - statement.begun < name.longest_delay());
+    // An overdue statement must not hold up the line: its connection may be dead, or its runtime may not be running.
+    line.under_way.retain(|statement| now - statement.begun < line_id.longest_delay());
     if line.waiting.is_empty() && line.under_way.is_empty() {
-        lines.remove(name);
+        lines.remove(line_id);
         return;
     }
-    let has_room = match name.kind {
-        Kind::Lock(_) => line.under_way.len() < store.lines.for_each_lock,
-        _ => line.waiting.len() >= MOST.min(line.under_way.iter().map(|one| one.operations).sum::<usize>() / SHARE),
+
+    if !line.needs_statement() {
+        return;
+    }
+    let is_due = match line_id.kind {
+        Kind::Lock(_) => line.under_way.len() < store.lines.statements_per_lock,
+        Kind::Renewals | Kind::Others => line.waiting.len() >= line.smallest_next_statement(),
     };
-    if line.waiting.is_empty() || !has_room || line.under_way.iter().any(|statement| statement.operations == 0) {
+    if !is_due {
         return;
     }
-    let is_renewal = line.waiting.iter().any(|waiting| waiting.operation.is_renewal);
+
+    let has_renewal = line.waiting.iter().any(|waiting| waiting.operation.is_renewal);
     let number = env.bits();
     line.under_way.push(Statement { number, begun: now, operations: 0 });
     drop(lines);
-    store.database.start(run(Sending { store: store.clone(), name: name.clone(), number }, is_renewal));
+    let sending = Sending { store: store.clone(), line_id: line_id.clone(), number };
+    store.database.start(run(sending, has_renewal));
 }
 
-/// A statement counts as under way until this is dropped.
-struct Sending {
-    store: Arc<Inner>,
-    name: Name,
-    number: u128,
-}
-
-async fn run(sending: Sending, is_renewal: bool) {
-    let Sending { store, name, .. } = &sending;
-    let mut exchange = pin!(exchange(&sending, is_renewal));
-    if Env::system().timeout(name.longest_delay(), &mut exchange).await.is_none() {
-        sending.end();
-        advance(store, name);
+/// The task of one statement.
+async fn run(sending: Sending, has_renewal: bool) {
+    let longest_delay = sending.line_id.longest_delay();
+    let mut exchange = pin!(exchange(&sending, has_renewal));
+    let in_time = Env::system().timeout(longest_delay, &mut exchange).await;
+    if in_time.is_none() {
+        // The line moves on, but the callers of this statement still get its late answer.
+        sending.make_way();
         exchange.await;
     }
-    sending.end();
-    advance(store, name);
+    sending.make_way();
 }
 
-async fn exchange(sending: &Sending, is_renewal: bool) {
-    let Sending { store, name, .. } = sending;
-    let may_wait = matches!(name.kind, Kind::Lock(_));
-    let waiting = if may_wait { store.lines.for_all_locks.acquire().await.ok() } else { None };
+/// Waits for a connection, sends the operations that wait in the line by then, and passes the answers on to their callers.
+async fn exchange(sending: &Sending, has_renewal: bool) {
+    let Sending { store, line_id, .. } = sending;
+    let may_wait = line_id.may_wait_for_row();
+    let permit = if may_wait { store.lines.row_waits.acquire().await.ok() } else { None };
     let reserved = tokio::select! {
         biased;
-        reserved = store.database.reserve(Class { is_renewal, may_wait }) => reserved,
-        // The pool goes on connecting while a statement waits, also after `close`.
+        reserved = store.database.reserve(Class { is_renewal: has_renewal, may_wait }) => reserved,
+        // The statement has to stop waiting, because the pool would go on connecting for it, even after the client has closed.
         () = sending.until_no_caller_waits() => return,
     };
-    let mut taken = sending.take();
+
+    let mut taken = sending.take_operations();
     if !may_wait {
-        let crowds =
-            taken.chunk_by(|one, next| one.operation.name == next.operation.name).filter(|same| same.len() >= CROWD);
-        let crowded: Vec<_> = crowds.map(|same| same[0].operation.name.clone()).collect();
-        move_to_their_locks(store, taken.extract_if(.., |waiting| crowded.contains(&waiting.operation.name)).collect());
+        let crowds = take_crowds(&mut taken);
+        move_to_their_locks(store, crowds);
     }
-    let (operations, mut callers): (Vec<_>, Vec<_>) =
+    let (operations, mut callers): (Vec<Operation>, Vec<Caller>) =
         taken.into_iter().map(|waiting| (waiting.operation, waiting.reply_to)).unzip();
-    advance(store, name);
-    let reserved = match reserved {
-        Ok(reserved) => reserved,
-        Err(error) => return callers.into_iter().for_each(|caller| _ = caller.send(Err(error.clone()))),
+    advance(store, line_id);
+
+    let reservation = match reserved {
+        Ok(reservation) => reservation,
+        Err(error) => {
+            for caller in callers {
+                let _ = caller.send(Err(error.clone()));
+            }
+            return;
+        }
     };
-    let hold_of = |operation: &Operation| (operation.name.clone(), operation.id.clone());
-    let holds = (name.kind == Kind::Renewals).then(|| Arc::new(operations.iter().map(hold_of).collect()));
-    let repeated = holds.as_ref().map(|holds| store.lines.begin_renewals(holds)).unwrap_or_default();
-    // By then it waits for no row, and its connection may be dead.
-    let make_room = async move {
-        let _waiting = waiting?;
-        Env::system().sleep(ROW_WAIT + SUSPECT).await;
-        None
+    let renewals = match line_id.kind {
+        Kind::Renewals => Some(store.lines.begin_renewals(&operations)),
+        Kind::Others | Kind::Lock(_) => None,
     };
     let answers = tokio::select! {
         biased;
-        _ = join_all(callers.iter_mut().map(oneshot::Sender::closed)) => return,
-        answers = statement::run(store, reserved, &operations, may_wait) => answers,
-        Some(()) = make_room => return,
+        () = until_all_have_gone(&mut callers) => return,
+        answers = statement::run(store, reservation, &operations, may_wait) => answers,
+        never = return_permit_when_overdue(permit) => match never {},
     };
+
     // A lone caller sends its next operation as soon as it has the reply. If the store looks busy then, that operation gets the
-    // joined statement, which the server has to plan each time.
+    // joined statement, which the server has to plan each time. So this statement leaves the line before it replies.
     if operations.len() == 1 {
-        sending.end();
-        advance(store, name);
+        sending.make_way();
     }
-    let (mut answers, mut skipped) = (answers.map(Vec::into_iter), Vec::new());
-    for (operation, reply_to) in operations.into_iter().zip(callers) {
-        let answer = answers.as_mut().map(|answers| answers.next().unwrap_or_default()).map_err(|error| error.clone());
-        // If the server has refused a statement, it has done nothing. One of the locks may be the cause.
-        match !may_wait && answer.as_ref().map_or_else(|error| !error.is_ambiguous(), |answer| answer == KEPT) {
-            // Its earlier attempt keeps the row. In the lines of their locks, such renewals would cost a slow commit each.
-            true if answer.is_ok() && repeated.contains(&hold_of(&operation)) => {
-                _ = reply_to
-                    .send(Err(Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal")))
-            }
-            true => skipped.push(Waiting { operation, reply_to }),
-            false => _ = reply_to.send(answer),
-        }
-    }
-    move_to_their_locks(store, skipped);
+    let undone = reply(line_id, operations, callers, answers, renewals.as_ref());
+    move_to_their_locks(store, undone);
 }
 
-/// In the line of a lock, renewals go first.
-fn move_to_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
-    let mut names: Vec<_> =
-        operations.iter().map(|waiting| Name::new(store, Kind::Lock(waiting.operation.name.clone()))).collect();
-    for (name, waiting) in names.iter().zip(operations) {
-        let mut lines = store.lines.lock();
-        let line = &mut lines.entry(name.clone()).or_default().waiting;
-        let behind = line.partition_point(|earlier| earlier.operation.is_renewal || !waiting.operation.is_renewal);
-        line.insert(behind, waiting);
+/// Takes out the operations of each lock that has a [crowd](CROWD) of them. `operations` must be sorted by lock.
+fn take_crowds(operations: &mut Vec<Waiting>) -> Vec<Waiting> {
+    let mut crowded_locks = Vec::new();
+    for of_one_lock in operations.chunk_by(|one, next| one.operation.name == next.operation.name) {
+        if of_one_lock.len() >= CROWD {
+            crowded_locks.push(of_one_lock[0].operation.name.clone());
+        }
     }
-    names.dedup();
-    names.iter().for_each(|name| advance(store, name));
+    operations.extract_if(.., |waiting| crowded_locks.contains(&waiting.operation.name)).collect()
+}
+
+async fn until_all_have_gone(callers: &mut [Caller]) {
+    join_all(callers.iter_mut().map(Caller::closed)).await;
+}
+
+/// Keeps a statement's permit to wait for a row until the server must have ended that wait. If the statement has no answer by then,
+/// its connection may be dead, and another statement should get the permit.
+///
+/// The future never completes. Dropping it also returns the permit.
+async fn return_permit_when_overdue(permit: Option<SemaphorePermit<'_>>) -> Infallible {
+    if let Some(permit) = permit {
+        Env::system().sleep(ROW_WAIT + SUSPECT).await;
+        drop(permit);
+    }
+    std::future::pending().await
+}
+
+/// Gives each caller its answer. Returns the operations that have to be sent again, in the lines of their locks.
+fn reply(
+    line_id: &LineId,
+    operations: Vec<Operation>,
+    callers: Vec<Caller>,
+    answers: Result<Vec<String>>,
+    renewals: Option<&Renewals>,
+) -> Vec<Waiting> {
+    let mut answers = answers.map(Vec::into_iter);
+    let mut undone = Vec::new();
+    for (operation, reply_to) in operations.into_iter().zip(callers) {
+        let answer = match &mut answers {
+            Ok(answers) => Ok(answers.next().unwrap_or_default()),
+            Err(error) => Err(error.clone()),
+        };
+        // An operation that was sent from the line of its lock is not sent again.
+        if line_id.may_wait_for_row() {
+            let _ = reply_to.send(answer);
+            continue;
+        }
+        match answer {
+            Ok(text) if text == KEPT => {
+                let is_repeated = renewals.is_some_and(|renewals| renewals.repeated.contains(&HoldId::of(&operation)));
+                if is_repeated {
+                    // The earlier attempt of this renewal keeps the row. In the lines of their locks, such renewals would cost a
+                    // slow commit each.
+                    let error = Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal");
+                    let _ = reply_to.send(Err(error));
+                } else {
+                    undone.push(Waiting { operation, reply_to });
+                }
+            }
+            // The server has refused the statement, so it has done nothing. Another lock in the statement may be the cause.
+            Err(error) if !error.is_ambiguous() => undone.push(Waiting { operation, reply_to }),
+            answer => {
+                let _ = reply_to.send(answer);
+            }
+        }
+    }
+    undone
+}
+
+/// Puts each operation into the line of its lock.
+fn move_to_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
+    let mut line_ids = Vec::with_capacity(operations.len());
+    for waiting in operations {
+        let line_id = LineId::of_lock(store, &waiting.operation);
+        let mut lines = store.lines.lock();
+        let line = lines.entry(line_id.clone()).or_default();
+        line.add_with_renewals_first(waiting);
+        line_ids.push(line_id);
+    }
+    advance_each(store, line_ids);
+}
+
+impl Line {
+    /// Whether operations wait that no statement is going to take.
+    fn needs_statement(&self) -> bool {
+        let will_be_taken = self.under_way.iter().any(Statement::waits_for_connection);
+        !self.waiting.is_empty() && !will_be_taken
+    }
+
+    /// How many operations have to wait, so that their statement is not tiny beside those under way.
+    fn smallest_next_statement(&self) -> usize {
+        let operations_under_way: usize = self.under_way.iter().map(|statement| statement.operations).sum();
+        let fair_share = operations_under_way / PARALLEL_STATEMENTS;
+        fair_share.min(MAX_OPERATIONS)
+    }
+
+    fn add_with_renewals_first(&mut self, waiting: Waiting) {
+        if waiting.operation.is_renewal {
+            let behind_renewals = self.waiting.partition_point(|earlier| earlier.operation.is_renewal);
+            self.waiting.insert(behind_renewals, waiting);
+        } else {
+            self.waiting.push_back(waiting);
+        }
+    }
+
+    /// Takes up to `most` operations from the front, and drops those on the way whose callers have gone.
+    fn take_waiting(&mut self, most: usize) -> Vec<Waiting> {
+        let mut taken = Vec::new();
+        while taken.len() < most {
+            let Some(waiting) = self.waiting.pop_front() else { break };
+            if !waiting.has_caller_gone() {
+                taken.push(waiting);
+            }
+        }
+        taken
+    }
+
+    /// Drops operations from the front until one has a caller.
+    fn drop_abandoned_at_front(&mut self) {
+        while self.waiting.front().is_some_and(Waiting::has_caller_gone) {
+            self.waiting.pop_front();
+        }
+    }
+
+    /// `None` if the statement has ended, or is overdue.
+    fn statement_under_way(&mut self, number: u128) -> Option<&mut Statement> {
+        self.under_way.iter_mut().find(|statement| statement.number == number)
+    }
+}
+
+impl Waiting {
+    fn has_caller_gone(&self) -> bool {
+        self.reply_to.is_closed()
+    }
+}
+
+impl Statement {
+    fn waits_for_connection(&self) -> bool {
+        self.operations == 0
+    }
+}
+
+impl HoldId {
+    fn of(operation: &Operation) -> Self {
+        Self { lock: operation.name.clone(), request: operation.id.clone() }
+    }
+}
+
+impl SentRenewals {
+    fn is_under_way(&self) -> bool {
+        self.holds.strong_count() > 0
+    }
 }
 
 impl Sending {
-    /// Takes the operations of this statement from the line.
-    fn take(&self) -> Vec<Waiting> {
+    /// Takes the operations of this statement from the line, and sorts them by lock.
+    fn take_operations(&self) -> Vec<Waiting> {
         let mut lines = self.store.lines.lock();
-        let Some(line) = lines.get_mut(&self.name) else { return Vec::new() };
-        let wanted = std::iter::from_fn(|| line.waiting.pop_front()).filter(|waiting| !waiting.reply_to.is_closed());
-        let most = match self.name.kind {
-            Kind::Lock(_) => MOST_OF_ONE_LOCK,
-            // It has waited long for its connection, and the next one may come too late for the rest.
-            Kind::Renewals if line.under_way.iter().all(|statement| statement.number != self.number) => 32 * MOST,
-            _ => MOST,
+        let Some(line) = lines.get_mut(&self.line_id) else { return Vec::new() };
+        let is_overdue = line.statement_under_way(self.number).is_none();
+        let most = match self.line_id.kind {
+            Kind::Lock(_) => MAX_OPERATIONS_OF_ONE_LOCK,
+            Kind::Renewals if is_overdue => MAX_OVERDUE_RENEWALS,
+            Kind::Renewals | Kind::Others => MAX_OPERATIONS,
         };
-        let mut taken: Vec<_> = wanted.take(most).collect();
-        if let Some(statement) = line.under_way.iter_mut().find(|statement| statement.number == self.number) {
+        let mut taken = line.take_waiting(most);
+        if let Some(statement) = line.statement_under_way(self.number) {
+            // Zero would mean that the statement still waits for a connection.
             statement.operations = taken.len().max(1);
         }
         drop(lines);
@@ -277,23 +473,31 @@ impl Sending {
     }
 
     async fn until_no_caller_waits(&self) {
-        while self.has_caller() {
+        loop {
+            let has_caller = self.look_for_caller();
+            if !has_caller {
+                return;
+            }
             Env::system().sleep(SUSPECT).await;
         }
     }
 
-    /// Whether a caller still waits in the line. This removes operations whose callers have gone.
-    fn has_caller(&self) -> bool {
+    /// Returns whether a caller still waits in the line. On the way, it drops operations whose callers have gone.
+    fn look_for_caller(&self) -> bool {
         let mut lines = self.store.lines.lock();
-        let Some(line) = lines.get_mut(&self.name) else { return false };
-        while line.waiting.front().is_some_and(|waiting| waiting.reply_to.is_closed()) {
-            line.waiting.pop_front();
-        }
+        let Some(line) = lines.get_mut(&self.line_id) else { return false };
+        line.drop_abandoned_at_front();
         !line.waiting.is_empty()
     }
 
-    fn end(&self) {
-        if let Some(line) = self.store.lines.lock().get_mut(&self.name) {
+    /// Stops counting as under way, and lets the line begin its next statement.
+    fn make_way(&self) {
+        self.leave_line();
+        advance(&self.store, &self.line_id);
+    }
+
+    fn leave_line(&self) {
+        if let Some(line) = self.store.lines.lock().get_mut(&self.line_id) {
             line.under_way.retain(|statement| statement.number != self.number);
         }
     }
@@ -301,17 +505,32 @@ impl Sending {
 
 impl Drop for Sending {
     fn drop(&mut self) {
-        self.end();
+        self.leave_line();
     }
 }
 
-impl Name {
-    fn new(store: &Inner, kind: Kind) -> Self {
-        Self { kind, runtime: (store.database.executor() == Executor::Caller).then(env::runtime_id).flatten() }
+impl LineId {
+    /// The line of the operation's lock, for the caller's runtime.
+    fn of_lock(store: &Inner, operation: &Operation) -> Self {
+        let runtime = match store.database.executor() {
+            Executor::Caller => env::runtime_id(),
+            Executor::Thread => None,
+        };
+        Self { kind: Kind::Lock(operation.name.clone()), runtime }
     }
 
-    /// For how long a statement of this line holds up the next ones at most.
+    /// Another line of the same runtime.
+    fn with_kind(self, kind: Kind) -> Self {
+        Self { kind, runtime: self.runtime }
+    }
+
+    /// Whether the statements of this line wait for a row that is kept. The other statements skip it.
+    fn may_wait_for_row(&self) -> bool {
+        matches!(self.kind, Kind::Lock(_))
+    }
+
+    /// For how long a statement of this line holds up the next ones at most. After that time, it is *overdue*.
     fn longest_delay(&self) -> Duration {
-        if let Kind::Lock(_) = self.kind { ROW_WAIT } else { SUSPECT }
+        if self.may_wait_for_row() { ROW_WAIT } else { SUSPECT }
     }
 }

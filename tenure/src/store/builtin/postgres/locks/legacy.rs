@@ -11,7 +11,7 @@ use super::verify::{TRANSACTION, transaction_as_holder};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::record::{Entry, Micros, Op, Outcome, Permits, Record, Reply, RequestId};
+use crate::record::{Entry, Micros, Notification, Op, Outcome, Permits, Record, Reply, RequestId};
 use crate::store::builtin::postgres::connection::pool::Class;
 use crate::store::builtin::postgres::{Inner, notifications};
 
@@ -20,23 +20,27 @@ const READ_AGAIN: &str = "SELECT @tenure_read($1)";
 const REPLACE: &str = "SELECT @tenure_replace($1, $2::bigint, $3::bigint, $4::bigint, nullif($5, ''), nullif($6, '')::bytea, \
                        $7::boolean, $8::json)";
 
-/// How long a task waits for its turn. The connection of the task before may hang.
+/// How long a task waits for its turn. The connection of the task before it may hang.
 const LONGEST_TURN: Duration = Duration::from_secs(1);
-/// When a request that a verified transaction keeps out asks again. Nobody notifies of the end of a transaction.
-const VERIFIED: Micros = 20_000;
-/// A competitor locks the row for a moment, too. Only so many refusals of one version show a verified transaction.
+/// While a verified transaction keeps a request out, the request asks again after this time, because nobody sends a notification when
+/// a transaction ends.
+const TRANSACTION_POLL: Micros = 20_000;
+/// If the server refuses so many writes while the row stays the same, a verified transaction has locked the row. Fewer refusals do
+/// not show that, because another client also locks the row for a moment.
 const REFUSALS: u32 = 4;
 
-/// The tasks of this process change the rows of a group one after another. So they do not make each other try again.
+/// The tasks of this process change a row one after another, so that they do not make each other try again. Several locks share
+/// each mutex.
 pub(crate) struct Turns([tokio::sync::Mutex<()>; 64]);
 
 impl Turns {
     pub(crate) fn new() -> Self {
-        Self(std::array::from_fn(|_| Default::default()))
+        Self(std::array::from_fn(|_| tokio::sync::Mutex::new(())))
     }
 
     fn of(&self, name: &str) -> &tokio::sync::Mutex<()> {
-        &self.0[name.bytes().map(usize::from).sum::<usize>() % self.0.len()]
+        let hash: usize = name.bytes().map(usize::from).sum();
+        &self.0[hash % self.0.len()]
     }
 }
 
@@ -46,94 +50,190 @@ pub(super) fn class_of(op: &Op) -> Class {
 
 /// Carries out an operation on a row that was read, and on the newer one if it has changed meanwhile.
 pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
-    let (database, store, key, op) = (&store.database, store.clone(), key.clone(), op.clone());
-    let reply = database.in_task(async move {
-        let turn = store.turns.of(key.as_str());
-        let mut _turn = turn.try_lock().ok();
-        if _turn.is_none() {
-            _turn = Env::system().timeout(LONGEST_TURN, turn.lock()).await;
-            row = Answer::parse(&store.database.query_one(class_of(&op), READ_AGAIN, &[&encode(&key)]).await?)?;
+    let work = {
+        let store = store.clone();
+        let key = key.clone();
+        let op = op.clone();
+        async move {
+            let turn = store.turns.of(key.as_str());
+            let _turn_guard = match turn.try_lock() {
+                Ok(guard) => Some(guard),
+                Err(_) => {
+                    let guard = Env::system().timeout(LONGEST_TURN, turn.lock()).await;
+                    // The task that had the turn may have changed the row.
+                    let text = store.database.query_one(class_of(&op), READ_AGAIN, &[&encode(&key)]).await?;
+                    row = Answer::parse(&text)?;
+                    guard
+                }
+            };
+            replace(&store, &key, &op, row).await
         }
-        replace(&store, &key, &op, row).await
-    });
-    reply.await
+    };
+    store.database.in_task(work).await
 }
 
+/// Applies the rule to the row, and writes the result. If the server refuses the write, it begins again with the server's row.
 async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
     let mut refusals = 0;
     loop {
-        let (before, is_verified) = (row.record(key)?, refusals >= REFUSALS);
-        let mut record = before.clone();
+        let before = row.record(key)?;
+        let is_verified = refusals >= REFUSALS;
+
+        let mut after = before.clone();
         if is_verified {
-            add_transaction(&mut record, op, row.now);
+            add_transaction(&mut after, op, row.now);
         }
-        let (reply, notifications) = record.apply(op, row.now, &store.inbox);
-        record.holders.retain(|holder| holder.id != TRANSACTION);
-        if record.is_empty() {
-            record.limit = before.limit;
+        let (reply, notifications) = after.apply(op, row.now, &store.inbox);
+        // The transaction was only added for the rule, and must not be stored.
+        after.holders.retain(|holder| holder.id != TRANSACTION);
+        if after.is_empty() {
+            after.limit = before.limit;
         }
-        let mut messages: Vec<_> =
-            notifications.iter().map(|one| vec![one.inbox.to_string(), one.to_string()]).collect();
-        // Its next reply tells it to ask often enough to see the end of the transaction.
-        let next = record.queue.first().filter(|next| is_verified && next.id != op.id());
-        messages.extend(next.map(|next| vec![next.inbox.to_string(), format!("wake {}", next.id)]));
-        messages.retain(|message| !message[0].is_empty());
-        // A hold that the row has already may be missing on the standby. Only a write waits for that.
-        if !matches!(reply.outcome, Outcome::Held { .. })
-            && is_unchanged(&before, &record, op.id(), reply.now, store.inbox.is_empty())
+
+        let mut messages: Vec<Message> = notifications.iter().map(Message::of).collect();
+        // The first waiter has to ask again. The reply then tells it to ask often enough to see the end of the transaction.
+        if is_verified
+            && let Some(first_waiter) = after.queue.first()
+            && first_waiter.id != op.id()
         {
-            // The holder knows already that a waiter in the queue wants the lock.
-            if before.queue.iter().all(|entry| entry.id != op.id()) {
+            messages.push(Message::waking(first_waiter));
+        }
+        // A client without an inbox gets no notifications.
+        messages.retain(|message| !message.inbox.is_empty());
+
+        // A hold is written even if the row has it already: the standby may still lack it, and only a write waits for the standby.
+        let is_held = matches!(reply.outcome, Outcome::Held { .. });
+        let polls = store.inbox.is_empty();
+        let needs_write = is_held || has_changed(&before, &after, op.id(), reply.now, polls);
+        if !needs_write {
+            // If the request was in the queue before, the holder knows already that it wants the lock.
+            let was_queued = before.queue.iter().any(|waiter| waiter.id == op.id());
+            if !was_queued {
                 for message in messages {
-                    let _ = notifications::send(&store.database, &message[0], &message[1]).await;
+                    let _ = notifications::send(&store.database, &message.inbox, &message.text).await;
                 }
             }
             return Ok(reply);
         }
-        // An owner that enters again shares a fence.
-        let is_new =
-            |holder: &Entry| !before.holders.iter().any(|other| other.id == holder.id || other.fence == holder.fence);
-        let has_new_holder = record.holders.iter().any(is_new).to_string();
-        let messages = serde_json::Value::from(messages).to_string();
-        let Row { fence, until, holder, data } = Row::of(&record);
-        let (version, fence, until) = (row.version.to_string(), fence.to_string(), until.to_string());
-        let parameters = [&*encode(key), &version, &fence, &until, &holder, &data, &has_new_holder, &messages];
-        let answer = Answer::parse(&store.database.write_one(class_of(op), REPLACE, &parameters).await?)?;
+
+        let change = Change {
+            old_version: row.version,
+            row: Row::of(&after),
+            has_new_holder: has_new_holder(&before, &after),
+            messages,
+        };
+        let answer = write(store, key, op, change).await?;
         if answer.done {
             return Ok(reply);
         }
-        // After a change by somebody else, one more refusal confirms a transaction that was found before.
-        refusals = match answer.version == row.version && row.version > 0 {
-            true => refusals + 1,
-            false if is_verified => REFUSALS - 1,
-            false => 0,
+        let is_same_row = row.version > 0 && answer.version == row.version;
+        refusals = if is_same_row {
+            refusals + 1
+        } else if is_verified {
+            // Another client has changed the row. One more refusal confirms the transaction that was found before.
+            REFUSALS - 1
+        } else {
+            0
         };
         row = answer;
     }
 }
 
-/// Whether the row need not be written. A waiter that polls only refreshes its entry when half of its time has passed.
-fn is_unchanged(before: &Record, after: &Record, id: RequestId, now: Micros, polls: bool) -> bool {
-    let left = |record: &Record| record.queue.iter().find(|entry| entry.id == id).map(|entry| entry.until - now);
-    let is_fresh = polls && left(before).zip(left(after)).is_some_and(|(old, new)| old > new / 2);
-    let without_times = |record: &Record| {
-        let mut record = Record { expires: 0, ..record.clone() };
-        record.queue.iter_mut().filter(|entry| is_fresh && entry.id == id).for_each(|entry| entry.until = 0);
+/// Asks the server to make the change. The answer says whether it has, and has the present row.
+async fn write(store: &Inner, key: &Key, op: &Op, change: Change) -> Result<Answer> {
+    let pairs = change.messages.into_iter().map(|message| vec![message.inbox, message.text]);
+    let messages = serde_json::Value::from_iter(pairs).to_string();
+    let parameters: [&str; 8] = [
+        &encode(key),
+        &change.old_version.to_string(),
+        &change.row.fence.to_string(),
+        &change.row.until.to_string(),
+        &change.row.holder,
+        &change.row.data,
+        &change.has_new_holder.to_string(),
+        &messages,
+    ];
+    let text = store.database.write_one(class_of(op), REPLACE, &parameters).await?;
+    Answer::parse(&text)
+}
+
+/// An owner that enters again is no new holder. Its requests share a fence.
+fn has_new_holder(before: &Record, after: &Record) -> bool {
+    let held_before =
+        |holder: &Entry| before.holders.iter().any(|earlier| earlier.id == holder.id || earlier.fence == holder.fence);
+    !after.holders.iter().all(held_before)
+}
+
+/// Whether the request `id` has changed the record enough to write it. The expiry of the record as a whole does not count.
+///
+/// If the waiter `polls`, the later expiry of its entry in the queue only counts once half of the entry's time has passed.
+fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, polls: bool) -> bool {
+    let ignores_refresh = polls && is_entry_fresh(before, after, id, now);
+    let without_expiries = |record: &Record| {
+        let mut record = record.clone();
+        record.expires = 0;
+        for waiter in &mut record.queue {
+            if ignores_refresh && waiter.id == id {
+                waiter.until = 0;
+            }
+        }
         record
     };
-    without_times(before) == without_times(after)
+    without_expiries(before) != without_expiries(after)
 }
 
-/// A transaction that has verified the lock keeps everybody else out. So to the rule it is one more holder.
+/// Whether the waiter's old entry still has more than half of the time that its refreshed entry has.
+fn is_entry_fresh(before: &Record, after: &Record, id: RequestId, now: Micros) -> bool {
+    let time_left = |record: &Record| {
+        let waiter = record.queue.iter().find(|waiter| waiter.id == id)?;
+        Some(waiter.until - now)
+    };
+    match (time_left(before), time_left(after)) {
+        (Some(old), Some(refreshed)) => old > refreshed / 2,
+        _ => false,
+    }
+}
+
+/// A transaction that has verified the lock keeps everybody else out. So to the rule it is one more holder, with all permits.
 fn add_transaction(record: &mut Record, op: &Op, now: Micros) {
-    if let (true, Op::Acquire(acquire)) = (record.is_empty(), op) {
+    if record.is_empty()
+        && let Op::Acquire(acquire) = op
+    {
         record.limit = acquire.permits.limit();
     }
-    record.expires = record.expires.max(now + VERIFIED);
-    record.holders.push(transaction_as_holder(record.limit.max(1), now + VERIFIED));
+    let until = now + TRANSACTION_POLL;
+    let all_permits = record.limit.max(1);
+    record.expires = record.expires.max(until);
+    record.holders.push(transaction_as_holder(all_permits, until));
 }
 
-/// A row to be written.
+/// A write that replaces a lock's row, if the row still has `old_version`.
+struct Change {
+    old_version: u64,
+    row: Row,
+    has_new_holder: bool,
+    /// The server sends these with the write.
+    messages: Vec<Message>,
+}
+
+/// A notification, as it is sent.
+struct Message {
+    inbox: String,
+    text: String,
+}
+
+impl Message {
+    fn of(notification: &Notification) -> Self {
+        Self { inbox: notification.inbox.to_string(), text: notification.to_string() }
+    }
+
+    /// Makes a waiter ask again.
+    fn waking(waiter: &Entry) -> Self {
+        Self { inbox: waiter.inbox.to_string(), text: format!("wake {}", waiter.id) }
+    }
+}
+
+/// A row to be written. An empty text stands for `NULL`.
 struct Row {
     fence: u64,
     until: Micros,
@@ -142,16 +242,19 @@ struct Row {
 }
 
 impl Row {
+    /// A free lock and a lone exclusive holder have short forms. Any other row has the whole record in `data`.
     fn of(record: &Record) -> Self {
         let Record { fence, limit, retention, expires, holders, queue, tombstones } = record;
-        let is_alone = queue.is_empty() && tombstones.is_empty() && *retention == 0;
-        match &holders[..] {
-            [] if is_alone => Self { fence: *fence, until: 0, holder: String::new(), data: String::new() },
-            [one] if is_alone && one.permits == Permits::ALL && *limit == Permits::ALL && one.owner.is_none() => Self {
+        let has_only_holders = queue.is_empty() && tombstones.is_empty() && *retention == 0;
+        let is_plain =
+            |holder: &Entry| holder.permits == Permits::ALL && *limit == Permits::ALL && holder.owner.is_none();
+        match holders.as_slice() {
+            [] if has_only_holders => Self { fence: *fence, until: 0, holder: String::new(), data: String::new() },
+            [holder] if has_only_holders && is_plain(holder) => Self {
                 fence: *fence,
-                until: one.until,
-                holder: one.id.to_string(),
-                data: holder_data(&one.inbox, &one.meta),
+                until: holder.until,
+                holder: holder.id.to_string(),
+                data: holder_data(&holder.inbox, &holder.meta),
             },
             _ => Self { fence: *fence, until: *expires, holder: String::new(), data: to_hex(&record.to_bytes()) },
         }

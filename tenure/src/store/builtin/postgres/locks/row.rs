@@ -7,6 +7,9 @@ use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Inbox, Micros, Permits, Record, RequestId};
 use crate::store::builtin::postgres::errors::{damaged, holders_elsewhere, unexpected};
 
+/// An answer has this word in place of a column that is `NULL`.
+const NULL: &str = "-";
+
 /// The answer of the functions in `sql/row.sql`: whether it is done, and the row as it is now.
 #[derive(Debug)]
 pub(super) struct Answer {
@@ -17,52 +20,55 @@ pub(super) struct Answer {
     pub(crate) version: u64,
     pub(super) fence: u64,
     pub(super) until: Micros,
-    /// `-` if the row has none.
+    /// The request of a lone exclusive holder, or [`NULL`].
     holder: String,
+    /// In hex: the [data of the lone holder](holder_data), or otherwise the lock's record.
     data: String,
 }
 
 impl Answer {
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        let read = || {
-            let words: Vec<&str> = text.split(' ').collect();
-            let [done, now, version, fence, until, holder, data] = words[..] else { return None };
-            let number = |word: &str| word.parse::<u64>().ok();
-            Some(Self {
-                done: done == "t",
-                now: number(now)?,
-                version: number(version)?,
-                fence: number(fence)?,
-                until: number(until)?,
-                holder: holder.to_owned(),
-                data: data.to_owned(),
-            })
-        };
-        read().ok_or_else(|| unexpected(text))
+        Self::from_words(text).ok_or_else(|| unexpected(text))
+    }
+
+    fn from_words(text: &str) -> Option<Self> {
+        let words: Vec<&str> = text.split(' ').collect();
+        let [done, now, version, fence, until, holder, data] = words[..] else { return None };
+        Some(Self {
+            done: done == "t",
+            now: now.parse().ok()?,
+            version: version.parse().ok()?,
+            fence: fence.parse().ok()?,
+            until: until.parse().ok()?,
+            holder: holder.to_owned(),
+            data: data.to_owned(),
+        })
     }
 
     /// The lock's record, without what has expired.
     pub(crate) fn record(&self, key: &Key) -> Result<Record> {
         if self.until <= self.now {
-            // Only the last fence counts.
+            // The lock is free, and only its last fence counts. A record that has expired would lose that fence.
             return Ok(Record { fence: self.fence, expires: self.now + 1, ..Record::default() });
         }
         let data = from_hex(&self.data).unwrap_or_default();
-        let record = match &*self.holder {
-            // See `tenure_save` in `sql/record.sql`.
-            "-" if data.starts_with(&[0x02, 0xdc]) && data.get(40) == Some(&0xc1) => {
-                return Err(holders_elsewhere(key));
-            }
-            "-" => Record::from_bytes(&data),
-            holder => RequestId::parse(holder).map(|id| self.held(id, data)),
+        let record = if self.holder != NULL {
+            let id = RequestId::parse(&self.holder).ok_or_else(|| damaged(key))?;
+            self.record_of_lone_holder(id, &data)
+        } else if lacks_holders(&data) {
+            return Err(holders_elsewhere(key));
+        } else {
+            Record::from_bytes(&data).ok_or_else(|| damaged(key))?
         };
-        record.map(|record| record.snapshot_at(self.now)).ok_or_else(|| damaged(key))
+        Ok(record.snapshot_at(self.now))
     }
 
-    fn held(&self, id: RequestId, data: Vec<u8>) -> Record {
+    /// `data` has the holder's inbox, a line break, and the holder's description.
+    fn record_of_lone_holder(&self, id: RequestId, data: &[u8]) -> Record {
+        let line_break = data.iter().position(|byte| *byte == b'\n').unwrap_or(0);
+        let inbox = String::from_utf8_lossy(&data[..line_break]);
+        let meta = data.get(line_break + 1..).unwrap_or_default();
         let until = self.until;
-        let end = data.iter().position(|byte| *byte == b'\n').unwrap_or(0);
-        let (inbox, meta) = (String::from_utf8_lossy(&data[..end]), data.get(end + 1..).unwrap_or_default());
         let holder = Entry {
             id,
             owner: None,
@@ -75,6 +81,15 @@ impl Answer {
         };
         Record { fence: self.fence, limit: Permits::ALL, expires: until, holders: vec![holder], ..Record::default() }
     }
+}
+
+/// Whether this is the record of a lock with several holders. `tenure_save` in `sql/record.sql` breaks such a record off where the
+/// holders would begin, with a byte that is no MessagePack.
+fn lacks_holders(data: &[u8]) -> bool {
+    const START_OF_RECORD: [u8; 2] = [0x02, 0xdc];
+    const OFFSET_OF_HOLDERS: usize = 40;
+    const BREAK: u8 = 0xc1;
+    data.starts_with(&START_OF_RECORD) && data.get(OFFSET_OF_HOLDERS) == Some(&BREAK)
 }
 
 /// Whether the holder fits into a row without a record, if nobody else is there.
@@ -92,8 +107,15 @@ pub(super) fn holder_data(inbox: &Inbox, meta: &[u8]) -> String {
 
 /// The text form of `bytea`.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|n| b"0123456789abcdef"[usize::from(n)]);
-    "\\x".chars().chain(digits.map(char::from)).collect()
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let mut text = String::with_capacity(2 + 2 * bytes.len());
+    text.push_str("\\x");
+    for byte in bytes {
+        for half in [byte >> 4, byte & 0x0f] {
+            text.push(char::from(DIGITS[usize::from(half)]));
+        }
+    }
+    text
 }
 
 pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
@@ -107,9 +129,13 @@ pub(crate) fn encode(key: &Key) -> String {
     key.as_str().replace('%', "%25").replace('\0', "%00")
 }
 
+/// The reverse of [`encode`].
+fn decode(name: &str) -> Result<Key> {
+    Key::new(name.replace("%00", "\0").replace("%25", "%"))
+}
+
 pub(crate) fn sorted_keys(names: &[String]) -> Result<Vec<Key>> {
-    let keys = names.iter().map(|name| Key::new(name.replace("%00", "\0").replace("%25", "%")));
-    let mut keys = keys.collect::<Result<Vec<_>>>()?;
+    let mut keys = names.iter().map(|name| decode(name)).collect::<Result<Vec<Key>>>()?;
     keys.sort();
     Ok(keys)
 }

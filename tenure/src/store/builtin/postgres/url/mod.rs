@@ -30,6 +30,10 @@ pub(super) const TLS: &Conventions = &Conventions {
 pub(crate) const SILENCE: Duration = Duration::from_secs(5);
 /// The largest `pool_size`.
 pub(crate) const MAX_POOL_SIZE: usize = 1_000;
+const DEFAULT_POOL_SIZE: usize = 8;
+const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The spellings of an option that is on or off.
 const FLAG: [(&str, bool); 4] = [("true", true), ("false", false), ("1", true), ("0", false)];
 
 /// How to reach a database.
@@ -44,10 +48,11 @@ pub(crate) struct Options {
     /// The second one is tried if the server refuses the first.
     pub(super) ssl_modes: &'static [SslMode],
     pub(super) tls: Tls,
+    /// The TLS handshake names the host (SNI).
     pub(super) sends_name: bool,
     pub(super) passfile: Option<PathBuf>,
     pub(crate) password: Option<Password>,
-    /// Where that comes from, for messages.
+    /// Where the password comes from, for messages.
     pub(crate) password_source: &'static str,
     /// The schemas that the URL names.
     pub(crate) schemas: Vec<String>,
@@ -74,66 +79,63 @@ pub(super) struct Host {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target {
     Any,
-    ReadOnly(bool),
-    Standby(bool),
+    ReadWrite,
+    ReadOnly,
+    Primary,
+    Standby,
+}
+
+/// What a value of `sslmode` means.
+#[derive(Clone, Copy)]
+struct TlsPolicy {
+    /// See [`Options::ssl_modes`].
+    ssl_modes: &'static [SslMode],
+    verify: Verify,
+}
+
+/// The password of the parameters, and where it comes from.
+struct GivenPassword {
+    password: Option<Password>,
+    source: &'static str,
 }
 
 impl Options {
     pub(crate) fn parse(url: &str) -> Result<Self> {
         let info = Conninfo::read(url)?;
-        let (hosts, (ssl_modes, tls)) = (hosts(&info)?, tls(&info)?);
+        let hosts = hosts(&info)?;
+        let root_file = root_file(&info);
+        let policy = tls_policy(&info, root_file.is_some())?;
+        let tls = tls(&info, policy.verify, root_file)?;
         refuse_missing_safeguards(&info, &hosts, &tls)?;
-        let (password, password_source) =
-            match (info.get("password_file"), info.get("password"), info.source("password")) {
-                (Some(_), Some(_), "password") => {
-                    return Err(invalid("the store's URL has both a password and password_file: remove one"));
-                }
-                (Some(path), ..) => (Some(Password::file(path)), "the file of password_file"),
-                (None, text, source) => {
-                    (text.map(Password::new), if source == "password" { "the URL" } else { source })
-                }
-            };
-        // After a failover, the first of several hosts may be a standby.
-        let any: &[Target] = if hosts.len() > 1 { &[Target::ReadOnly(false), Target::Any] } else { &[Target::Any] };
-        let targets: [(_, &[Target]); 6] = [
-            ("any", any),
-            ("read-write", &[Target::ReadOnly(false)]),
-            ("read-only", &[Target::ReadOnly(true)]),
-            ("primary", &[Target::Standby(false)]),
-            ("standby", &[Target::Standby(true)]),
-            ("prefer-standby", &[Target::Standby(true), Target::Any]),
-        ];
-        let size = |text: &str| text.parse().ok().filter(|size| (1..=MAX_POOL_SIZE).contains(size));
-        let time = |text: &str| {
-            text.parse()
-                .ok()
-                .map(Duration::from_secs)
-                .or_else(|| duration::parse(text).ok())
-                .filter(|time| time.as_millis() >= 100)
-        };
-        let first = if info.get("host").is_some() { &hosts[0].name } else { "localhost" };
-        let database = info.get("dbname").or(info.get("user")).unwrap_or_default();
+        let given_password = password(&info)?;
+        let config = config(&info, policy.ssl_modes)?;
+        let starts_at_random = info.choice("load_balance_hosts", &[("disable", false), ("random", true)])?;
+        let targets = targets(&info, hosts.len())?;
+        let sends_name = info.choice("sslsni", &FLAG)?;
+        let passfile = info.file("passfile", libpq::PASSWORDS);
+        let is_pooler = info.choice("pgbouncer", &FLAG)?;
+        let pool_size = info.parsed("pool_size", "a number from 1 to 1000", parse_pool_size)?;
+        let idle_timeout = info.parsed("idle_timeout", "a time of at least 100ms", parse_idle_timeout)?;
+
+        let first_host = &hosts[0];
+        let shown_name = if info.get("host").is_some() { &first_host.name } else { "localhost" };
         Ok(Self {
-            location: format!("postgres://{first}:{}/{database}", hosts[0].port),
-            config: config(&info, ssl_modes)?,
-            starts_at_random: info
-                .choice("load_balance_hosts", &[("disable", false), ("random", true)])?
-                .unwrap_or(false),
-            targets: info.choice("target_session_attrs", &targets)?.unwrap_or(any),
-            sends_name: info.choice("sslsni", &FLAG)?.unwrap_or(true),
-            passfile: info.file("passfile", libpq::PASSWORDS),
+            location: location(&info, shown_name, first_host.port),
+            config,
+            hosts,
+            starts_at_random: starts_at_random.unwrap_or(false),
+            targets,
+            ssl_modes: policy.ssl_modes,
+            tls,
+            sends_name: sends_name.unwrap_or(true),
+            passfile,
+            password: given_password.password,
+            password_source: given_password.source,
             schemas: schemas(&info),
             listen_url: info.get("listen_url").map(str::to_owned),
-            is_pooler: info.choice("pgbouncer", &FLAG)?.unwrap_or(false),
-            pool_size: info.parsed("pool_size", "a number from 1 to 1000", size)?.unwrap_or(8),
-            idle_timeout: info
-                .parsed("idle_timeout", "a time of at least 100ms", time)?
-                .unwrap_or(Duration::from_secs(60)),
-            hosts,
-            ssl_modes,
-            tls,
-            password,
-            password_source,
+            is_pooler: is_pooler.unwrap_or(false),
+            pool_size: pool_size.unwrap_or(DEFAULT_POOL_SIZE),
+            idle_timeout: idle_timeout.unwrap_or(DEFAULT_IDLE_TIMEOUT),
         })
     }
 
@@ -148,100 +150,216 @@ impl Options {
     }
 }
 
+/// Without `dbname`, the database has the name of the user.
+fn location(info: &Conninfo, host: &str, port: u16) -> String {
+    let database = info.get("dbname").or(info.get("user")).unwrap_or_default();
+    format!("postgres://{host}:{port}/{database}")
+}
+
+fn password(info: &Conninfo) -> Result<GivenPassword> {
+    let text = info.get("password");
+    let source = info.source("password");
+    // The other possible source is the variable `PGPASSWORD`, which `password_file` may override.
+    let is_from_url = source == "password";
+    if let Some(path) = info.get("password_file") {
+        if text.is_some() && is_from_url {
+            return Err(invalid("the store's URL has both a password and password_file: remove one"));
+        }
+        return Ok(GivenPassword { password: Some(Password::file(path)), source: "the file of password_file" });
+    }
+    Ok(GivenPassword { password: text.map(Password::new), source: if is_from_url { "the URL" } else { source } })
+}
+
+/// See [`Options::targets`].
+fn targets(info: &Conninfo, host_count: usize) -> Result<&'static [Target]> {
+    // After a failover, the first of several hosts may be a standby. So even `any` prefers a host that accepts writes.
+    let any: &[Target] = if host_count > 1 { &[Target::ReadWrite, Target::Any] } else { &[Target::Any] };
+    let values: [(&str, &[Target]); 6] = [
+        ("any", any),
+        ("read-write", &[Target::ReadWrite]),
+        ("read-only", &[Target::ReadOnly]),
+        ("primary", &[Target::Primary]),
+        ("standby", &[Target::Standby]),
+        ("prefer-standby", &[Target::Standby, Target::Any]),
+    ];
+    Ok(info.choice("target_session_attrs", &values)?.unwrap_or(any))
+}
+
+fn parse_pool_size(text: &str) -> Option<usize> {
+    text.parse().ok().filter(|size| (1..=MAX_POOL_SIZE).contains(size))
+}
+
+/// Reads a number of seconds, or a time with its unit.
+fn parse_idle_timeout(text: &str) -> Option<Duration> {
+    let time = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => duration::parse(text).ok()?,
+    };
+    if time >= Duration::from_millis(100) { Some(time) } else { None }
+}
+
+/// Combines the lists `host`, `hostaddr` and `port`. Each has one item for each host, or is missing. A single port serves all hosts.
 fn hosts(info: &Conninfo) -> Result<Vec<Host>> {
-    let list = |name| info.get(name).map_or(Vec::new(), |text| text.split(',').collect());
-    let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+    let names = info.list("host");
+    let addresses = info.list("hostaddr");
+    let ports = info.list("port");
     let count = names.len().max(addresses.len()).max(1);
-    if [names.len(), addresses.len()].iter().any(|n| ![0, count].contains(n)) || ![0, 1, count].contains(&ports.len()) {
+    let fits = |list: &[&str]| list.is_empty() || list.len() == count;
+    let has_common_port = ports.len() == 1;
+    let all_fit = fits(&names) && fits(&addresses) && (has_common_port || fits(&ports));
+    if !all_fit {
         return Err(invalid(
             "the Postgres URL has lists of different lengths: give one port, and one hostaddr if any, for each host",
         ));
     }
-    let host = |n: usize| {
-        // The value may be a piece of a password.
-        let wrong = |name, expected| {
-            invalid(format!(
-                "invalid {} for host {} of the Postgres URL: expected {expected}",
-                info.source(name),
-                n + 1
-            ))
+
+    let mut hosts = Vec::new();
+    for index in 0..count {
+        let port_index = if has_common_port { 0 } else { index };
+        let items = HostItems {
+            number: index + 1,
+            name: item(&names, index),
+            address: item(&addresses, index),
+            port: item(&ports, port_index),
         };
-        let [name, address, port] = [names.get(n), addresses.get(n), ports.get(n).or(ports.first())]
-            .map(|text| text.copied().filter(|text| !text.is_empty()));
-        let name = name.or(address).unwrap_or_else(|| libpq::default_host()).to_owned();
+        hosts.push(items.parse(info, count)?);
+    }
+    Ok(hosts)
+}
+
+/// An item of a list. An empty item counts as missing.
+fn item<'a>(list: &[&'a str], index: usize) -> Option<&'a str> {
+    list.get(index).copied().filter(|text| !text.is_empty())
+}
+
+/// What the lists `host`, `hostaddr` and `port` say about one host.
+struct HostItems<'a> {
+    /// Its position in the lists, from 1.
+    number: usize,
+    name: Option<&'a str>,
+    address: Option<&'a str>,
+    port: Option<&'a str>,
+}
+
+impl HostItems<'_> {
+    fn parse(self, info: &Conninfo, host_count: usize) -> Result<Host> {
+        // The error does not show the value, because that may be a piece of a password.
+        let wrong = |parameter, expected| {
+            let source = info.source(parameter);
+            invalid(format!("invalid {source} for host {} of the Postgres URL: expected {expected}", self.number))
+        };
+        let name = self.name.or(self.address).unwrap_or_else(|| libpq::default_host()).to_owned();
         if name.len() > 255 || name.contains(char::is_control) {
             return Err(wrong("host", "a name, an address or a folder"));
         }
-        if !HAS_UNIX_SOCKETS && address.is_none() && Path::new(&name).has_root() {
+        if !HAS_UNIX_SOCKETS && self.address.is_none() && Path::new(&name).has_root() {
             return Err(no_unix_sockets("postgres://host:port/database"));
         }
-        let address = address.map(str::parse).transpose().map_err(|_| wrong("hostaddr", "an IP address"))?;
-        let port = port.unwrap_or("5432").trim().parse().map_err(|_| wrong("port", "a number up to 65535"))?;
-        let shown = if info.get("host").is_some() || count > 1 { &name } else { "localhost" };
-        let database = info.get("dbname").or(info.get("user")).unwrap_or_default();
-        let location = format!("postgres://{shown}:{port}/{database}");
+        let address = match self.address {
+            Some(text) => Some(text.parse().map_err(|_| wrong("hostaddr", "an IP address"))?),
+            None => None,
+        };
+        let port = self.port.unwrap_or("5432").trim().parse().map_err(|_| wrong("port", "a number up to 65535"))?;
+        let shown_name = if info.get("host").is_some() || host_count > 1 { &name } else { "localhost" };
+        let location = location(info, shown_name, port);
         Ok(Host { name, address, port, location })
-    };
-    (0..count).map(host).collect()
+    }
 }
 
-fn tls(info: &Conninfo) -> Result<(&'static [SslMode], Tls)> {
+/// The file that a parameter names, or the file with the usual name in libpq's folder for TLS if it exists.
+fn tls_file(info: &Conninfo, parameter: &str, usual_name: &str) -> Option<PathBuf> {
+    info.file(parameter, Path::new(libpq::TLS_FOLDER).join(usual_name))
+}
+
+fn trusts_system(info: &Conninfo) -> bool {
+    info.get("sslrootcert") == Some("system")
+}
+
+/// The file with the authorities to trust.
+fn root_file(info: &Conninfo) -> Option<PathBuf> {
+    if trusts_system(info) { None } else { tls_file(info, "sslrootcert", "root.crt") }
+}
+
+/// Reads `sslmode`.
+fn tls_policy(info: &Conninfo, has_root_file: bool) -> Result<TlsPolicy> {
     use SslMode::{Disable, Prefer, Require};
-    let file = |name, usual| info.file(name, Path::new(libpq::TLS_FOLDER).join(usual));
-    let is_system = info.get("sslrootcert") == Some("system");
-    let ca = file("sslrootcert", "root.crt").filter(|_| !is_system);
     // In libpq, a root certificate turns the check on in every mode.
-    let if_known = if ca.is_some() { Verify::Authority } else { Verify::Nothing };
-    let prefer: (&[SslMode], _) = (&[Prefer, Disable], if_known);
-    let full: (&[SslMode], _) = (&[Require], Verify::Full);
-    let modes: [(_, (&[SslMode], _)); 7] = [
-        ("disable", (&[Disable], Verify::Nothing)),
-        ("allow", (&[Disable, Prefer], if_known)),
+    let verify_if_possible = if has_root_file { Verify::Authority } else { Verify::Nothing };
+    let prefer = TlsPolicy { ssl_modes: &[Prefer, Disable], verify: verify_if_possible };
+    let verify_full = TlsPolicy { ssl_modes: &[Require], verify: Verify::Full };
+    let values = [
+        ("disable", TlsPolicy { ssl_modes: &[Disable], verify: Verify::Nothing }),
+        ("allow", TlsPolicy { ssl_modes: &[Disable, Prefer], verify: verify_if_possible }),
         ("prefer", prefer),
-        ("require", (&[Require], if_known)),
-        ("no-verify", (&[Require], Verify::Nothing)),
-        ("verify-ca", (&[Require], Verify::Authority)),
-        ("verify-full", full),
+        ("require", TlsPolicy { ssl_modes: &[Require], verify: verify_if_possible }),
+        ("no-verify", TlsPolicy { ssl_modes: &[Require], verify: Verify::Nothing }),
+        ("verify-ca", TlsPolicy { ssl_modes: &[Require], verify: Verify::Authority }),
+        ("verify-full", verify_full),
     ];
-    let (modes, verify) = info.choice("sslmode", &modes)?.unwrap_or(if is_system { full } else { prefer });
-    if is_system && verify != Verify::Full {
+    let default = if trusts_system(info) { verify_full } else { prefer };
+    let policy = info.choice("sslmode", &values)?.unwrap_or(default);
+    if trusts_system(info) && policy.verify != Verify::Full {
         return Err(invalid(
             "sslrootcert=system would accept any public certificate with this sslmode. Use sslmode=verify-full",
         ));
     }
+    Ok(policy)
+}
+
+/// Reads the other parameters of TLS. `ca` is the [`root_file`].
+fn tls(info: &Conninfo, verify: Verify, ca: Option<PathBuf>) -> Result<Tls> {
     let sends_cert = info.choice("sslcertmode", &[("allow", true), ("disable", false)])?.unwrap_or(true);
-    let cert = file("sslcert", "postgresql.crt").filter(|_| sends_cert);
-    let key = file("sslkey", "postgresql.key").filter(|_| cert.is_some());
-    let crl = file("sslcrl", "root.crl").filter(|_| ca.is_some() || info.get("sslcrl").is_some());
-    let is_tls13 = |version: &str| match &*version.to_ascii_lowercase() {
+    let cert = if sends_cert { tls_file(info, "sslcert", "postgresql.crt") } else { None };
+    let key = if cert.is_some() { tls_file(info, "sslkey", "postgresql.key") } else { None };
+    // The usual list of revoked certificates only applies together with a root file.
+    let uses_crl = ca.is_some() || info.get("sslcrl").is_some();
+    let crl = if uses_crl { tls_file(info, "sslcrl", "root.crl") } else { None };
+    let is_tls13 = |version: &str| match version.to_ascii_lowercase().as_str() {
         "tlsv1" | "tlsv1.1" | "tlsv1.2" => Some(false),
-        other => (other == "tlsv1.3").then_some(true),
+        "tlsv1.3" => Some(true),
+        _ => None,
     };
     let needs_tls13 = info.parsed("ssl_min_protocol_version", "TLSv1.2 or TLSv1.3", is_tls13)?.unwrap_or(false);
-    Ok((modes, Tls { verify, ca, crl, cert, key, needs_tls13, ..Tls::new(TLS) }))
+    Ok(Tls { verify, ca, crl, cert, key, needs_tls13, ..Tls::new(TLS) })
 }
 
+/// Fails if the parameters demand a safeguard that this client cannot check.
 fn refuse_missing_safeguards(info: &Conninfo, hosts: &[Host], tls: &Tls) -> Result<()> {
-    // Channel binding is a part of SCRAM.
-    let is_scram = |methods: &str| {
-        info.get("channel_binding") == Some("require") && methods.split(',').any(|one| one == "scram-sha-256")
-    };
-    if info.choice("gssencmode", &[("disable", false), ("prefer", false), ("require", true)])? == Some(true) {
-        Err(info.unsupported("gssencmode", "sslmode=verify-full"))
-    } else if info.get("require_auth").is_some_and(|methods| !is_scram(methods)) {
-        Err(info.unsupported("require_auth", "channel_binding=require"))
-    } else if info.get("requirepeer").is_some() && hosts.iter().any(|host| host.name.starts_with('/')) {
-        Err(info.unsupported("requirepeer", "a socket in a folder that only the server may write to"))
-    } else if info.get("sslcrldir").is_some() && tls.verify != Verify::Nothing {
-        Err(info.unsupported("sslcrldir", "sslcrl=FILE"))
-    } else {
-        Ok(())
+    let demands_kerberos = info.choice("gssencmode", &[("disable", false), ("prefer", false), ("require", true)])?;
+    if demands_kerberos.unwrap_or(false) {
+        return Err(info.unsupported("gssencmode", "sslmode=verify-full"));
     }
+    if info.get("require_auth").is_some() {
+        // Channel binding is a part of SCRAM. So if it is required, the login can only be by SCRAM.
+        let enforces_scram = info.get("channel_binding") == Some("require");
+        let allows_scram = info.list("require_auth").contains(&"scram-sha-256");
+        let is_met = enforces_scram && allows_scram;
+        if !is_met {
+            return Err(info.unsupported("require_auth", "channel_binding=require"));
+        }
+    }
+    let has_unix_socket = hosts.iter().any(|host| host.name.starts_with('/'));
+    if info.get("requirepeer").is_some() && has_unix_socket {
+        return Err(info.unsupported("requirepeer", "a socket in a folder that only the server may write to"));
+    }
+    if info.get("sslcrldir").is_some() && tls.verify != Verify::Nothing {
+        return Err(info.unsupported("sslcrldir", "sslcrl=FILE"));
+    }
+    Ok(())
 }
 
+fn refuse_replication(info: &Conninfo) -> Result<()> {
+    let only_off = |value: &str| match value.to_ascii_lowercase().as_str() {
+        "false" | "off" | "no" | "0" => Some(()),
+        _ => None,
+    };
+    info.parsed("replication", "false, because locks need an ordinary connection", only_off)?;
+    Ok(())
+}
+
+/// The settings that tokio-postgres applies itself.
 fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
-    let is_off = |value: &str| ["false", "off", "no", "0"].contains(&&*value.to_ascii_lowercase()).then_some(());
-    info.parsed("replication", "false, because locks need an ordinary connection", is_off)?;
+    refuse_replication(info)?;
     let mut config = Config::new();
     if let Some(user) = info.get("user") {
         config.user(user);
@@ -252,54 +370,84 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     if let Some(options) = info.get("options") {
         config.options(options);
     }
-    if info.choice("sslnegotiation", &[("postgres", false), ("direct", true)])? == Some(true) {
-        if ssl_modes.len() > 1 {
+    config.application_name(info.get("application_name").or(info.get("fallback_application_name")).unwrap_or("tenure"));
+
+    let is_direct = info.choice("sslnegotiation", &[("postgres", false), ("direct", true)])?.unwrap_or(false);
+    if is_direct {
+        let has_fallback = ssl_modes.len() > 1;
+        if has_fallback {
             return Err(invalid(
                 "sslnegotiation=direct must not fall back to plain text. Use sslmode=require or stricter",
             ));
         }
         config.ssl_negotiation(SslNegotiation::Direct);
     }
+
+    config.tcp_user_timeout(time(info, "tcp_user_timeout", user_timeout_of)?.unwrap_or(SILENCE));
     let bindings = [
         ("disable", ChannelBinding::Disable),
         ("prefer", ChannelBinding::Prefer),
         ("require", ChannelBinding::Require),
     ];
-    // A time with its unit, or a number as libpq reads it. Zero means the default.
-    let time = |name, of_number: fn(u64) -> Duration| match info.get(name).map(duration::parse) {
-        Some(Ok(time)) => Ok(Some(time).filter(|time| !time.is_zero())),
-        _ => info.number(name).map(|number| number.map(|number| of_number(number.into()))),
-    };
-    // The system counts whole seconds for keepalives, and refuses zero.
-    let seconds = |name, default| {
-        time(name, Duration::from_secs).map(|time| time.map_or(default, |time| time.max(Duration::from_secs(1))))
-    };
-    // libpq counts milliseconds, and tokio-postgres seconds. No connection would survive the small values as milliseconds.
-    let silence = time("tcp_user_timeout", |n| Duration::from_millis(if n <= 300 { n * 1_000 } else { n }))?;
-    config
-        .application_name(info.get("application_name").or(info.get("fallback_application_name")).unwrap_or("tenure"))
-        .channel_binding(info.choice("channel_binding", &bindings)?.unwrap_or(ChannelBinding::Prefer))
-        .connect_timeout(time("connect_timeout", Duration::from_secs)?.unwrap_or(Duration::from_secs(3)))
-        .tcp_user_timeout(silence.unwrap_or(SILENCE))
-        .keepalives(info.get("keepalives").is_none() || info.number("keepalives")?.is_some())
-        // The connection for notifications is silent for long, and would not notice that the server is gone.
-        .keepalives_idle(seconds("keepalives_idle", 4 * SILENCE)?.min(4 * SILENCE))
-        .keepalives_interval(seconds("keepalives_interval", SILENCE / 2)?.min(SILENCE / 2))
-        .keepalives_retries(info.number("keepalives_count")?.map_or(3, |count| count.min(3)));
+    config.channel_binding(info.choice("channel_binding", &bindings)?.unwrap_or(ChannelBinding::Prefer));
+    config.connect_timeout(time(info, "connect_timeout", Duration::from_secs)?.unwrap_or(DEFAULT_CONNECT_TIMEOUT));
+    set_keepalives(&mut config, info)?;
     Ok(config)
+}
+
+/// The parameters can only make keepalives more frequent than the defaults. The connection for notifications is silent for long, and
+/// would otherwise not notice that the server is gone.
+fn set_keepalives(config: &mut Config, info: &Conninfo) -> Result<()> {
+    const MOST_RETRIES: u32 = 3;
+    // Keepalives are on, unless the parameter is there and has no positive number.
+    let is_on = info.get("keepalives").is_none() || info.number("keepalives")?.is_some();
+    config.keepalives(is_on);
+    config.keepalives_idle(keepalive_time(info, "keepalives_idle", 4 * SILENCE)?);
+    config.keepalives_interval(keepalive_time(info, "keepalives_interval", SILENCE / 2)?);
+    let retries = info.number("keepalives_count")?.unwrap_or(MOST_RETRIES);
+    config.keepalives_retries(retries.min(MOST_RETRIES));
+    Ok(())
+}
+
+/// `longest` is also the default.
+fn keepalive_time(info: &Conninfo, parameter: &'static str, longest: Duration) -> Result<Duration> {
+    // The system counts whole seconds for keepalives, and refuses zero.
+    let shortest = Duration::from_secs(1);
+    let wanted = time(info, parameter, Duration::from_secs)?.unwrap_or(longest);
+    Ok(wanted.clamp(shortest, longest))
+}
+
+/// Reads a time with its unit, or a bare number, which `of_number` turns into a time. Zero means the default, and gives `None`.
+fn time(info: &Conninfo, parameter: &'static str, of_number: fn(u64) -> Duration) -> Result<Option<Duration>> {
+    if let Some(text) = info.get(parameter)
+        && let Ok(time) = duration::parse(text)
+    {
+        return Ok(if time.is_zero() { None } else { Some(time) });
+    }
+    let number = info.number(parameter)?;
+    Ok(number.map(|number| of_number(u64::from(number))))
+}
+
+/// What a bare number means for `tcp_user_timeout`. libpq counts milliseconds, and tokio-postgres seconds. No connection would survive
+/// the small values as milliseconds, so those count as seconds.
+fn user_timeout_of(number: u64) -> Duration {
+    if number <= 300 { Duration::from_secs(number) } else { Duration::from_millis(number) }
 }
 
 /// `schema` is one exact name, as in Prisma. `search_path` is a list in SQL's syntax.
 fn schemas(info: &Conninfo) -> Vec<String> {
-    let identifier = |text: &str| match text.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+    if let Some(name) = info.get("schema") {
+        return vec![name.to_owned()];
+    }
+    info.list("search_path").into_iter().map(|identifier| schema_name(info, identifier.trim())).collect()
+}
+
+/// The schema that an identifier in a search path stands for.
+fn schema_name(info: &Conninfo, identifier: &str) -> String {
+    let within_quotes = identifier.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    match within_quotes {
         Some("$user") => info.get("user").unwrap_or("$user").to_owned(),
-        Some(quoted) => quoted.replace("\"\"", "\""),
-        None => text.to_ascii_lowercase(),
-    };
-    match info.get("schema") {
-        Some(name) => vec![name.to_owned()],
-        None => {
-            info.get("search_path").iter().flat_map(|path| path.split(',')).map(str::trim).map(identifier).collect()
-        }
+        Some(name) => name.replace("\"\"", "\""),
+        None => identifier.to_ascii_lowercase(),
     }
 }

@@ -1,6 +1,6 @@
 //! The parameters of a connection, from where libpq takes them: the URL, then a service file, then the `PG*` variables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -9,7 +9,7 @@ use crate::base::error::{Error, Result, invalid};
 use crate::base::system::{self, libpq};
 use crate::store::builtin::parse_url;
 use crate::store::shared::net::read_file;
-use crate::store::shared::url::{decode, short, wrong_value};
+use crate::store::shared::url::{Url, decode, short, wrong_value};
 
 /// The parameters that have a variable.
 const VARIABLES: [(&str, &str); 27] = [
@@ -69,120 +69,193 @@ const IGNORED: &str = "client_encoding sslcompression sslpassword ssl_max_protoc
 /// The largest password file or service file, in bytes.
 const MAX_FILE: usize = 1 << 20;
 
-/// The value of each parameter, and the name under which it was given.
+/// The parameters that are set, by their names in libpq.
 #[derive(Default)]
-pub(super) struct Conninfo(BTreeMap<&'static str, (String, &'static str)>);
+pub(super) struct Conninfo {
+    parameters: BTreeMap<&'static str, Parameter>,
+}
+
+struct Parameter {
+    value: String,
+    /// The option or variable that has set it.
+    source: &'static str,
+}
 
 impl Conninfo {
-    /// Reads a URL, or the form `host=db1 dbname=shop`.
+    /// Reads a URL, or the form `host=db1 dbname=shop`. A service file and the variables fill in what that leaves out.
     pub(super) fn read(text: &str) -> Result<Self> {
         let mut info = Self::default();
-        match text.split(':').next().is_some_and(|start| start.contains('=')) {
-            true => info.add(&as_url(keywords(text)?))?,
-            false => info.add(text)?,
+        // A URL has a colon before its first `=`.
+        let before_colon = text.split(':').next().unwrap_or_default();
+        let is_keyword_form = before_colon.contains('=');
+        if is_keyword_form {
+            info.add_url(&as_url(keywords(text)?))?;
+        } else {
+            info.add_url(text)?;
         }
-        if let Some(name) = info.get("service").map(str::to_owned).or_else(|| variable("PGSERVICE")) {
-            info.add(&as_url(service(&name)?))?;
+        let service_name = info.get("service").map(str::to_owned).or_else(|| variable("PGSERVICE"));
+        if let Some(service_name) = service_name {
+            info.add_url(&as_url(service(&service_name)?))?;
         }
-        for (name, source) in VARIABLES {
-            info.offer(name, variable(source), source);
+        for (name, variable_name) in VARIABLES {
+            if let Some(value) = variable(variable_name) {
+                info.set_if_missing(name, value, variable_name);
+            }
         }
         info.read_synonyms()?;
         Ok(info)
     }
 
-    /// Adds the parameters of a URL that are not set yet. Its options go before its other parts.
-    fn add(&mut self, url: &str) -> Result<()> {
-        let mut url = parse_url(url)?;
-        let Some(hosts) = url.hosts.filter(|_| url.scheme.family.name() == "postgres") else {
-            return Err(invalid("invalid Postgres URL: expected postgres://user:password@host:port/database"));
+    /// Adds the parameters of a URL that are not set yet. An option of the URL wins over its host, port, database, user or password.
+    fn add_url(&mut self, text: &str) -> Result<()> {
+        let mut url = parse_url(text)?;
+        let hosts = match url.hosts {
+            Some(hosts) if url.scheme.family.name() == "postgres" => hosts,
+            _ => return Err(invalid("invalid Postgres URL: expected postgres://user:password@host:port/database")),
         };
-        let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.rest());
-        let names = VARIABLES.iter().map(|(name, _)| *name).chain(OTHERS.split(' '));
-        for (written, name) in names.map(|name| (name, name)).chain(ALIASES) {
-            let mut values = url.options.take_all(written);
-            if matches!(name, "schema" | "search_path") && values.iter().any(|value| *value != values[0]) {
-                return Err(invalid(format!("the postgres URL contains the option {written:?} twice: remove one")));
-            }
-            let is_list = matches!(name, "host" | "hostaddr" | "port") && values.len() > 1;
-            self.offer(name, if is_list { Some(values.join(",")) } else { values.pop() }, written);
-        }
-        if demands_tls && matches!(self.get("sslmode"), Some("disable" | "allow" | "prefer")) {
-            self.0.insert("sslmode", ("require".to_owned(), "ssl"));
-        }
-        // It comes from an unset variable in a template. It would move the locks, or cancel what a `PG*` variable demands.
-        let is_empty = |name: &&str| self.0.get(name).is_some_and(|(value, _)| value.is_empty());
-        if let Some(name) =
-            ["schema", "search_path", "sslmode", "channel_binding", "gssencmode"].into_iter().find(is_empty)
-        {
-            return Err(invalid(format!("the option {name} is empty: give it a value, or remove it")));
-        }
-        IGNORED.split(' ').for_each(|name| drop(url.options.take_all(name)));
-        // There are too many to list.
-        url.options.finish_with("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")?;
+        self.add_options(&mut url)?;
 
-        let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(host_and_port).unzip();
-        for (name, value) in [
-            ("host", Some(decode(&hosts.join(","), "host")?)),
+        let (names, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(host_and_port).unzip();
+        let path_without_slash = url.path.get(1..).unwrap_or_default();
+        let parts = [
+            ("host", Some(decode(&names.join(","), "host")?)),
             ("port", Some(decode(&ports.join(","), "port")?)),
-            ("dbname", Some(decode(url.path.get(1..).unwrap_or_default(), "database")?)),
+            ("dbname", Some(decode(path_without_slash, "database")?)),
             ("user", url.user()?),
             ("password", url.password()?),
-        ] {
-            self.offer(name, value.filter(|value| !value.is_empty()), name);
+        ];
+        for (name, value) in parts {
+            if let Some(value) = value
+                && !value.is_empty()
+            {
+                self.set_if_missing(name, value, name);
+            }
         }
         self.read_synonyms()
     }
 
-    /// Other ways to say `sslmode`.
-    fn read_synonyms(&mut self) -> Result<()> {
-        let strict = self.choice("sslaccept", &[("strict", Some("verify-full")), ("accept_invalid_certs", None)])?;
-        if let Some(mode) = strict.flatten().filter(|_| self.get("sslmode") != Some("disable")) {
-            self.0.insert("sslmode", (mode.to_owned(), "sslaccept"));
+    /// Adds the options behind the URL's `?` that are not set yet, and refuses unknown ones.
+    fn add_options(&mut self, url: &mut Url<'_>) -> Result<()> {
+        let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.rest());
+
+        let names_with_variable = VARIABLES.iter().map(|(name, _)| *name);
+        for name in names_with_variable.chain(OTHERS.split(' ')) {
+            self.add_option(name, url.options.take_all(name), name)?;
         }
-        let mode = self.get("ssl").map(|value| match value {
-            "true" | "1" => "require",
-            "false" | "0" => "disable",
-            mode => mode,
-        });
-        self.offer("sslmode", mode.map(str::to_owned), "ssl");
-        self.offer("sslmode", (self.get("requiressl") == Some("1")).then(|| "require".to_owned()), "requiressl");
+        for (alias, name) in ALIASES {
+            self.add_option(name, url.options.take_all(alias), alias)?;
+        }
+
+        let allows_plain_text = matches!(self.get("sslmode"), Some("disable" | "allow" | "prefer"));
+        if demands_tls && allows_plain_text {
+            self.set("sslmode", "require".to_owned(), "ssl");
+        }
+        self.refuse_empty_values()?;
+
+        for name in IGNORED.split(' ') {
+            url.options.take_all(name);
+        }
+        // The error for an unknown option does not list all known ones, because there are too many.
+        url.options.finish_with("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")
+    }
+
+    /// Adds the parameter `name`. The URL has these `values` for it, under the name `written`.
+    fn add_option(&mut self, name: &'static str, mut values: Vec<String>, written: &'static str) -> Result<()> {
+        let names_schema = matches!(name, "schema" | "search_path");
+        if names_schema && values.iter().any(|value| *value != values[0]) {
+            return Err(invalid(format!("the postgres URL contains the option {written:?} twice: remove one")));
+        }
+        // A repeated option of a host makes a list. Of any other option, the last value counts.
+        let is_list = matches!(name, "host" | "hostaddr" | "port") && values.len() > 1;
+        let value = if is_list { Some(values.join(",")) } else { values.pop() };
+        if let Some(value) = value {
+            self.set_if_missing(name, value, written);
+        }
         Ok(())
     }
 
-    fn offer(&mut self, name: &'static str, value: Option<String>, source: &'static str) {
-        if let Some(value) = value {
-            self.0.entry(name).or_insert((value, source));
+    /// An empty value comes from an unset variable in a template. For these parameters it would move the locks, or cancel what a
+    /// `PG*` variable demands.
+    fn refuse_empty_values(&self) -> Result<()> {
+        for name in ["schema", "search_path", "sslmode", "channel_binding", "gssencmode"] {
+            if self.parameters.get(name).is_some_and(|parameter| parameter.value.is_empty()) {
+                return Err(invalid(format!("the option {name} is empty: give it a value, or remove it")));
+            }
         }
+        Ok(())
+    }
+
+    /// Reads the other ways to say `sslmode`. Only `sslaccept=strict` replaces a mode that is set.
+    fn read_synonyms(&mut self) -> Result<()> {
+        let is_strict =
+            self.choice("sslaccept", &[("strict", true), ("accept_invalid_certs", false)])?.unwrap_or(false);
+        if is_strict && self.get("sslmode") != Some("disable") {
+            self.set("sslmode", "verify-full".to_owned(), "sslaccept");
+        }
+        if let Some(ssl) = self.get("ssl") {
+            let mode = match ssl {
+                "true" | "1" => "require",
+                "false" | "0" => "disable",
+                mode => mode,
+            };
+            self.set_if_missing("sslmode", mode.to_owned(), "ssl");
+        }
+        if self.get("requiressl") == Some("1") {
+            self.set_if_missing("sslmode", "require".to_owned(), "requiressl");
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, name: &'static str, value: String, source: &'static str) {
+        self.parameters.insert(name, Parameter { value, source });
+    }
+
+    fn set_if_missing(&mut self, name: &'static str, value: String, source: &'static str) {
+        self.parameters.entry(name).or_insert(Parameter { value, source });
     }
 
     /// A parameter's value, unless it is empty.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(|(value, _)| &**value).filter(|value| !value.is_empty())
+        let parameter = self.parameters.get(name)?;
+        if parameter.value.is_empty() { None } else { Some(&parameter.value) }
+    }
+
+    /// The items of a parameter whose value has commas between them.
+    pub(super) fn list(&self, name: &str) -> Vec<&str> {
+        match self.get(name) {
+            Some(value) => value.split(',').collect(),
+            None => Vec::new(),
+        }
     }
 
     /// The option or variable that has set a parameter.
     pub(super) fn source(&self, name: &'static str) -> &'static str {
-        self.0.get(name).map_or(name, |(_, source)| source)
+        self.parameters.get(name).map_or(name, |parameter| parameter.source)
     }
 
+    /// A parameter's value as `parse` reads it. If `parse` returns `None`, the error says what was `expected`.
     pub(super) fn parsed<T>(
         &self,
         name: &'static str,
         expected: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>> {
-        self.get(name)
-            .map(|value| parse(value).ok_or_else(|| wrong_value(self.source(name), value, expected)))
-            .transpose()
+        let Some(text) = self.get(name) else { return Ok(None) };
+        let value = parse(text).ok_or_else(|| wrong_value(self.source(name), text, expected))?;
+        Ok(Some(value))
     }
 
+    /// The meaning of a parameter's value. `values` has each allowed word with its meaning.
     pub(super) fn choice<T: Copy>(&self, name: &'static str, values: &[(&str, T)]) -> Result<Option<T>> {
         let expected = values.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
-        self.parsed(name, &expected, |value| Some(values.iter().find(|(word, _)| *word == value)?.1))
+        let meaning_of = |text: &str| {
+            let (_, meaning) = values.iter().find(|(word, _)| *word == text)?;
+            Some(*meaning)
+        };
+        self.parsed(name, &expected, meaning_of)
     }
 
-    /// Zero and less mean the default.
+    /// A positive number. Zero and less mean the default, and give `None`.
     pub(super) fn number(&self, name: &'static str) -> Result<Option<u32>> {
         let number = self.parsed(name, "a whole number", |value| value.trim().parse::<i32>().ok())?;
         Ok(number.filter(|number| *number > 0).map(i32::unsigned_abs))
@@ -190,10 +263,11 @@ impl Conninfo {
 
     /// The file that a parameter names, or that file among the user's files for libpq if it exists.
     pub(super) fn file(&self, name: &str, at_home: impl AsRef<Path>) -> Option<PathBuf> {
-        match self.get(name) {
-            Some(path) => Some(std::path::absolute(path).unwrap_or_else(|_| path.into())),
-            None => Some(libpq::home()?.join(at_home)).filter(|path| path.exists()),
+        if let Some(path) = self.get(name) {
+            return Some(std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path)));
         }
+        let usual = libpq::home()?.join(at_home);
+        if usual.exists() { Some(usual) } else { None }
     }
 
     /// The error for a safeguard that this client lacks. To connect without it would be unsafe.
@@ -208,13 +282,15 @@ impl Conninfo {
 /// In libpq, `ssl=true` and `requiressl=1` are spellings of `sslmode=require`, and the last of them all counts.
 fn ends_with_demand_for_tls(options: &str) -> bool {
     let demands = |option: &str| matches!(option, "ssl=true" | "requiressl=1");
-    options.rsplit('&').find(|option| demands(option) || option.starts_with("sslmode=")).is_some_and(demands)
+    let last_about_tls = options.rsplit('&').find(|option| demands(option) || option.starts_with("sslmode="));
+    last_about_tls.is_some_and(demands)
 }
 
 fn variable(name: &str) -> Option<String> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }
 
+/// Splits `host:port` or `[::1]:port`. A missing port is empty.
 fn host_and_port(text: &str) -> (&str, &str) {
     match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
         Some((host, port)) => (host, port.strip_prefix(':').unwrap_or(port)),
@@ -234,27 +310,48 @@ fn keywords(mut text: &str) -> Result<Vec<(String, String)>> {
         || invalid("invalid Postgres connection string: expected name=value, with a value in '…' if it has spaces");
     let mut pairs = Vec::new();
     while !text.trim().is_empty() {
-        let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
-        let (value, rest) = match rest.trim_start().strip_prefix('\'') {
-            Some(quoted) => Some(field(quoted, |c| c == '\'')).filter(|(_, rest)| rest.is_some()).ok_or_else(wrong)?,
-            None => field(rest.trim_start(), char::is_whitespace),
+        let (name, after_name) = text.split_once('=').ok_or_else(wrong)?;
+        let after_name = after_name.trim_start();
+        let field = match after_name.strip_prefix('\'') {
+            Some(after_quote) => {
+                let field = first_field(after_quote, |c| c == '\'');
+                let has_closing_quote = field.rest.is_some();
+                if !has_closing_quote {
+                    return Err(wrong());
+                }
+                field
+            }
+            None => first_field(after_name, char::is_whitespace),
         };
-        pairs.push((name.trim().to_owned(), value));
-        text = rest.unwrap_or_default();
+        pairs.push((name.trim().to_owned(), field.value));
+        text = field.rest.unwrap_or_default();
     }
     Ok(pairs)
 }
 
-/// The text before the first separator that has no backslash before it, and the text after it.
-fn field(text: &str, is_end: fn(char) -> bool) -> (String, Option<&str>) {
-    let (mut chars, mut value) = (text.chars(), String::new());
-    while let Some(c) = chars.next() {
-        if is_end(c) {
-            return (value, Some(chars.as_str()));
+struct Field<'a> {
+    value: String,
+    /// The text after the separator. `None` if the text has ended without a separator.
+    rest: Option<&'a str>,
+}
+
+/// Reads up to the first separator. A backslash makes the next character a part of the value.
+fn first_field(text: &str, is_separator: fn(char) -> bool) -> Field<'_> {
+    let mut value = String::new();
+    let mut chars = text.chars();
+    while let Some(character) = chars.next() {
+        if is_separator(character) {
+            return Field { value, rest: Some(chars.as_str()) };
         }
-        value.push(if c == '\\' { chars.next().unwrap_or(c) } else { c });
+        if character == '\\' {
+            // A backslash at the end stands for itself.
+            let escaped = chars.next().unwrap_or('\\');
+            value.push(escaped);
+        } else {
+            value.push(character);
+        }
     }
-    (value, None)
+    Field { value, rest: None }
 }
 
 fn read_text(path: &Path) -> std::io::Result<String> {
@@ -263,23 +360,26 @@ fn read_text(path: &Path) -> std::io::Result<String> {
 
 /// The parameters of a service, from the user's file or the system's.
 fn service(name: &str) -> Result<Vec<(String, String)>> {
-    let own = variable("PGSERVICEFILE").map(PathBuf::from).or_else(|| Some(libpq::home()?.join(".pg_service.conf")));
-    let folder = variable("PGSYSCONFDIR").or(libpq::SYSTEM_FOLDER.map(str::to_owned));
-    let system = folder.map(|folder| Path::new(&folder).join("pg_service.conf"));
     let heading = format!("[{name}]");
-    for path in own.into_iter().chain(system).filter(|path| path.exists()) {
+    for path in [users_service_file(), systems_service_file()].into_iter().flatten() {
+        if !path.exists() {
+            continue;
+        }
         let wrong = |why: &str| invalid(format!("the service file {} cannot be read: {why}", path.display()));
         let text = read_text(&path).map_err(|error| wrong(&error.to_string()))?;
-        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        if lines.any(|line| line.starts_with(&heading)) {
-            let pair = |line: &str| line.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-            let pairs: Option<Vec<_>> = lines.take_while(|line| !line.starts_with('[')).map(pair).collect();
-            let mut pairs = pairs.ok_or_else(|| wrong("expected name=value in each line"))?;
-            // Here the first value counts.
-            let mut seen = std::collections::BTreeSet::new();
-            pairs.retain(|(name, _)| seen.insert(name.clone()));
-            return Ok(pairs);
+        let Some(lines) = section(&text, &heading) else { continue };
+
+        let mut pairs = Vec::new();
+        let mut seen = BTreeSet::new();
+        for line in lines {
+            let (parameter, value) = line.split_once('=').ok_or_else(|| wrong("expected name=value in each line"))?;
+            // In a service file, the first value of a parameter counts.
+            let is_first = seen.insert(parameter);
+            if is_first {
+                pairs.push((parameter.to_owned(), value.to_owned()));
+            }
         }
+        return Ok(pairs);
     }
     Err(invalid(format!(
         "no Postgres service is named {:?}. Add it to {}.pg_service.conf, or correct service or PGSERVICE",
@@ -288,8 +388,36 @@ fn service(name: &str) -> Result<Vec<(String, String)>> {
     )))
 }
 
-/// The password in a file like `.pgpass` for a host, port, database and user. The error says why there is none.
-pub(crate) fn saved_password(path: &Path, wanted: [&str; 4]) -> Result<String, String> {
+fn users_service_file() -> Option<PathBuf> {
+    match variable("PGSERVICEFILE") {
+        Some(path) => Some(PathBuf::from(path)),
+        None => Some(libpq::home()?.join(".pg_service.conf")),
+    }
+}
+
+fn systems_service_file() -> Option<PathBuf> {
+    let folder = variable("PGSYSCONFDIR").or(libpq::SYSTEM_FOLDER.map(str::to_owned))?;
+    Some(Path::new(&folder).join("pg_service.conf"))
+}
+
+/// The lines between this heading and the next one, without empty lines and comments. `None` if the text lacks the heading.
+fn section<'a>(text: &'a str, heading: &str) -> Option<Vec<&'a str>> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let mut from_heading = lines.skip_while(|line| !line.starts_with(heading));
+    let _heading = from_heading.next()?;
+    Some(from_heading.take_while(|line| !line.starts_with('[')).collect())
+}
+
+/// What a saved password is for.
+pub(crate) struct Login {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) database: String,
+    pub(crate) user: String,
+}
+
+/// The password for a login in a file like `.pgpass`. The error says why there is none.
+pub(crate) fn saved_password(path: &Path, login: &Login) -> Result<String, String> {
     let unreadable = |error| format!("{} cannot be read: {error}", path.display());
     let metadata = path.metadata().map_err(unreadable)?;
     if !metadata.is_file() || !system::is_private(&metadata) {
@@ -298,13 +426,24 @@ pub(crate) fn saved_password(path: &Path, wanted: [&str; 4]) -> Result<String, S
             path.display()
         ));
     }
-    let password = |mut line: &str| {
-        for wanted in wanted {
-            let (value, rest) = field(line, |c| c == ':');
-            line = rest.filter(|_| value == wanted || line.starts_with("*:"))?;
-        }
-        Some(field(line, |c| c == ':').0)
-    };
     let text = read_text(path).map_err(unreadable)?;
-    text.lines().find_map(password).ok_or_else(|| format!("{} has no line for {}", path.display(), wanted.join(":")))
+    let wanted: [&str; 4] = [&login.host, &login.port.to_string(), &login.database, &login.user];
+    let password = text.lines().find_map(|line| password_in(line, &wanted));
+    password.ok_or_else(|| format!("{} has no line for {}", path.display(), wanted.join(":")))
+}
+
+/// The password in a line `host:port:database:user:password`, if each field before it has the `wanted` value or is `*`.
+fn password_in(line: &str, wanted: &[&str]) -> Option<String> {
+    let is_colon = |c| c == ':';
+    let mut rest = line;
+    for wanted_value in wanted {
+        let is_wildcard = rest.starts_with("*:");
+        let field = first_field(rest, is_colon);
+        let is_match = is_wildcard || field.value == *wanted_value;
+        if !is_match {
+            return None;
+        }
+        rest = field.rest?;
+    }
+    Some(first_field(rest, is_colon).value)
 }

@@ -17,15 +17,17 @@ use tokio_postgres::error::SqlState;
 
 use self::state::{Action, Condition, ConnectionId, Limits, Refusal, State, Ticket};
 pub(crate) use self::state::{Class, ROW_WAIT, SUSPECT};
-use super::dial::{Connector, Session};
+use super::dial::Connector;
+use super::session::Session;
 use super::standby::unconfirmed;
 use super::user_connection::{PostgresError, first_column, typed};
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::Health;
 use crate::base::process::Process;
-use crate::base::sync::{Mutex, MutexGuard};
-use crate::store::builtin::postgres::errors::{explain, is_away};
+use crate::base::sync::Mutex;
+use crate::store::builtin::postgres::errors::explain;
+use crate::store::builtin::postgres::sqlstate;
 use crate::store::builtin::postgres::url::Options;
 use crate::store::shared::net::server::KnownServer;
 
@@ -36,10 +38,20 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 pub(crate) type Rows = Result<Vec<String>, PostgresError>;
 
+/// Whether the server may use one plan for all runs of a statement.
+#[derive(Clone, Copy)]
+pub(crate) enum Plan {
+    /// A direct connection keeps the statement prepared.
+    MayBeKept,
+    /// The statement reads a table itself, and is never prepared.
+    EachTime,
+}
+
 pub(crate) struct Pool {
     pub(crate) connector: Arc<Connector>,
     process: Process,
-    /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: other programs would get them too.
+    /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: the pooler would pass
+    /// the options on to other programs.
     settings: String,
     health: Health,
     shared: Mutex<Shared>,
@@ -70,7 +82,7 @@ struct Timer {
 struct Grant {
     id: ConnectionId,
     session: Arc<Session>,
-    /// No connection pooler is between us and the server. It would give prepared statements to other programs.
+    /// No connection pooler is between us and the server. A pooler would give prepared statements to other programs.
     is_direct: bool,
 }
 
@@ -119,13 +131,14 @@ impl Pool {
     }
 
     pub(crate) fn set_direct(&self) {
-        self.lock().state.set_direct();
+        self.shared.lock().state.set_direct();
     }
 
     /// Without `keeps_idle`, a connection only stays open while a caller needs it.
     pub(crate) fn keep_idle(self: &Arc<Self>, keeps_idle: bool) {
         self.report(|shared, now| shared.state.keep_idle(keeps_idle, now));
         if !keeps_idle {
+            // For each host, one attempt to connect may still be going on beyond its time limit.
             for host in &self.connector.options.hosts {
                 KnownServer::named(&host.location).straggler.give_up();
             }
@@ -139,7 +152,7 @@ impl Pool {
 
     /// Waits for a connection that the caller can use as it likes. The pool must not be [direct](Self::set_direct).
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
-        // Such a pool serves no holds, so it need not keep a place for renewals.
+        // A pool that lends connections serves no holds. So the caller counts as a renewal, and may take the place that is kept for those.
         let InUse { grant, guard } = self.wait(Class { is_renewal: true, may_wait: true }).await?;
         self.report(|shared, _| {
             shared.state.lend(guard.ticket);
@@ -158,23 +171,25 @@ impl Pool {
             ticket
         });
         let guard = TicketGuard { pool: self.clone(), ticket };
-        let grant = receiver.await.unwrap_or_else(|_| Err(self.unavailable("has lost a connection. Try again")))?;
+        let Ok(answer) = receiver.await else { return Err(self.unavailable("has lost a connection. Try again")) };
+        let grant = answer?;
         Ok(InUse { grant, guard })
     }
 
     /// Reports an event to the state, and carries out the actions that follow from it.
     fn report<T>(self: &Arc<Self>, event: impl FnOnce(&mut Shared, Moment) -> T) -> T {
-        let mut shared = self.lock();
+        let mut shared = self.shared.lock();
         let now = Env::system().now();
         let result = event(&mut shared, now);
         while let Some(action) = shared.state.next_action() {
             self.carry_out(action, &mut shared, now);
         }
-        // A timer that is too early does no harm. So most statements leave it as it is.
-        if let Some(due) = shared.state.next_wake(now)
-            && shared.timer.as_ref().is_none_or(|timer| due < timer.due)
-        {
-            shared.timer = Some(self.start_timer(due));
+        if let Some(due) = shared.state.next_wake(now) {
+            // A timer that is too early does no harm. So most statements leave it as it is.
+            let is_timer_in_time = shared.timer.as_ref().is_some_and(|timer| timer.due <= due);
+            if !is_timer_in_time {
+                shared.timer = Some(self.start_timer(due));
+            }
         }
         result
     }
@@ -184,14 +199,19 @@ impl Pool {
             Action::Connect(id) => {
                 let (cancel, cancelled) = oneshot::channel();
                 let opening = open(self.connector.clone(), self.settings.clone());
-                if Executor::Thread.spawn(attend(Arc::downgrade(self), id, opening, cancelled)).is_some() {
+                let has_started =
+                    Executor::Thread.spawn(attend(Arc::downgrade(self), id, opening, cancelled)).is_some();
+                if has_started {
                     shared.connections.insert(id, Connection { session: None, cancel });
                 } else {
                     let why = "cannot be reached, because tenure's thread cannot start. Raise the limits on threads and open files";
                     shared.state.failed(id, Refusal { error: self.unavailable(why), is_full: false }, now);
                 }
             }
-            Action::Close(id) => drop(shared.connections.remove(&id)),
+            Action::Close(id) => {
+                // Dropping the connection closes it.
+                shared.connections.remove(&id);
+            }
             Action::Cancel(id) => {
                 if let Some(connection) = shared.connections.remove(&id) {
                     let _ = connection.cancel.send(());
@@ -199,7 +219,11 @@ impl Pool {
             }
             Action::Grant { ticket, connection: id } => {
                 let session = shared.connections.get(&id).and_then(|connection| connection.session.clone());
-                if let (Some(waiter), Some(session)) = (shared.waiters.remove(&ticket), session) {
+                // Without a session, the waiter is dropped, and its caller learns that the connection is lost.
+                let waiter = shared.waiters.remove(&ticket);
+                if let Some(waiter) = waiter
+                    && let Some(session) = session
+                {
                     let _ = waiter.send(Ok(Grant { id, session, is_direct: shared.state.is_direct() }));
                 }
             }
@@ -213,7 +237,8 @@ impl Pool {
         let pool = Arc::downgrade(self);
         Executor::Thread.spawn(async move {
             let env = Env::system();
-            if env.timeout(due - env.now(), stopped).await.is_none() {
+            let was_stopped = env.timeout(due - env.now(), stopped).await.is_some();
+            if !was_stopped {
                 report_to(&pool, |shared, now| {
                     shared.timer = None;
                     shared.state.advance(now);
@@ -225,10 +250,6 @@ impl Pool {
 
     fn unavailable(&self, what: &str) -> Error {
         Error::new(ErrorKind::Unavailable, format!("{} {what}", self.location()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock()
     }
 }
 
@@ -270,18 +291,22 @@ impl Reserved {
     ///
     /// A task of its own keeps the connection until the reply has come. So statements that hang do not open more and more
     /// connections.
-    pub(crate) async fn query(&self, statement: &str, parameters: &[&str], may_prepare: bool) -> Rows {
+    pub(crate) async fn query(&self, statement: &str, parameters: &[&str], plan: Plan) -> Rows {
         let (mut reply_to, reply) = oneshot::channel();
         let in_use = self.0.clone();
         let statement = statement.to_owned();
         let parameters: Vec<String> = parameters.iter().map(ToString::to_string).collect();
         Executor::Thread.spawn(async move {
-            let mut run = pin!(in_use.run(may_prepare, &statement, &parameters));
+            let mut run = pin!(in_use.run(&statement, &parameters, plan));
             tokio::select! {
                 biased;
-                rows = &mut run => return drop(reply_to.send(rows)),
+                rows = &mut run => {
+                    let _ = reply_to.send(rows);
+                    return;
+                }
                 () = reply_to.closed() => {}
             }
+            // The caller has gone, but the statement is still on the connection.
             let TicketGuard { pool, ticket } = &in_use.guard;
             pool.report(|shared, now| shared.state.abandon(*ticket, now));
             let _ = run.await;
@@ -291,49 +316,73 @@ impl Reserved {
 }
 
 impl InUse {
-    async fn run(&self, may_prepare: bool, statement: &str, parameters: &[String]) -> Rows {
+    /// Runs a statement, and reports to the pool how long it took and whether the connection is still usable.
+    async fn run(&self, statement: &str, parameters: &[String], plan: Plan) -> Rows {
         let Grant { session, is_direct, .. } = &self.grant;
         let TicketGuard { pool, ticket } = &self.guard;
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
-        let cancelled_waits = session.cancelled_waits();
-        let sent = Env::system().now();
-        let rows = first_column(if !is_direct {
-            session.client.query_typed(statement, &typed(&parameters)).await
-        } else if may_prepare {
-            session.query_prepared(statement, &parameters).await
+        let cancelled_waits_before = session.cancelled_waits();
+        let sent_at = Env::system().now();
+        let result = if *is_direct {
+            match plan {
+                Plan::MayBeKept => session.query_prepared(statement, &parameters).await,
+                Plan::EachTime => session.query_with_lock_timeout(statement, &parameters).await,
+            }
         } else {
-            session.query_with_lock_timeout(statement, &parameters).await
-        });
+            // Behind a pooler, nothing may stay in the session.
+            session.client.query_typed(statement, &typed(&parameters)).await
+        };
+        let rows = first_column(result);
         if rows.is_ok() {
             let now = Env::system().now();
-            pool.health.took(now - sent, now);
+            pool.health.took(now - sent_at, now);
         }
-        let is_usable = match &rows {
-            // On a stricter level, a statement fails where it should wait for its turn.
-            Err(PostgresError::Refused { code, .. }) if code == "40001" && *is_direct => {
-                session.client.batch_execute("SET default_transaction_isolation = 'read committed'").await.is_ok()
-            }
-            // Its server is a replica now, or its plans are for a table that was replaced. A new connection may work.
-            Err(PostgresError::Refused { code, .. }) => code != "25006" && code != "42804" && !is_away(code),
-            // After another error it may still be busy.
-            rows => rows.is_ok(),
+
+        let condition = match &rows {
+            Ok(_) => Condition::Usable,
+            Err(PostgresError::Refused { code, .. }) => self.recover_from_refusal(code).await,
+            // The connection may still be busy with the statement.
+            Err(PostgresError::NotSent(_) | PostgresError::NoReply(_)) => Condition::Broken,
         };
-        let condition = if is_usable { Condition::Usable } else { Condition::Broken };
         pool.report(|shared, now| shared.state.answered(*ticket, condition, now));
-        // The warning does not say which statement it is about, so it counts for all that were under way.
-        if session.cancelled_waits() != cancelled_waits {
+
+        // The server warns if a commit has stopped waiting for a standby. The warning does not say which statement it is about, so
+        // it counts for all that were under way.
+        if session.cancelled_waits() != cancelled_waits_before {
             return Err(PostgresError::NoReply(unconfirmed(pool.location()).into()));
         }
         rows
     }
+
+    /// Removes the cause of a refusal from the session if it can, and returns whether the connection may serve further statements.
+    async fn recover_from_refusal(&self, code: &str) -> Condition {
+        match code {
+            // On a stricter isolation level, a statement fails where it should wait for its turn.
+            sqlstate::SERIALIZATION_FAILURE if self.grant.is_direct => {
+                let client = &self.grant.session.client;
+                match client.batch_execute("SET default_transaction_isolation = 'read committed'").await {
+                    Ok(()) => Condition::Usable,
+                    Err(_) => Condition::Broken,
+                }
+            }
+            // The server has become a replica. A new connection may reach the primary.
+            sqlstate::READ_ONLY_TRANSACTION => Condition::Broken,
+            // The session's plans are for a table that was replaced. A new connection makes new plans.
+            sqlstate::DATATYPE_MISMATCH => Condition::Broken,
+            _ if sqlstate::is_away(code) => Condition::Broken,
+            _ => Condition::Usable,
+        }
+    }
 }
 
 /// The task that reads and writes a socket. It is aborted when this is dropped, because it would wait for ever for a lost reply.
-struct SocketTask(JoinHandle<()>);
+struct SocketTask {
+    task: JoinHandle<()>,
+}
 
 impl Drop for SocketTask {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
@@ -342,40 +391,54 @@ struct Opened {
     socket: SocketTask,
 }
 
-/// The life of one connection. `cancelled` fails when the pool drops the [`Connection`].
+/// The life of one connection: this opens it, reports it to the pool, waits until it has to end, and reports its end.
+///
+/// `cancelled` gets a value if the pool wants the connection's statement cancelled. It fails if the pool has dropped the [`Connection`]
+/// in order to close it.
 async fn attend(
     pool: Weak<Pool>,
     id: ConnectionId,
     opening: impl Future<Output = Result<Opened>>,
     mut cancelled: oneshot::Receiver<()>,
 ) {
-    let opened = tokio::select! {
+    let unless_panicked = tokio::select! {
         biased;
         _ = &mut cancelled => return,
-        opened = AssertUnwindSafe(opening).catch_unwind() => opened,
+        caught = AssertUnwindSafe(opening).catch_unwind() => caught,
     };
-    let panicked = |_| Err(Error::new(ErrorKind::Unavailable, "connecting has panicked. Try again"));
-    let Opened { session, mut socket } = match opened.unwrap_or_else(panicked) {
+    let result = match unless_panicked {
+        Ok(result) => result,
+        Err(_panic) => Err(Error::new(ErrorKind::Unavailable, "connecting has panicked. Try again")),
+    };
+    let Opened { session, mut socket } = match result {
         Ok(opened) => opened,
         Err(error) => {
-            return report_to(&pool, |shared, now| {
+            report_to(&pool, |shared, now| {
                 shared.connections.remove(&id);
                 shared.state.failed(id, Refusal { is_full: is_full(&error), error }, now);
             });
+            return;
         }
     };
-    let token = session.client.cancel_token();
+    let cancel_token = session.client.cancel_token();
     let tls = session.tls.clone();
     report_to(&pool, |shared, now| {
         shared.set_session(id, Some(session));
         shared.state.opened(id, now);
     });
+
     tokio::select! {
-        _ = &mut socket.0 => {}
+        // The connection has ended by itself.
+        _ = &mut socket.task => {}
         order = cancelled => match order {
-            Ok(()) => drop(Env::system().timeout(CANCEL_TIMEOUT, Box::pin(token.cancel_query(tls))).await),
-            // The socket's task says goodbye to the server.
-            Err(_) => drop(Env::system().timeout(SUSPECT, &mut socket.0).await),
+            Ok(()) => {
+                let cancelling = Box::pin(cancel_token.cancel_query(tls));
+                let _ = Env::system().timeout(CANCEL_TIMEOUT, cancelling).await;
+            }
+            // The pool closes the connection. The socket's task gets a moment to say goodbye to the server.
+            Err(_) => {
+                let _ = Env::system().timeout(SUSPECT, &mut socket.task).await;
+            }
         },
     }
     drop(socket);
@@ -387,12 +450,16 @@ async fn attend(
 
 async fn open(connector: Arc<Connector>, settings: String) -> Result<Opened> {
     let mut session = connector.connect().await?;
-    // A pooler may pass on those of other programs.
+    // Nobody reads notifications on this connection, but a pooler may pass on those of other programs.
     session.notifications.close();
-    let socket = SocketTask(session.task.take().expect("this runs on tenure's thread, so the task has started"));
+    let task = session.task.take().expect("this runs on tenure's thread, so the task has started");
+    let socket = SocketTask { task };
     if !settings.is_empty() {
-        let set = Env::system().timeout(connector.limit(), session.client.batch_execute(&settings)).await;
-        set.ok_or_else(|| silent(&connector))?.map_err(|error| explain(&connector.options.location, error))?;
+        match Env::system().timeout(connector.limit(), session.client.batch_execute(&settings)).await {
+            Some(Ok(())) => {}
+            Some(Err(error)) => return Err(explain(&connector.options.location, error)),
+            None => return Err(silent(&connector)),
+        }
     }
     Ok(Opened { session, socket })
 }
@@ -410,7 +477,8 @@ fn silent(connector: &Connector) -> Error {
     Error::new(ErrorKind::Unavailable, message).because(Cause::Silent)
 }
 
+/// Whether the server has refused a connection because it has too many.
 fn is_full(error: &Error) -> bool {
-    let code = error.source().and_then(|source| source.downcast_ref::<tokio_postgres::Error>()?.code());
-    code == Some(&SqlState::TOO_MANY_CONNECTIONS)
+    let failure = error.source().and_then(|source| source.downcast_ref::<tokio_postgres::Error>());
+    failure.is_some_and(|failure| failure.code() == Some(&SqlState::TOO_MANY_CONNECTIONS))
 }

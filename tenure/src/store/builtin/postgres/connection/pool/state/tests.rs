@@ -11,8 +11,8 @@ const SLOW: Duration = Duration::from_secs(8);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const STUCK_TIMEOUT: Duration = Duration::from_secs(6);
 
-fn refusal(is_full: bool) -> Refusal {
-    Refusal { error: Error::new(ErrorKind::Unavailable, "refused"), is_full }
+fn refusal() -> Refusal {
+    Refusal { error: Error::new(ErrorKind::Unavailable, "refused"), is_full: false }
 }
 
 /// A state with a clock, and the actions that it has asked for.
@@ -52,7 +52,9 @@ impl Pool {
                 Action::Connect(id) => self.attempts.push_back(id),
                 Action::Close(id) => self.closed.push(id),
                 Action::Cancel(id) => self.cancelled.push(id),
-                Action::Grant { ticket, connection } => drop(self.granted.insert(ticket, connection)),
+                Action::Grant { ticket, connection } => {
+                    self.granted.insert(ticket, connection);
+                }
                 Action::Fail { ticket, .. } | Action::TimeOut(ticket) => self.failed.push(ticket),
             }
         }
@@ -85,10 +87,19 @@ impl Pool {
         id
     }
 
-    /// Lets the oldest attempt fail.
-    fn refuse(&mut self, is_full: bool) {
+    /// Lets the oldest attempt fail, because the server has too many connections.
+    fn refuse_as_full(&mut self) {
+        self.fail_oldest_attempt(Refusal { is_full: true, ..refusal() });
+    }
+
+    /// Lets the oldest attempt fail for another reason.
+    fn refuse(&mut self) {
+        self.fail_oldest_attempt(refusal());
+    }
+
+    fn fail_oldest_attempt(&mut self, refusal: Refusal) {
         let id = self.attempts.pop_front().unwrap();
-        self.report(|state, now| state.failed(id, refusal(is_full), now));
+        self.report(|state, now| state.failed(id, refusal, now));
     }
 
     fn has(&self, ticket: Ticket) -> bool {
@@ -205,7 +216,7 @@ fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
     for ticket in tickets {
         pool.pass(200);
         while !pool.attempts.is_empty() {
-            pool.refuse(true);
+            pool.refuse_as_full();
         }
         assert!(pool.has(ticket) && pool.failed.is_empty());
         pool.finish(ticket, Condition::Usable);
@@ -217,7 +228,8 @@ fn rare_collisions_open_no_second_connection() {
     let mut pool = Pool::new(8, 1);
     for collisions in 1..=5 {
         let pair = [pool.reserve(Class::QUICK), pool.reserve(Class::QUICK)];
-        assert_eq!(pool.attempts.len(), usize::from(collisions == 5));
+        let expected_attempts = if collisions == 5 { 1 } else { 0 };
+        assert_eq!(pool.attempts.len(), expected_attempts);
         for ticket in pair {
             pool.finish(ticket, Condition::Usable);
         }
@@ -246,7 +258,7 @@ fn a_new_connection_replaces_the_doubtful_ones() {
 fn a_doubtful_connection_serves_if_the_attempt_hangs_or_fails_or_the_silent_one_answers() {
     let causes: [fn(&mut Pool, Ticket); 3] = [
         |pool, _| pool.pass(1),
-        |pool, _| pool.refuse(false),
+        |pool, _| pool.refuse(),
         |pool, silent| pool.report(|state, now| state.answered(silent, Condition::Usable, now)),
     ];
     for cause in causes {
@@ -276,7 +288,7 @@ fn a_silent_connection_loses_its_place_also_on_a_slow_server() {
 fn a_failed_attempt_fails_a_waiter_at_once_only_if_no_connection_can_come_free() {
     let mut pool = Pool::new(8, 0);
     let waiter = pool.reserve(Class::QUICK);
-    pool.refuse(true);
+    pool.refuse_as_full();
     assert_eq!(pool.failed, [waiter]);
 
     let mut pool = Pool::new(8, 1);
@@ -284,12 +296,12 @@ fn a_failed_attempt_fails_a_waiter_at_once_only_if_no_connection_can_come_free()
     pool.pass(500);
     let waiter = pool.reserve(Class::QUICK);
     for _ in 0..2 {
-        pool.refuse(true);
+        pool.refuse_as_full();
         pool.pass(499);
         assert!(pool.failed.is_empty() && pool.attempts.is_empty());
         pool.pass(1);
     }
-    pool.refuse(true);
+    pool.refuse_as_full();
     assert_eq!(pool.failed, [waiter]);
 }
 

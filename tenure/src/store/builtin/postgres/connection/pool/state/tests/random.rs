@@ -146,7 +146,9 @@ impl World {
                 self.settle();
             }
             _ => {
-                for _ in 0..self.pick(&[1, 1, 1, 8]).min(MOST_CALLERS - self.calls.len()) {
+                let room = MOST_CALLERS - self.calls.len();
+                let new_callers = self.pick(&[1, 1, 1, 8]).min(room);
+                for _ in 0..new_callers {
                     self.call_at_random();
                 }
             }
@@ -188,6 +190,7 @@ impl World {
             let event_at = self.events.keys().next().map(|(at, _)| *at);
             let next = [wake, event_at].into_iter().flatten().fold(end, Moment::min);
             if next > self.now {
+                // A microsecond earlier, nothing may be due.
                 self.state.advance(Moment(next.0 - 1));
                 assert!(self.state.actions.is_empty(), "due before the wake-up time: {:?}", self.state.actions);
             }
@@ -215,10 +218,11 @@ impl World {
             }
             Event::AttemptEnds(id, server) => {
                 self.sockets.remove(&id);
-                if server == Server::IsFull {
+                let is_full = server == Server::IsFull;
+                if is_full {
                     self.found_full_at = Some(now);
                 }
-                self.state.failed(id, refusal(server == Server::IsFull), now);
+                self.state.failed(id, Refusal { is_full, ..refusal() }, now);
             }
             Event::Answer(ticket, condition) => self.answer(ticket, condition),
             Event::GiveUp(ticket) => self.give_up(ticket),
@@ -287,7 +291,8 @@ impl World {
                 }
                 Action::Grant { ticket, connection } => self.send(ticket, connection),
                 Action::Fail { ticket, .. } | Action::TimeOut(ticket) => {
-                    assert!(self.calls.remove(&ticket).expect("it fails a waiter once").connection.is_none());
+                    let call = self.calls.remove(&ticket).expect("it fails a waiter once");
+                    assert!(call.connection.is_none());
                     self.failures += 1;
                 }
             }
@@ -316,7 +321,8 @@ impl World {
             assert!(self.now - socket.active_at < SUSPECT, "it gets a silent connection");
         }
         let call = self.calls.get_mut(&ticket).unwrap();
-        assert!(call.connection.replace(id).is_none(), "it gets two connections");
+        assert!(call.connection.is_none(), "it gets two connections");
+        call.connection = Some(id);
         if call.borrows {
             self.state.lend(ticket);
             // The pool does not watch a transaction, so its caller needs a timeout.
@@ -334,10 +340,11 @@ impl World {
 
         let placed: Vec<_> = busy.iter().filter(|busy| busy.has_place()).map(|busy| busy.id).collect();
         assert!(placed.len() <= limits.size, "too many in use");
-        let others = self.calls.values().filter(|call| call.is_alone && !call.is_renewal);
-        let others = others.filter(|call| call.connection.is_some_and(|id| placed.contains(&id))).count();
-        let has_room = others < (limits.size - 1).max(1);
-        assert!(others <= (limits.size - 1).max(1), "no place is left to renewals");
+        let has_place = |call: &Call| call.connection.is_some_and(|id| placed.contains(&id));
+        let others = self.calls.values().filter(|call| call.is_alone && !call.is_renewal && has_place(call)).count();
+        let places_for_others = (limits.size - 1).max(1);
+        let has_room = others < places_for_others;
+        assert!(others <= places_for_others, "no place is left to renewals");
 
         for call in self.waiters() {
             assert!(self.now - call.since < LONGEST_WAIT, "a statement waits for ever");

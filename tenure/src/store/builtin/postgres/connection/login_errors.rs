@@ -1,0 +1,117 @@
+//! Why a login has failed, and what to do about it.
+
+use std::error::Error as _;
+
+use tokio_postgres::Error as Failure;
+use tokio_postgres::config::SslMode;
+
+use crate::base::error::{Error, ErrorKind};
+use crate::store::builtin::postgres::errors::{cause, explain};
+use crate::store::builtin::postgres::sqlstate;
+
+/// Stands for the SQLSTATE of an error that does not come from the server.
+const NO_CODE: &str = "";
+
+/// Whether the same login may succeed with TLS if it was without, or the other way round.
+pub(super) fn may_depend_on_tls(failure: &Failure) -> bool {
+    if let Some(answer) = failure.as_db_error() {
+        let is_refused_by_server = answer.code().code() == sqlstate::INVALID_AUTHORIZATION;
+        let is_refused_by_pooler = matches!(answer.message(), "SSL required" | "login rejected");
+        if is_refused_by_server || is_refused_by_pooler {
+            return true;
+        }
+    }
+    failure.to_string().contains("TLS handshake")
+}
+
+/// How the client has tried to log in.
+pub(super) struct LoginAttempt<'a> {
+    pub(super) location: &'a str,
+    pub(super) mode: SslMode,
+    /// The options name a client certificate.
+    pub(super) has_certificate: bool,
+    /// What to do if the server refuses the password.
+    pub(super) password_advice: &'a str,
+}
+
+impl LoginAttempt<'_> {
+    pub(super) fn explain(self, failure: Failure) -> Error {
+        use ErrorKind::{Denied, Invalid, Missing, Unavailable, Unsupported};
+        let Self { location, mode, has_certificate, password_advice } = self;
+        // tokio-postgres and PgBouncer tell their reasons apart only by text.
+        let (code, text) = match failure.as_db_error() {
+            Some(answer) => (answer.code().code(), answer.message().to_owned()),
+            None => (NO_CODE, failure.source().map(ToString::to_string).unwrap_or_default()),
+        };
+        let has = |words| text.contains(words);
+        let (kind, what, advice) = match code {
+            NO_CODE if has("password missing") => (Denied, "wants a password", password_advice),
+            NO_CODE if has("does not support TLS") => {
+                (Unsupported, "has no TLS, but sslmode or PGSSLMODE requires it", "Set ssl = on there")
+            }
+            NO_CODE if has("channel binding") => {
+                (Unsupported, "does not meet channel_binding=require", "It needs TLS and a SCRAM password")
+            }
+            NO_CODE if has("unsupported") => {
+                (Unsupported, "wants a kind of login that tenure lacks", "Allow a password or a certificate")
+            }
+            sqlstate::INVALID_PASSWORD => (Denied, "refuses this user and password", password_advice),
+            sqlstate::INVALID_AUTHORIZATION if has("certificate") && !has_certificate => {
+                (Denied, "wants a client certificate", "Add sslcert=FILE&sslkey=FILE")
+            }
+            sqlstate::INVALID_AUTHORIZATION if has("certificate") => {
+                (Denied, "refuses the client certificate", "Give sslcert one for this user")
+            }
+            sqlstate::INVALID_AUTHORIZATION if has("pg_hba") && mode == SslMode::Disable => {
+                (Denied, "does not accept this user from here, or not without TLS", "See sslmode, and its pg_hba.conf")
+            }
+            sqlstate::INVALID_AUTHORIZATION if has("not permitted to log in") => {
+                (Denied, "does not let this role log in", "Use another one, or run ALTER ROLE … LOGIN")
+            }
+            sqlstate::INVALID_AUTHORIZATION if has("PAM") || has("LDAP") => {
+                (Denied, "refuses this user and password", password_advice)
+            }
+            sqlstate::NOT_IN_PREREQUISITE_STATE => (
+                Unavailable,
+                "accepts no connections to this database now",
+                "Wait, or see ALLOW_CONNECTIONS of ALTER DATABASE",
+            ),
+            sqlstate::PROTOCOL_VIOLATION | sqlstate::INTERNAL_ERROR if is_pooler_full(&text) => {
+                (Unavailable, "is a pooler that accepts no further connection", "Lower pool_size, or raise its limit")
+            }
+            // The rest of this text is the server's answer to the pooler, and not about our login.
+            sqlstate::PROTOCOL_VIOLATION if has("server_login_retry") => {
+                (Unavailable, "is a pooler that cannot log in to its server", "See its log")
+            }
+            sqlstate::PROTOCOL_VIOLATION
+                if has("authentication failed") || has("no such user") || has("empty password") =>
+            {
+                (Denied, "refuses this user and password", password_advice)
+            }
+            sqlstate::PROTOCOL_VIOLATION if has("login rejected") || has("no authentication method") => {
+                (Denied, "does not accept this user from here", "See sslmode, and the pooler's auth_hba_file")
+            }
+            sqlstate::PROTOCOL_VIOLATION if has("SSL required") => {
+                (Denied, "accepts no connection without TLS", "Set sslmode=require")
+            }
+            sqlstate::PROTOCOL_VIOLATION if has("no such database") => {
+                (Missing, "has no such database", "Correct the URL, or the pooler's settings")
+            }
+            sqlstate::PROTOCOL_VIOLATION if has("startup parameter") => (
+                Invalid,
+                "is a pooler that refuses an option",
+                "Remove options and PGOPTIONS; schema=NAME names a schema",
+            ),
+            _ => return explain(location, failure),
+        };
+        let detail = format!("{code} {text}");
+        let message = format!("{location} {what} ({}). {advice}", detail.trim());
+        let cause = cause(code, &text);
+        Error::with_source(kind, message, failure).because(cause)
+    }
+}
+
+/// Recognizes the words of PgBouncer, and those of Supavisor.
+fn is_pooler_full(text: &str) -> bool {
+    text.contains("_client_conn") || text.to_lowercase().contains("max client")
+}

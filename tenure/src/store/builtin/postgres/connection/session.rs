@@ -1,0 +1,149 @@
+//! One open connection.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::future::{join, poll_fn};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Config, Error as Failure, Row, Statement};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tracing::Level;
+
+use super::standby::is_cancelled_wait;
+use super::user_connection::typed;
+use crate::base::env::{self, Env, Executor};
+use crate::base::sync::Mutex;
+use crate::store::builtin::postgres::url::Target;
+
+/// How long a connection may take to say goodbye to the server.
+const GOODBYE: Duration = Duration::from_millis(500);
+
+/// A connection, and the statements that it has prepared.
+pub(crate) struct Session {
+    pub(crate) client: Client,
+    pub(crate) task: SessionTask,
+    pub(crate) notifications: mpsc::UnboundedReceiver<String>,
+    /// For the request that cancels a statement.
+    pub(crate) tls: MakeRustlsConnect,
+    prepared: Mutex<HashMap<String, Statement>>,
+    has_lock_timeout: AtomicBool,
+    cancelled_waits: Arc<AtomicU64>,
+}
+
+/// The task of a connection. It ends by itself once the client is gone and the server has replied. A silent server never replies, so
+/// dropping this ends the task a moment later.
+pub(crate) struct SessionTask(Option<JoinHandle<()>>);
+
+impl SessionTask {
+    /// The caller then has to end the task.
+    pub(crate) fn take(&mut self) -> Option<JoinHandle<()>> {
+        self.0.take()
+    }
+}
+
+impl Drop for SessionTask {
+    fn drop(&mut self) {
+        if let Some(mut task) = self.0.take() {
+            Executor::Thread.spawn(async move {
+                Env::system().timeout(GOODBYE, &mut task).await;
+                task.abort();
+            });
+        }
+    }
+}
+
+impl Session {
+    /// Connects, and starts the task that reads and writes the socket.
+    pub(super) async fn open(config: &Config, tls: MakeRustlsConnect) -> Result<Self, Failure> {
+        let (client, mut connection) = config.connect(tls.clone()).await?;
+        let (notification_sender, notifications) = mpsc::unbounded_channel();
+        let cancelled_waits = Arc::new(AtomicU64::new(0));
+        let cancelled_waits_of_task = cancelled_waits.clone();
+        let task = Executor::Thread.spawn(async move {
+            while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+                match message {
+                    Ok(AsyncMessage::Notification(notification)) => {
+                        let _ = notification_sender.send(notification.payload().to_owned());
+                    }
+                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
+                        cancelled_waits_of_task.fetch_add(1, Relaxed);
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Postgres ended"));
+                        return;
+                    }
+                }
+            }
+        });
+        Ok(Self {
+            client,
+            task: SessionTask(task),
+            notifications,
+            tls,
+            prepared: Mutex::default(),
+            has_lock_timeout: AtomicBool::new(false),
+            cancelled_waits,
+        })
+    }
+
+    /// How many commits have stopped waiting for a synchronous standby. The warning comes before the commit's reply.
+    pub(crate) fn cancelled_waits(&self) -> u64 {
+        self.cancelled_waits.load(Relaxed)
+    }
+
+    /// Runs a statement whose parameters are text, and keeps it prepared.
+    pub(super) async fn query_prepared(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
+        let cached = self.prepared.lock().get(statement).cloned();
+        if let Some(prepared) = &cached {
+            let values: Vec<_> = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync)).collect();
+            return self.client.query(prepared, &values).await;
+        }
+        // The first run does not wait for the preparation: both are sent at once.
+        let values = typed(parameters);
+        let types = vec![Type::TEXT; parameters.len()];
+        let (rows, prepared) =
+            join(self.client.query_typed(statement, &values), self.client.prepare_typed(statement, &types)).await;
+        if let Ok(prepared) = prepared {
+            self.prepared.lock().insert(statement.to_owned(), prepared);
+        }
+        rows
+    }
+
+    /// Runs a statement that names a table. Such a statement waits for the table before any of our functions can limit that wait, so
+    /// the session needs a limit of its own.
+    pub(super) async fn query_with_lock_timeout(
+        &self,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<Vec<Row>, Failure> {
+        let set_timeout_once = async {
+            let was_set = self.has_lock_timeout.swap(true, Relaxed);
+            if !was_set {
+                let _ = self.client.batch_execute("SET lock_timeout = '3s'").await;
+            }
+        };
+        // The setting is sent first, and the statement follows without waiting for its reply.
+        let ((), rows) = join(set_timeout_once, self.client.query_typed(statement, &typed(parameters))).await;
+        rows
+    }
+
+    /// Asks the server whether it is of this kind.
+    pub(super) async fn is_connected_to(&self, target: Target) -> Result<bool, Failure> {
+        const IS_READ_ONLY: &str = "SELECT current_setting('transaction_read_only')::boolean";
+        const IS_STANDBY: &str = "SELECT pg_is_in_recovery()";
+        let (question, expected_answer) = match target {
+            Target::Any => return Ok(true),
+            Target::ReadOnly => (IS_READ_ONLY, true),
+            Target::ReadWrite => (IS_READ_ONLY, false),
+            Target::Standby => (IS_STANDBY, true),
+            Target::Primary => (IS_STANDBY, false),
+        };
+        let rows = self.client.query_typed(question, &[]).await?;
+        Ok(rows.iter().any(|row| row.try_get(0).ok() == Some(expected_answer)))
+    }
+}

@@ -1,0 +1,37 @@
+//! The error codes of Postgres that the store tells apart. They are text, because the program's own client passes them on as text.
+
+pub(super) const PROTOCOL_VIOLATION: &str = "08P01";
+pub(super) const READ_ONLY_TRANSACTION: &str = "25006";
+pub(super) const INVALID_AUTHORIZATION: &str = "28000";
+pub(super) const INVALID_PASSWORD: &str = "28P01";
+pub(super) const INVALID_DATABASE_NAME: &str = "3D000";
+pub(super) const INVALID_SCHEMA_NAME: &str = "3F000";
+pub(super) const SERIALIZATION_FAILURE: &str = "40001";
+pub(super) const DEADLOCK_DETECTED: &str = "40P01";
+pub(super) const INSUFFICIENT_PRIVILEGE: &str = "42501";
+pub(super) const UNDEFINED_COLUMN: &str = "42703";
+pub(super) const UNDEFINED_OBJECT: &str = "42704";
+pub(super) const DATATYPE_MISMATCH: &str = "42804";
+pub(super) const UNDEFINED_FUNCTION: &str = "42883";
+pub(super) const UNDEFINED_TABLE: &str = "42P01";
+/// Postgres calls it `invalid_column_reference`. `ON CONFLICT` fails with it if the table lacks its key.
+pub(super) const MISSING_KEY: &str = "42P10";
+pub(super) const INVALID_TABLE_DEFINITION: &str = "42P16";
+pub(super) const TOO_MANY_CONNECTIONS: &str = "53300";
+pub(super) const NOT_IN_PREREQUISITE_STATE: &str = "55000";
+pub(super) const LOCK_NOT_AVAILABLE: &str = "55P03";
+pub(super) const QUERY_CANCELED: &str = "57014";
+pub(super) const INTERNAL_ERROR: &str = "XX000";
+/// Our own code, from `sql/begin.sql`.
+pub(super) const TABLE_IN_OTHER_SCHEMA: &str = "TN001";
+
+/// Whether the connection has failed or the server is shutting down. The server may then have carried out the statement. A connection
+/// pooler sends such codes when it has lost the server.
+pub(super) fn is_away(code: &str) -> bool {
+    code.starts_with("08") || code.starts_with("57P")
+}
+
+/// Whether the code is in the class for insufficient resources, or in the one for system errors.
+pub(super) fn is_system_trouble(code: &str) -> bool {
+    code.starts_with("53") || code.starts_with("58")
+}
