@@ -137,9 +137,10 @@ impl Pending {
         let wait = lock.waiting.iter().find(|wait| wait.call == self.call)?;
         // Of requests that were granted together, one may learn of it a round trip after the others, or when it is polled next.
         let earlier = wait.overtaken.iter().filter(|(_, at)| *at + 2 * trip + TICKS < now);
+        // The holder's process is notified two trips after the request has left, which for an owner is later than its call.
+        let notified_by = wait.ordered_from.unwrap_or(self.since) + 2 * trip + TICKS;
         // `lock_all` may have had this lock for long when it has the last one.
-        let excused =
-            |who: &Requester, at: Instant| is_local(who) && (is_of_all(who) || at <= self.since + 2 * trip + TICKS);
+        let excused = |who: &Requester, at: Instant| is_local(who) && (is_of_all(who) || at <= notified_by);
         let times = |who: &Requester| {
             wait.overtaken.iter().filter(|(other, _)| other.process == who.process && other.task == who.task).count()
         };
