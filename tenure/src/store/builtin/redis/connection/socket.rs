@@ -528,9 +528,9 @@ mod tests {
         let (ours, theirs) = tokio::io::duplex(64);
         let ((ended, mut ends), shared) = (tokio::sync::mpsc::unbounded_channel(), Arc::new(Mutex::new(None)));
         let seen: Arc<Mutex<Option<Arc<Shared>>>> = shared.clone();
-        let on_push = move |_| ended.send(seen.lock().unwrap().take().unwrap().state().is_closed).unwrap();
+        let on_push = move |_| ended.send(seen.lock().take().unwrap().state().is_closed).unwrap();
         let socket = Socket::new(Env::steady(0), "", Box::new(ours), Duration::from_secs(60), Box::new(on_push));
-        *shared.lock().unwrap() = Some(socket.shared.clone());
+        *shared.lock() = Some(socket.shared.clone());
         drop(theirs);
         assert_eq!(ends.recv().await, Some(false));
         assert!(socket.send(&[redis::cmd("PING")]).await.is_err());
