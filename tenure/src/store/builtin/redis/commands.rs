@@ -7,7 +7,8 @@ use redis::{Cmd, ConnectionAddr, Value};
 
 use super::connection::transport::Transport;
 pub use super::scripts::Script as RedisScript;
-use super::topologies::server::{ServerConnection, Target};
+use super::topologies::server::ServerConnection;
+use super::topologies::target::Target;
 use super::url::{Config, Place};
 use super::{errors, scripts};
 use crate::base::env::Env;

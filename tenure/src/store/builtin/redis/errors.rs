@@ -168,6 +168,11 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
     Error::with_source(ErrorKind::Unavailable, message, error)
 }
 
+/// There is no session that could take a command.
+pub(super) fn unavailable(config: &Config, why: &str) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("Redis at {}: {why}", config.server))
+}
+
 /// Checks an answer to the greeting.
 pub(super) fn greeted(config: &Config, password: Option<&str>, answer: &Value) -> Result<()> {
     let Value::ServerError(error) = answer else { return Ok(()) };

@@ -22,7 +22,8 @@ use tokio::task::JoinHandle;
 use tracing::Level;
 
 use super::belonging::{KnownCluster, node_ids, without_slots};
-use super::server::{ServerConnection, Target};
+use super::server::ServerConnection;
+use super::target::Target;
 use crate::base::env;
 use crate::base::env::Env;
 use crate::base::env::Executor;

@@ -1,8 +1,9 @@
 //! The servers of a store: one, the master behind Sentinels, or a cluster.
 //!
-//! `server.rs` stays connected to one server, as `sessions.rs` decides. `sentinel.rs` tells it where the master is, and `cluster.rs`
-//! has one such connection for each node, which `belonging.rs` checks. This file gives all three the same methods.
-//! `replica.rs` finds the replica of a single server for a quorum.
+//! `server.rs` sends commands to one server, and `connector/` stays connected to that server, as `sessions.rs` decides. `target.rs`
+//! says which server that is: with Sentinels, `sentinel.rs` finds it. `cluster.rs` has one such connection for each node, which
+//! `belonging.rs` checks. This file gives all three topologies the same methods. `replica.rs` finds the replica of a single server
+//! for a quorum.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -12,7 +13,8 @@ use redis::{Cmd, Value};
 
 use self::cluster::Cluster;
 use self::sentinel::Sentinels;
-use self::server::{ServerConnection, Target};
+use self::server::ServerConnection;
+use self::target::Target;
 use super::connection::transport::Transport;
 use super::scripts::Script;
 use super::url::{Config, Place};
@@ -23,10 +25,12 @@ use crate::record::Micros;
 
 mod belonging;
 mod cluster;
+mod connector;
 pub(super) mod replica;
 mod sentinel;
 pub(super) mod server;
 mod sessions;
+pub(super) mod target;
 
 pub(super) enum Servers {
     One {

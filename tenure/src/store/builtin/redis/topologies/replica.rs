@@ -1,6 +1,7 @@
 //! Finds a replica of a single server. Sentinels and clusters know their replicas themselves.
 
-use super::server::{ServerConnection, Target};
+use super::server::ServerConnection;
+use super::target::Target;
 use crate::base::env::Env;
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::url::{Address, Config};

@@ -1,44 +1,35 @@
-//! The connection to one server. It reconnects by itself, as `sessions.rs` decides.
+//! Sends commands to one server. `connector/` keeps a session open for them, and reconnects.
 //!
 //! Commands and notifications share one connection, so a notification keeps its place among the replies. Nothing is sent
 //! twice. A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 //! Then it fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the session ends before the reply,
 //! the command fails as [`NoReply`](ErrorKind::NoReply).
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use redis::{Arg, Cmd, PushKind, Value};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tracing::Level;
+use redis::{Arg, Cmd, Value};
 
-use super::belonging::KnownCluster;
-use super::sentinel::Sentinels;
-use super::sessions::{Action, Id, Sessions};
-use crate::base::env;
-use crate::base::env::{Env, Executor, Moment};
-use crate::base::error::{Cause, Error, ErrorKind, Result};
-use crate::base::process::Process;
-use crate::base::sync::{Mutex, MutexGuard};
-use crate::record::{Inbox, Micros, Notification, NotificationKind, RequestId};
+use super::connector::session::Session;
+use super::connector::{Connector, subscription};
+use super::target::Target;
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::MutexGuard;
+use crate::record::{Micros, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
 use crate::store::builtin::redis::connection::delete::Delete;
 use crate::store::builtin::redis::connection::join::{Part, Replies};
 use crate::store::builtin::redis::connection::role::{Identity, Role};
-use crate::store::builtin::redis::connection::silence::Standing;
-use crate::store::builtin::redis::connection::socket::{Push, Socket};
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::connection::user_connection::RedisConnection;
 use crate::store::builtin::redis::connection::{dial, role, user_connection};
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::keys::Keys;
-use crate::store::builtin::redis::url::{Address, Config};
+use crate::store::builtin::redis::url::Config;
 use crate::store::shared::Hub;
-use crate::store::shared::net::listener::keep_listening;
 use crate::store::shared::net::server::KnownServer;
 
 /// How long a command waits for a session that is not the first one, unless half of `response_timeout` is longer.
@@ -46,88 +37,14 @@ const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// How long a replica may take before the master is asked.
 const REPLICA_LIMIT: Duration = Duration::from_millis(500);
 
-/// The server to connect to.
-pub(crate) enum Target {
-    /// The one in the configuration.
-    Server,
-    /// The one in the configuration, if it belongs to that cluster.
-    Node(Arc<KnownCluster>),
-    /// The master that the Sentinels agree on.
-    Master(Arc<Sentinels>),
-    /// A replica that the Sentinels know, or the master if no replica is fit.
-    Replica(Arc<Sentinels>),
-}
-
 /// Clones share one connection.
 #[derive(Clone)]
-pub(crate) struct ServerConnection(Arc<Inner>);
-
-struct Inner {
-    env: Env,
-    process: Process,
-    config: Config,
-    target: Arc<Target>,
-    /// The program's connection, which then gets all commands. Ours is only for notifications.
-    user: Option<Arc<dyn RedisConnection>>,
-    role_of_user: Mutex<Role>,
-    /// What the server of the first session said about itself.
-    first: Arc<OnceLock<Identity>>,
-    hub: Hub,
-    /// Where this store's notifications are published.
-    channel: Arc<str>,
-    /// Whether each session subscribes to `channel`.
-    subscribes: AtomicBool,
-    /// The key of a quorum node's marker; see `connection/data_loss.rs`.
-    marker: Option<String>,
-    kept_since: AtomicU64,
-    state: watch::Sender<State>,
-}
-
-struct State {
-    sessions: Sessions,
-    /// The present session, and those that were replaced.
-    open: BTreeMap<Id, Arc<Session>>,
-    /// The tasks of the attempts to connect.
-    connecting: BTreeMap<Id, JoinHandle<()>>,
-    /// The task that wakes `sessions`.
-    timer: Option<JoinHandle<()>>,
-    /// The server's run at the last session.
-    run: Run,
-    /// Why there is no session.
-    error: Error,
-    /// The number of finished attempts to connect.
-    attempts: u64,
-}
-
-impl State {
-    fn present(&self) -> Option<&Arc<Session>> {
-        self.open.get(&self.sessions.present()?)
-    }
-
-    fn usable(&self) -> Option<&Arc<Session>> {
-        self.present().filter(|session| session.socket.standing() != Standing::Overdue)
-    }
-}
-
-struct Session {
-    id: Id,
-    socket: Socket,
-    identity: Identity,
-    role: Mutex<Role>,
-    run: Run,
-    delete: Delete,
-    /// The server has answered a write.
-    has_written: AtomicBool,
-    /// The user lacked a right.
-    has_refused: AtomicBool,
-    is_replaced: watch::Sender<bool>,
-    ended: Arc<watch::Sender<bool>>,
-}
+pub(crate) struct ServerConnection(Arc<Connector>);
 
 impl ServerConnection {
     /// A connection that is made when a command first needs it.
     pub(crate) fn new(config: Config, target: Target, env: Env) -> Self {
-        Self(Arc::new(Inner::new(config, target, env)))
+        Self(Arc::new(Connector::new(config, target, env)))
     }
 
     /// The connection of a store on one server. Notifications on `channel` go to `hub` after [`subscribe`](Self::subscribe).
@@ -143,7 +60,7 @@ impl ServerConnection {
         // Nobody notices when the program's connection reaches another run of the server.
         let marker = user.is_none().then(|| Keys::new(&config.prefix).marker());
         let kept_since = AtomicU64::new(if user.is_some() { Micros::MAX } else { 0 });
-        Self(Arc::new(Inner { user, hub, channel, marker, kept_since, ..Inner::new(config, target, env) }))
+        Self(Arc::new(Connector { user, hub, channel, marker, kept_since, ..Connector::new(config, target, env) }))
     }
 
     /// What the server says about itself, and whether it can push notifications.
@@ -249,7 +166,7 @@ impl ServerConnection {
         }
         let session = self.0.state.borrow().present().cloned();
         match session {
-            Some(session) => self.0.subscribe(&session),
+            Some(session) => subscription::subscribe(&self.0, &session),
             None => self.0.reconnect(),
         }
     }
@@ -405,14 +322,6 @@ impl Transport for ServerConnection {
     }
 }
 
-impl Session {
-    fn notice_refusal(&self, replies: &[Value]) {
-        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
-            self.has_refused.store(true, Ordering::Relaxed);
-        }
-    }
-}
-
 /// A session that is open now, for the short ways of operations.
 pub(crate) struct Ready<'a> {
     connection: &'a ServerConnection,
@@ -476,377 +385,4 @@ fn who(session: Option<&Session>) -> Cmd {
         Some(_) => redis::cmd("INFO"),
         None => redis::cmd("HELLO"),
     }
-}
-
-impl Inner {
-    fn new(config: Config, target: Target, env: Env) -> Self {
-        let state = State {
-            sessions: Sessions::new(),
-            open: BTreeMap::new(),
-            connecting: BTreeMap::new(),
-            timer: None,
-            run: Run::default(),
-            error: unavailable(&config, "not connected yet"),
-            attempts: 0,
-        };
-        Self {
-            env,
-            process: Process::default(),
-            config,
-            target: target.into(),
-            user: None,
-            role_of_user: Mutex::new(Role::Unchecked),
-            first: Arc::default(),
-            hub: Hub::new(),
-            channel: "".into(),
-            subscribes: AtomicBool::new(false),
-            marker: None,
-            kept_since: AtomicU64::new(0),
-            state: watch::Sender::new(state),
-        }
-    }
-
-    fn attempt(self: &Arc<Self>, id: Id) -> Attempt {
-        Attempt {
-            id,
-            connection: Arc::downgrade(self),
-            env: self.env.clone(),
-            config: self.config.clone(),
-            target: self.target.clone(),
-            marker: self.marker.clone(),
-            first: self.first.clone(),
-            is_beside_silent_session: false,
-        }
-    }
-
-    fn received(&self, push: &Push) {
-        if let (PushKind::Message, [_channel, Value::BulkString(text)]) = (&push.0, &push.1[..])
-            && let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from(""))
-        {
-            if let Some(session) = self.state.borrow().present() {
-                session.delete.forget(notification.id);
-            }
-            match notification.kind {
-                // The replicas may not have the grant yet. The waiter asks again, and that reply waits for them.
-                NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
-                _ => self.hub.deliver(&notification),
-            }
-        }
-    }
-
-    /// Reports an event to the state, and carries out what `sessions.rs` then decides. Commands that wait for a session look again.
-    fn update<T>(self: &Arc<Self>, event: impl FnOnce(&mut State, Moment) -> T) -> T {
-        let mut result = None;
-        self.state.send_modify(|state| {
-            let now = self.env.now();
-            result = Some(event(state, now));
-            for action in state.sessions.actions(self.is_awaited(), now) {
-                self.carry_out(action, state);
-            }
-            if let Some(timer) = state.timer.take() {
-                timer.abort();
-            }
-            state.timer = state.sessions.wakes_at().and_then(|moment| self.update_at(moment));
-        });
-        result.expect("`send_modify` calls its function")
-    }
-
-    fn update_at(self: &Arc<Self>, moment: Moment) -> Option<JoinHandle<()>> {
-        let env = self.env.clone();
-        let inner = Arc::downgrade(self);
-        Executor::Thread.spawn(async move {
-            env.sleep_until(moment).await;
-            if let Some(inner) = inner.upgrade() {
-                inner.update(|_, _| {});
-            }
-        })
-    }
-
-    /// Whether a command or a waiter needs a session.
-    fn is_awaited(&self) -> bool {
-        // If commands go to the program's connection, no later command would connect again for the notifications.
-        let is_for_notifications = self.user.is_some() && self.subscribes.load(Ordering::Relaxed);
-        // Each waiting command has a receiver of the state.
-        self.state.receiver_count() > 0 || !self.hub.is_empty() || is_for_notifications
-    }
-
-    fn carry_out(self: &Arc<Self>, action: Action, state: &mut State) {
-        match action {
-            Action::Connect(id) => {
-                let attempt = Attempt { is_beside_silent_session: state.present().is_some(), ..self.attempt(id) };
-                if let Some(task) = Executor::Thread.spawn(attempt.run()) {
-                    state.connecting.insert(id, task);
-                }
-            }
-            Action::Retire(id) => {
-                if let Some(session) = state.open.get(&id) {
-                    session.is_replaced.send_replace(true);
-                    session.socket.retire();
-                }
-            }
-            Action::End(id) => {
-                if let Some(task) = state.connecting.remove(&id) {
-                    task.abort();
-                }
-                if let Some(session) = state.open.remove(&id) {
-                    session.ended.send_replace(true);
-                    session.socket.close();
-                }
-            }
-        }
-    }
-
-    fn connected(self: &Arc<Self>, session: Session) {
-        let session = Arc::new(session);
-        let id = session.id;
-        let is_present = self.update(|state, now| {
-            state.connecting.remove(&id);
-            state.open.insert(id, session.clone());
-            state.sessions.connected(id, now);
-            let is_present = state.sessions.present() == Some(id);
-            if is_present {
-                state.run = session.run.clone().after(&state.run);
-                self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
-                state.attempts += 1;
-            }
-            is_present
-        });
-        if !is_present {
-            return;
-        }
-        self.watch_standing(&session);
-        if self.subscribes.load(Ordering::Acquire) {
-            self.subscribe(&session);
-        }
-        // It may have ended before it was the present one.
-        if *session.ended.borrow() {
-            self.lost(id);
-        }
-    }
-
-    fn watch_standing(self: &Arc<Self>, session: &Session) {
-        let inner = Arc::downgrade(self);
-        let id = session.id;
-        let mut standings = session.socket.standings();
-        standings.mark_changed();
-        Executor::Thread.spawn(async move {
-            while let (Ok(()), Some(inner)) = (standings.changed().await, inner.upgrade()) {
-                let standing = *standings.borrow_and_update();
-                inner.update(|state, _| {
-                    if standing == Standing::Overdue && state.sessions.present() == Some(id) {
-                        state.error = unavailable(&inner.config, "it sent no reply in time").because(Cause::Silent);
-                    }
-                    state.sessions.standing_changed(id, standing);
-                });
-            }
-        });
-    }
-
-    /// The server has answered a write of that session.
-    fn has_written(self: &Arc<Self>, session: &Session) {
-        if !session.has_written.load(Ordering::Relaxed) {
-            session.has_written.store(true, Ordering::Relaxed);
-            self.update(|state, _| state.sessions.has_written(session.id));
-        }
-    }
-
-    /// Ends a session. If it is the present one, this starts to connect again.
-    fn lost(self: &Arc<Self>, id: Id) {
-        self.update(|state, now| {
-            if state.sessions.present() == Some(id) {
-                state.error = unavailable(&self.config, "the connection was lost");
-            }
-            state.sessions.lost(id, &self.env, now);
-        });
-    }
-
-    /// Connects in the background, unless that is under way or not needed.
-    fn reconnect(self: &Arc<Self>) {
-        // An update wakes all waiting commands, so a crowd of them must not cause one each.
-        if !self.state.borrow().sessions.is_searching() {
-            self.update(|state, _| state.sessions.wanted());
-        }
-    }
-
-    /// Subscribes a session to the store's channel. If the server refuses, waiters poll, and the subscription is tried again
-    /// while the session lasts, as somebody may grant the right.
-    fn subscribe(&self, session: &Arc<Session>) {
-        if !session.socket.has_pushes {
-            return;
-        }
-        let (mut ended, session) = (session.ended.subscribe(), Arc::downgrade(session));
-        let (server, channel, mut is_first) = (self.config.server.clone(), self.channel.clone(), true);
-        let listening = keep_listening(self.env.clone(), self.hub.clone(), move |listener| {
-            let (session, server, is_first) = (session.upgrade(), server.clone(), std::mem::take(&mut is_first));
-            let command = redis::cmd("SUBSCRIBE").arg(&*channel).take();
-            async move {
-                let Some(session) = session else { return Ok(()) };
-                let refusal =
-                    session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&server, &error))?;
-                // The session has to end with the store.
-                drop(session);
-                if refusal.is_none() || is_first {
-                    listener.began();
-                }
-                let Some(Value::ServerError(error)) = refusal else { return std::future::pending().await };
-                let error = errors::refused(&server, "subscribing", &error);
-                if is_first {
-                    let error = error.clone();
-                    env::log(
-                        Level::WARN,
-                        move || tracing::warn!(%error, "no notifications of grants: waiters poll instead"),
-                    );
-                }
-                Err(error)
-            }
-        });
-        // It is sent at once, so that the server has it before this client's next command.
-        let Some(runtime) = Executor::Thread.runtime() else { return };
-        let _entered = runtime.enter();
-        env::start(async move {
-            tokio::select! {
-                biased;
-                _ = ended.wait_for(|ended| *ended) => {}
-                () = listening => {}
-            }
-        });
-    }
-}
-
-/// One attempt to connect. It does not keep the connection alive, whose attempts would otherwise never end on a server that hangs.
-struct Attempt {
-    id: Id,
-    connection: Weak<Inner>,
-    env: Env,
-    config: Config,
-    target: Arc<Target>,
-    marker: Option<String>,
-    first: Arc<OnceLock<Identity>>,
-    is_beside_silent_session: bool,
-}
-
-impl Attempt {
-    /// Connects, and reports the result to the connection.
-    fn run(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            // A failover takes longer than one attempt, and commands on a silent session get no error that would show it.
-            if self.is_beside_silent_session {
-                self.target.may_have_moved();
-            }
-            let result = self.connect().await;
-            let Some(connection) = self.connection.upgrade() else { return };
-            match result {
-                Ok(session) => connection.connected(session),
-                Err(error) => connection.update(|state, now| {
-                    state.error = error;
-                    state.attempts += 1;
-                    state.sessions.failed(self.id, &self.env, now);
-                }),
-            }
-        })
-    }
-
-    async fn connect(&self) -> Result<Session> {
-        let id = self.id;
-        let ended = Arc::new(watch::Sender::new(false));
-        let (inner, its_end) = (self.connection.clone(), ended.clone());
-        let on_push = move |push: Option<Push>| match (inner.upgrade(), push) {
-            (Some(inner), Some(push)) => inner.received(&push),
-            (Some(inner), None) => {
-                its_end.send_replace(true);
-                inner.lost(id);
-            }
-            (None, _) => {}
-        };
-        let address = self.target.address().await?;
-        let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
-        let asked = self.env.now();
-        let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
-        identity.check(&config.server)?;
-        let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
-        let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
-        let run = Run::of(&config.server, &answers[1..])?;
-        match &*self.target {
-            Target::Node(cluster) => Box::pin(cluster.check(&config, &socket)).await?,
-            _ => identity.check_against(self.first.get_or_init(|| identity.clone()), &config.server)?,
-        }
-        let role = Mutex::new(Role::new(&identity, &answers[0], asked));
-        if let Some(address) = address {
-            self.target.check_role(&self.config, &address, &identity)?;
-            self.watch_for_failover(address, &ended);
-        }
-        let delete = Delete::of(&identity);
-        Ok(Session {
-            id,
-            socket,
-            identity,
-            role,
-            run,
-            delete,
-            has_written: false.into(),
-            has_refused: false.into(),
-            is_replaced: watch::Sender::new(false),
-            ended,
-        })
-    }
-
-    /// Ends the session when the Sentinels name another server.
-    fn watch_for_failover(&self, address: Address, ended: &Arc<watch::Sender<bool>>) {
-        let id = self.id;
-        let (target, mut has_ended) = (self.target.clone(), ended.subscribe());
-        let (inner, ended) = (self.connection.clone(), Arc::downgrade(ended));
-        Executor::Thread.spawn(async move {
-            tokio::select! {
-                () = target.moved(&address) => {}
-                _ = has_ended.wait_for(|ended| *ended) => return,
-            }
-            if let Some((inner, ended)) = inner.upgrade().zip(ended.upgrade()) {
-                let server = inner.config.server.clone();
-                env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
-                ended.send_replace(true);
-                inner.lost(id);
-            }
-        });
-    }
-}
-
-impl Target {
-    /// The address of the server to connect to now, if the Sentinels name it.
-    async fn address(&self) -> Result<Option<Address>> {
-        match self {
-            Self::Server | Self::Node(_) => Ok(None),
-            Self::Master(sentinels) => sentinels.master().await.map(Some),
-            Self::Replica(sentinels) => sentinels.reader().await.map(Some),
-        }
-    }
-
-    /// Checks that a master considers itself one. During a failover the Sentinels may know of it earlier or later.
-    fn check_role(&self, config: &Config, address: &Address, identity: &Identity) -> Result<()> {
-        if matches!(self, Self::Replica(_)) || !identity.is_replica {
-            return Ok(());
-        }
-        let message =
-            format!("the Sentinels name {address} as master, but it is a replica. A failover is under way: try again");
-        Err(unavailable(config, &message))
-    }
-
-    /// Lets a cluster read its map again. The Sentinels are asked anyway.
-    fn may_have_moved(&self) {
-        if let Self::Node(cluster) = self {
-            cluster.node_is_silent();
-        }
-    }
-
-    /// Completes when the Sentinels no longer name this server.
-    async fn moved(&self, from: &Address) {
-        match self {
-            Self::Server | Self::Node(_) => std::future::pending().await,
-            Self::Master(sentinels) => sentinels.master_moved(from).await,
-            Self::Replica(sentinels) => sentinels.reader_moved(from).await,
-        }
-    }
-}
-
-fn unavailable(config: &Config, why: &str) -> Error {
-    Error::new(ErrorKind::Unavailable, format!("Redis at {}: {why}", config.server))
 }

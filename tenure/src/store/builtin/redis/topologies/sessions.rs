@@ -1,4 +1,4 @@
-//! When the connection to one server is replaced. This has no mutex, does no I/O, and reads no clock: `server.rs` reports what
+//! When the connection to one server is replaced. This has no mutex, does no I/O, and reads no clock: `connector/` reports what
 //! happens, and carries out the [actions](Action).
 //!
 //! ```text

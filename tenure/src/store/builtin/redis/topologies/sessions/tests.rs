@@ -22,7 +22,7 @@ enum Connection {
     Retired { since: Moment },
 }
 
-/// Does what `server.rs` does. It only asks for actions after an event, and when the machine wants to be woken.
+/// Does what `connector/` does. It only asks for actions after an event, and when the machine wants to be woken.
 struct World {
     env: Env,
     sessions: Sessions,

@@ -1,0 +1,38 @@
+//! A session: one socket, and what the client knows about the server behind it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redis::Value;
+use tokio::sync::watch;
+
+use crate::base::sync::Mutex;
+use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::delete::Delete;
+use crate::store::builtin::redis::connection::role::{Identity, Role};
+use crate::store::builtin::redis::connection::socket::Socket;
+use crate::store::builtin::redis::errors;
+use crate::store::builtin::redis::topologies::sessions::Id;
+
+pub(crate) struct Session {
+    pub(crate) id: Id,
+    pub(crate) socket: Socket,
+    pub(crate) identity: Identity,
+    pub(crate) role: Mutex<Role>,
+    pub(super) run: Run,
+    pub(crate) delete: Delete,
+    /// The server has answered a write.
+    pub(super) has_written: AtomicBool,
+    /// The user lacked a right.
+    pub(crate) has_refused: AtomicBool,
+    pub(crate) is_replaced: watch::Sender<bool>,
+    pub(crate) ended: Arc<watch::Sender<bool>>,
+}
+
+impl Session {
+    pub(crate) fn notice_refusal(&self, replies: &[Value]) {
+        if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
+            self.has_refused.store(true, Ordering::Relaxed);
+        }
+    }
+}
