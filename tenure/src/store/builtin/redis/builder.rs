@@ -78,7 +78,8 @@ impl RedisBuilder {
     ///
     /// If the URL or a setting is invalid.
     pub fn lazy(self) -> Result<Lazy> {
-        let (config, connection) = (self.config()?, self.connection());
+        let config = self.config()?;
+        let connection = self.connection();
         let executor = if connection.is_some() { Executor::Caller } else { Executor::Thread };
         Ok(Lazy::on(executor, "redis", move || Redis::open(config.clone(), connection.clone())))
     }
@@ -87,15 +88,23 @@ impl RedisBuilder {
         if let Source::Connection(connection) = &self.source { Some(connection.clone()) } else { None }
     }
 
+    /// The configuration of the URL or the program's client, with the settings of this builder.
     fn config(&self) -> Result<Config> {
         let mut config = match (&self.source, &self.client) {
             (Source::Url(url), _) => Config::parse(url)?,
             (Source::Connection(_), Some(client)) => Config::of(client)?,
+            // Without a client there is no connection for notifications, as with RESP2.
             (Source::Connection(_), None) => Config { is_resp2: true, ..Config::new("the program's connection") },
         };
-        config.prefix = self.prefix.clone().map_or(Ok(config.prefix), url::prefix)?;
-        config.has_plain_names |= self.has_plain_names;
-        config.login.password = self.password.clone().or(config.login.password);
+        if let Some(prefix) = &self.prefix {
+            config.prefix = url::check_prefix(prefix.clone())?;
+        }
+        if self.has_plain_names {
+            config.has_plain_names = true;
+        }
+        if let Some(password) = &self.password {
+            config.login.password = Some(password.clone());
+        }
         Ok(config)
     }
 }

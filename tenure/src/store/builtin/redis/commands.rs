@@ -7,9 +7,10 @@ use redis::{Cmd, ConnectionAddr, Value};
 
 use super::connection::transport::Transport;
 pub use super::scripts::Script as RedisScript;
+use super::scripts::ScriptCalls;
 use super::topologies::server::ServerConnection;
 use super::topologies::target::Target;
-use super::url::{Config, Place};
+use super::url::{Config, PREFIX, Place};
 use super::{errors, scripts};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -39,7 +40,9 @@ impl RedisCommands {
             let message = format!("{what} needs a single Redis server: use redis://host, not Sentinel or Cluster");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let (server, prefix, url) = (config.server.clone(), config.prefix.clone(), public_url(&config, url));
+        let server = config.server.clone();
+        let prefix = config.prefix.clone();
+        let url = public_url(&config, url);
         let connection = ServerConnection::new(config, Target::Server, Env::system());
         connection.open().await?;
         Ok(Self { connection, server, prefix, url })
@@ -99,9 +102,11 @@ impl RedisCommands {
     pub async fn run(&self, what: &str, script: &RedisScript, keys: &[&[u8]], args: &[&[u8]]) -> Result<Value> {
         let mut call = redis::cmd("EVALSHA");
         call.arg(&script.sha).arg(keys.len());
-        keys.iter().chain(args).for_each(|arg| _ = call.arg(arg));
-        let value = scripts::run(&self.connection, script, &[call], None).await?.pop().unwrap_or_default();
-        errors::check(&self.server, || what.to_owned(), value)
+        for word in keys.iter().chain(args) {
+            call.arg(word);
+        }
+        let mut replies = scripts::run(&self.connection, ScriptCalls::new(script, &[call])).await?;
+        errors::check(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
     }
 
     /// Checks that the server keeps everything that it acknowledges. Messages call the data `kept`, such as "a decision".
@@ -114,39 +119,45 @@ impl RedisCommands {
     ///
     /// It only reads.
     pub async fn require_durable(&self, kept: &str) -> Result<()> {
-        const SETTINGS: [&str; 5] =
+        let settings = self.settings_for_durability().await?;
+        let is_set = |name: &str, value: &str| settings.get(name).is_some_and(|set_to| set_to == value);
+        let mut missing = Vec::new();
+        for (name, value) in [("appendonly", "yes"), ("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")] {
+            if !is_set(name, value) {
+                missing.push(format!("{name} {value}"));
+            }
+        }
+        let has_memory_limit = !is_set("maxmemory", "0");
+        let may_evict_any_key = settings.get("maxmemory-policy").is_none_or(|policy| policy.starts_with("allkeys"));
+        if has_memory_limit && may_evict_any_key {
+            missing.push("maxmemory-policy noeviction".to_owned());
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "Redis at {} may lose {kept} in a crash: set {} there, or use Postgres or SQLite",
+            self.server,
+            missing.join(", ")
+        );
+        Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// The server's settings that decide whether it can lose data, by their names.
+    async fn settings_for_durability(&self) -> Result<BTreeMap<String, String>> {
+        const NAMES: [&str; 5] =
             ["appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy"];
         let what = "asking whether the server is durable";
-        let mut settings = BTreeMap::new();
         // Before Redis 7.0, `CONFIG GET` takes only one name.
-        for answer in self
-            .connection
-            .send(&SETTINGS.map(|name| redis::cmd("CONFIG").arg("GET").arg(name).take()))
-            .await
-            .map_err(errors::of_reading)?
-        {
+        let questions = NAMES.map(|name| redis::cmd("CONFIG").arg("GET").arg(name).take());
+        let answers = self.connection.send(&questions).await.map_err(errors::of_reading)?;
+        let mut settings = BTreeMap::new();
+        for answer in answers {
             let answer = errors::check(&self.server, || what.to_owned(), answer)?;
             let found: BTreeMap<String, String> = redis::from_redis_value(answer).map_err(|_| self.unreadable(what))?;
             settings.extend(found);
         }
-        let is = |name: &str, value: &str| settings.get(name).is_some_and(|set| set == value);
-        let evicts = !is("maxmemory", "0") && settings.get("maxmemory-policy").is_none_or(|p| p.starts_with("allkeys"));
-        let missing: Vec<&str> = [
-            (!is("appendonly", "yes"), "appendonly yes"),
-            (!is("appendfsync", "always"), "appendfsync always"),
-            (!is("no-appendfsync-on-rewrite", "no"), "no-appendfsync-on-rewrite no"),
-            (evicts, "maxmemory-policy noeviction"),
-        ]
-        .into_iter()
-        .filter_map(|(lacks, setting)| lacks.then_some(setting))
-        .collect();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let (server, missing) = (&self.server, missing.join(", "));
-        let message =
-            format!("Redis at {server} may lose {kept} in a crash: set {missing} there, or use Postgres or SQLite");
-        Err(Error::new(ErrorKind::Unsupported, message))
+        Ok(settings)
     }
 
     /// The error for an answer of an unexpected type.
@@ -158,17 +169,21 @@ impl RedisCommands {
 /// The URL with the options that select the keys, without user and password.
 fn public_url(config: &Config, url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or("redis");
-    let (Config { server, prefix, .. }, db) = (config, config.login.database);
-    let (place, mut options) = match config.place {
-        Place::Server(ConnectionAddr::Unix(_)) if db != 0 => (server.clone(), vec![format!("db={db}")]),
-        _ if db != 0 => (format!("{server}/{db}"), Vec::new()),
-        _ => (server.clone(), Vec::new()),
-    };
-    if prefix != "tenure" {
-        options.push(format!("prefix={prefix}"));
+    let mut public = format!("{scheme}://{}", config.server);
+    let mut options = Vec::new();
+    let database = config.login.database;
+    if database != 0 {
+        // The path of a Unix socket leaves no room for the database.
+        if let Place::Server(ConnectionAddr::Unix(_)) = config.place {
+            options.push(format!("db={database}"));
+        } else {
+            public += &format!("/{database}");
+        }
     }
-    let mark = if options.is_empty() { "" } else { "?" };
-    format!("{scheme}://{place}{mark}{}", options.join("&"))
+    if config.prefix != PREFIX {
+        options.push(format!("prefix={}", config.prefix));
+    }
+    if options.is_empty() { public } else { format!("{public}?{}", options.join("&")) }
 }
 
 impl fmt::Debug for RedisCommands {

@@ -25,18 +25,30 @@ pub(super) fn check(server: &str, what: impl FnOnce() -> String, value: Value) -
 }
 
 /// Before 7.0, Redis hides the code of a command's error in that of the script: `ERR Error running script (call to f_…):
-/// @user_script:23: WRONGTYPE …`. Later versions answer `WRONGTYPE …`, and so does this.
+/// @user_script:23: WRONGTYPE …`. This replaces such a reply by `WRONGTYPE …`, which later versions answer.
 pub(super) fn reveal(reply: &mut Value) {
-    let Value::ServerError(error) = &*reply else { return };
-    let detail = error.details().filter(|detail| detail.starts_with("Error running script")).unwrap_or_default();
-    let cause = detail.rsplit_once("user_script:").and_then(|(_, rest)| rest.split_once(": "));
-    let cause = cause.map_or("", |(_, cause)| cause.trim_start_matches('-'));
-    let code = cause.split(' ').next().filter(|code| code.bytes().all(|byte| byte.is_ascii_uppercase()));
-    if code.is_some_and(|code| !matches!(code, "" | "ERR"))
-        && let Ok(revealed) = redis::parse_redis_value(format!("-{cause}\r\n").as_bytes())
+    if let Value::ServerError(error) = reply
+        && let Some(hidden) = hidden_error(error)
     {
-        *reply = revealed;
+        *reply = hidden;
     }
+}
+
+/// The error of a command within that of a script, if it has a code that says more than `ERR`.
+fn hidden_error(error: &ServerError) -> Option<Value> {
+    let detail = error.details()?;
+    if !detail.starts_with("Error running script") {
+        return None;
+    }
+    let (_, line_number_and_error) = detail.rsplit_once("user_script:")?;
+    let (_line_number, hidden) = line_number_and_error.split_once(": ")?;
+    let hidden = hidden.trim_start_matches('-');
+    let first_word = hidden.split(' ').next()?;
+    let is_code = !first_word.is_empty() && first_word.bytes().all(|byte| byte.is_ascii_uppercase());
+    if !is_code || first_word == "ERR" {
+        return None;
+    }
+    redis::parse_redis_value(format!("-{hidden}\r\n").as_bytes()).ok()
 }
 
 /// An error that the server sent.
@@ -52,7 +64,7 @@ fn cause(error: &ServerError) -> Cause {
         "WRONGPASS" => Cause::WrongLogin,
         "NOPERM" => Cause::NoRight,
         "DENIED" => Cause::Refused,
-        // Redis up to 7.0, and later versions.
+        // Redis up to 7.0 uses the first words, and later versions use the second ones.
         _ if detail.contains("The user executing the script can't") || detail.contains("ACL failure in script") => {
             Cause::NoRight
         }
@@ -60,6 +72,11 @@ fn cause(error: &ServerError) -> Cause {
         _ if detail.starts_with("max number of clients") => Cause::Full,
         _ => Cause::Other,
     }
+}
+
+fn kind_of(error: &ServerError) -> ErrorKind {
+    let (kind, _problem) = judge(error);
+    kind
 }
 
 /// The kind of an error, and its problem with the way out.
@@ -95,25 +112,29 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         _ if detail.starts_with("DB index") || detail.starts_with("SELECT is not allowed") => {
             (Unsupported, "has no database with that number. Remove it from the URL")
         }
-        _ if detail.strip_prefix("unknown command ").is_some_and(|rest| rest.get(1..5) == Some("SCAN")) => {
-            (Unsupported, NO_SCAN)
-        }
+        _ if lacks_scan(detail) => (Unsupported, NO_SCAN),
         _ if detail.contains("cluster support disabled") => (Unsupported, "is not a cluster. Use redis://"),
         _ if cause == Cause::Full => (Unavailable, "has too many clients. Raise maxclients"),
         _ if detail.contains("SCRIPT KILL") => {
             (Unavailable, "ended the script before it wrote anything, as somebody called SCRIPT KILL. Try again")
         }
-        // `lock.lua` reads the record before it writes anything.
-        _ if ["Bad data format", "Missing bytes", "attempt to", "bad argument"]
-            .iter()
-            .any(|words| detail.contains(words)) =>
-        {
+        // `lock.lua` reads the record before it writes anything, so it has changed nothing.
+        _ if OF_DAMAGED_RECORD.iter().any(|words| detail.contains(words)) => {
             (Corrupt, "has a damaged record there, and did not change it. Wait until it expires, or delete the key")
         }
         _ if detail.contains("script") => (NoReply, "failed during the script, and may have run a part of it"),
         _ => (Unsupported, "refused the command"),
     }
 }
+
+/// Whether the detail of an error begins like `unknown command 'SCAN'`, with any kind of quotes.
+fn lacks_scan(detail: &str) -> bool {
+    let Some(quoted_name) = detail.strip_prefix("unknown command ") else { return false };
+    quoted_name.get(1..).is_some_and(|name| name.starts_with("SCAN"))
+}
+
+/// Words in the errors that Lua raises when a script reads a damaged record.
+const OF_DAMAGED_RECORD: [&str; 4] = ["Bad data format", "Missing bytes", "attempt to", "bad argument"];
 
 const WRONG_LOGIN: &str = "refuses this user and password. Correct them in the URL, with @ : / ? # % percent-encoded, or in the file of password_file";
 const NO_CHANNELS: &str = "does not let this user send notifications. `tenure doctor` prints the command that grants all rights. \
@@ -130,8 +151,10 @@ const NO_RIGHTS: &str =
 
 /// The server cannot be reached.
 pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
-    let (server, text) = (&config.server, error.to_string());
-    if let Some(error) = config.tls.as_ref().and_then(|tls| tls.explain(&format!("Redis at {server}"), &error)) {
+    let server = &config.server;
+    if let Some(tls) = &config.tls
+        && let Some(error) = tls.explain(&format!("Redis at {server}"), &error)
+    {
         return error;
     }
     if error.kind() == io::ErrorKind::TimedOut {
@@ -140,6 +163,7 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         let message = format!("Redis at {server} did not answer within {limit:?}{hint}");
         return Error::new(ErrorKind::Unavailable, message).because(Cause::Silent);
     }
+    // The socket reports a reply that it cannot read with this kind alone. An error of TLS would also have an inner error.
     if error.kind() == io::ErrorKind::InvalidData && error.get_ref().is_none() {
         let message =
             format!("the server at {server} does not answer like Redis. Correct the host and port in the URL");
@@ -164,7 +188,7 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         }
         _ => "",
     };
-    let message = format!("Redis at {server} cannot be reached: {text}{way_out}");
+    let message = format!("Redis at {server} cannot be reached: {error}{way_out}");
     Error::with_source(ErrorKind::Unavailable, message, error)
 }
 
@@ -174,45 +198,51 @@ pub(super) fn unavailable(config: &Config, why: &str) -> Error {
 }
 
 /// Checks an answer to the greeting.
-pub(super) fn greeted(config: &Config, password: Option<&str>, answer: &Value) -> Result<()> {
+pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &Value) -> Result<()> {
     let Value::ServerError(error) = answer else { return Ok(()) };
-    let (server, detail) = (&config.server, error.details().unwrap_or_default());
-    // The server needs no password. `HELLO` and redis-cli go on then, too.
+    let server = &config.server;
+    let detail = error.details().unwrap_or_default();
+    // The server needs no password, but we have sent one. `HELLO` and redis-cli accept that too.
     if detail.contains("without any password configured") {
         return Ok(());
     }
-    if !detail.contains("unknown command")
-        && password.is_none_or(|password| password.is_empty() || !detail.contains(password))
-    {
+    // The answer to an unknown command repeats the command's arguments, and so perhaps a part of the password.
+    let is_unknown_command = detail.contains("unknown command");
+    let contains_password = password.is_some_and(|password| !password.is_empty() && detail.contains(password));
+    let may_reveal_password = is_unknown_command || contains_password;
+    if !may_reveal_password {
         return Err(refused(server, "connecting", error));
     }
-    // The answer is not shown, because it may repeat a part of the password.
-    let (kind, problem) = match detail.contains("unknown command") {
-        true => (ErrorKind::Unsupported, "lacks AUTH or SELECT. Remove the password or the database from the URL"),
-        false => judge(error),
+    // Unlike `refused`, this message does not quote the answer.
+    let (kind, problem) = if is_unknown_command {
+        (ErrorKind::Unsupported, "lacks AUTH or SELECT. Remove the password or the database from the URL")
+    } else {
+        judge(error)
     };
     Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")).because(cause(error)))
 }
 
-/// Whether the answer to `HELLO 3` says that the server only speaks RESP2. Some proxies want `AUTH` before all else.
-pub(super) fn lacks_resp3(answer: &Value, has_password: bool) -> bool {
+/// Whether the answer to `HELLO 3` says that the server only speaks RESP2. `password` is the one that `HELLO` had.
+pub(super) fn lacks_resp3(answer: &Value, password: Option<&str>) -> bool {
     let Value::ServerError(error) = answer else { return false };
-    // The rest of this answer repeats the login, which may contain any word.
-    error.details().is_some_and(|detail| detail.starts_with("unknown command"))
-        || judge(error).0 == ErrorKind::Unsupported
-        || (has_password && error.code() == "NOAUTH")
+    // The rest of such an answer repeats the login, which may contain any word. So `kind_of` could misread it.
+    let lacks_hello = error.details().is_some_and(|detail| detail.starts_with("unknown command"));
+    // Some proxies want `AUTH` before all else.
+    let wants_auth_first = password.is_some() && error.code() == "NOAUTH";
+    lacks_hello || wants_auth_first || kind_of(error) == ErrorKind::Unsupported
 }
 
 /// Whether the answer says that the server would refuse any other command too.
 pub(super) fn refuses_connection(answer: &Value) -> bool {
-    matches!(answer, Value::ServerError(error) if judge(error).0 == ErrorKind::Unavailable)
-        || has_code(answer, "NOAUTH")
-        || has_code(answer, "DENIED")
+    let Value::ServerError(error) = answer else { return false };
+    kind_of(error) == ErrorKind::Unavailable || has_code(answer, "NOAUTH") || has_code(answer, "DENIED")
 }
 
-/// Whether the reply is an error with that code. Redis Enterprise puts `ERR` before some codes.
+/// Whether the reply is an error with that code.
 pub(super) fn has_code(reply: &Value, code: &str) -> bool {
-    matches!(reply, Value::ServerError(error) if error.code() == code || error.details().is_some_and(|rest| rest.starts_with(code)))
+    let Value::ServerError(error) = reply else { return false };
+    // Redis Enterprise puts `ERR` before some codes. Then the code is the beginning of the details.
+    error.code() == code || error.details().is_some_and(|detail| detail.starts_with(code))
 }
 
 /// A command got no reply.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use redis::{Cmd, Value};
 
 use super::connection::dial;
-use super::connection::socket::Socket;
+use super::connection::socket::{Socket, ignore_events};
 use super::errors;
 use super::url::{Address, Config, Login, Place};
 use crate::base::env::Env;
@@ -17,7 +17,7 @@ use crate::store::shared::net::tls::Verify;
 #[derive(Clone)]
 pub struct Server {
     config: Config,
-    /// The whole URL.
+    /// The configuration of the whole store, to which this server belongs.
     store: Arc<Config>,
 }
 
@@ -32,18 +32,21 @@ pub(crate) enum Found {
 pub(crate) fn find(url: &str) -> Result<Found> {
     let config = Config::parse(url)?;
     let store = Arc::new(config.clone());
-    let of = |address: &Address, login: &Login| Server {
+    let server_at = |address: &Address, login: &Login| Server {
         config: Config { login: login.clone(), ..config.at(address) },
         store: store.clone(),
     };
     Ok(match &config.place {
         Place::Server(_) => Found::Server(Server { config, store }),
         Place::Sentinel { sentinels, login, master } => Found::Sentinels {
-            sentinels: sentinels.iter().map(|address| of(address, login)).collect(),
+            sentinels: sentinels.iter().map(|address| server_at(address, login)).collect(),
             master: master.clone(),
-            data: of(&sentinels[0], &config.login),
+            // Only the Sentinels know the master's address. So this has the login for the data, but a Sentinel's address.
+            data: server_at(&sentinels[0], &config.login),
         },
-        Place::Cluster { seeds } => Found::Cluster(seeds.iter().map(|address| of(address, &config.login)).collect()),
+        Place::Cluster { seeds } => {
+            Found::Cluster(seeds.iter().map(|address| server_at(address, &config.login)).collect())
+        }
     })
 }
 
@@ -60,7 +63,8 @@ impl Server {
 
     /// The user in the URL; `None` for the default one, and for a word that may be a password.
     pub fn user(&self) -> Option<&str> {
-        self.config.login.user.as_deref().filter(|_| self.config.login.password.is_some())
+        let login = &self.config.login;
+        if login.password.is_some() { login.user.as_deref() } else { None }
     }
 
     /// The number of replicas that must acknowledge a grant.
@@ -96,15 +100,24 @@ impl Server {
 
     /// The rules of `ACL SETUSER` that the URL's options need, besides those that all locks need.
     pub fn further_rights(&self) -> Vec<&'static str> {
-        let (store, is_cluster) = (&self.store, matches!(self.store.place, Place::Cluster { .. }));
-        let rights = [
-            (is_cluster, "+asking +cluster|slots +cluster|info"),
-            (is_cluster && store.read_replica, "+readonly"),
-            (store.replicas > 0, "+wait"),
-            (store.login.database != 0, "+select"),
-            (store.has_plain_names, "~tenure:clock* ~LOCK-NAMES*"),
-        ];
-        rights.into_iter().filter_map(|(is_needed, right)| is_needed.then_some(right)).collect()
+        let store = &self.store;
+        let mut rights = Vec::new();
+        if let Place::Cluster { .. } = store.place {
+            rights.push("+asking +cluster|slots +cluster|info");
+            if store.read_replica {
+                rights.push("+readonly");
+            }
+        }
+        if store.replicas > 0 {
+            rights.push("+wait");
+        }
+        if store.login.database != 0 {
+            rights.push("+select");
+        }
+        if store.has_plain_names {
+            rights.push("~tenure:clock* ~LOCK-NAMES*");
+        }
+        rights
     }
 
     /// Opens the store of the URL. Returns whether the user lacks the rights for crowds, and those for the common clock of plain names.
@@ -117,8 +130,14 @@ impl Server {
     ///
     /// Nothing is left behind.
     pub async fn lacking_rights(&self) -> Result<(bool, bool)> {
-        let probed = super::Redis::open((*self.store).clone(), None).await?.0.probed.clone();
-        probed.read_only.map_or(Ok((!probed.has_ranges, probed.lacks_common_clock)), Err)
+        let user_connection = None;
+        let store = super::Redis::open(Config::clone(&self.store), user_connection).await?;
+        let probed = &store.0.probed;
+        if let Some(error) = &probed.read_only {
+            return Err(error.clone());
+        }
+        let lacks_ranges = !probed.has_ranges;
+        Ok((lacks_ranges, probed.lacks_common_clock))
     }
 
     /// Connects and logs in.
@@ -132,7 +151,7 @@ impl Server {
     /// Nothing is left behind.
     pub async fn connect(&self) -> Result<Session> {
         let env = Env::system();
-        match dial::connect(&self.config, &env, Box::new(|_| {})).await {
+        match dial::connect(&self.config, &env, ignore_events()).await {
             Ok((socket, _)) => Ok(Session { server: self.config.server.clone(), socket: Arc::new(socket) }),
             Err(error) => Err(dial::explain(&self.config, &env, error).await),
         }
@@ -181,13 +200,19 @@ impl Session {
     ///
     /// As [`ask`](Self::ask).
     pub async fn ask_many<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<RedisValue>> {
-        let command =
-            |words: &&[W]| words.iter().fold(Cmd::new(), |mut command, word| command.arg(word.as_ref()).take());
-        let commands: Vec<Cmd> = commands.iter().map(command).collect();
+        let commands: Vec<Cmd> = commands.iter().map(|words| command_of(words)).collect();
         let values = self.socket.send(&commands).await;
         let values = values.map_err(|error| errors::of_reading(errors::no_reply(&self.server, &error)))?;
         Ok(values.into_iter().map(RedisValue::of).collect())
     }
+}
+
+fn command_of(words: &[impl AsRef<[u8]>]) -> Cmd {
+    let mut command = Cmd::new();
+    for word in words {
+        command.arg(word.as_ref());
+    }
+    command
 }
 
 impl fmt::Debug for Session {

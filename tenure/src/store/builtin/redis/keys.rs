@@ -14,6 +14,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::fmt::Write;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -56,50 +57,36 @@ impl Keys {
 
     /// `prefix:{name}`, also if the key of the lock is its name.
     pub(super) fn in_braces(&self, key: &Key) -> String {
-        use std::fmt::Write;
-        let mut encoded = String::with_capacity(self.prefix.len() + key.as_str().len() + 3);
+        let name = key.as_str();
+        let mut encoded = String::with_capacity(self.prefix.len() + name.len() + ":{}".len());
         encoded.push_str(&self.prefix);
         encoded.push_str(":{");
-        let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'{' | b'}' | b'%');
-        if key.as_str().bytes().all(is_plain) {
-            encoded.push_str(key.as_str());
-            encoded.push('}');
-            return encoded;
-        }
-        for c in key.as_str().chars() {
-            if c.is_control() || matches!(c, '{' | '}' | '%') {
-                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                    let _ = write!(encoded, "%{byte:02X}");
-                }
-            } else {
-                encoded.push(c);
-            }
-        }
+        push_percent_encoded(&mut encoded, name);
         encoded.push('}');
         encoded
     }
 
-    /// The lock whose record has this key, if it is a lock's.
+    /// The lock whose record has this key, if the key has the form `prefix:{name}`.
     pub(super) fn decode(&self, encoded: &[u8]) -> Option<Key> {
-        let name = std::str::from_utf8(encoded).ok()?.strip_prefix(&self.prefix)?;
-        let name = name.strip_prefix(":{")?.strip_suffix('}')?;
-        let key = Key::new(percent_decode_str(name).decode_utf8().ok()?.into_owned()).ok()?;
-        (self.in_braces(&key).as_bytes() == encoded).then_some(key)
+        let in_braces = std::str::from_utf8(encoded).ok()?.strip_prefix(&self.prefix)?;
+        let encoded_name = in_braces.strip_prefix(":{")?.strip_suffix('}')?;
+        let name = percent_decode_str(encoded_name).decode_utf8().ok()?;
+        let key = Key::new(name.into_owned()).ok()?;
+        // A name can be encoded in several ways, but only ours is the key of its lock.
+        let is_our_encoding = self.in_braces(&key).as_bytes() == encoded;
+        is_our_encoding.then_some(key)
     }
 
-    /// The lock whose record has this key, which is certainly a lock's.
-    pub(super) fn lock(&self, encoded: &[u8]) -> Option<Key> {
-        match self.is_plain {
-            true => Key::new(std::str::from_utf8(encoded).ok()?).ok(),
-            false => self.decode(encoded),
-        }
+    /// The lock whose record has this key. The caller knows that it is the key of a lock, because with plain names any key may be.
+    pub(super) fn decode_known_lock(&self, encoded: &[u8]) -> Option<Key> {
+        if self.is_plain { Key::new(std::str::from_utf8(encoded).ok()?).ok() } else { self.decode(encoded) }
     }
 
-    /// The locks among these keys, sorted.
-    pub(super) fn locks(&self, keys: BTreeSet<Vec<u8>>) -> Vec<Key> {
-        let mut locks: Vec<Key> = keys.into_iter().filter_map(|key| self.decode(&key)).collect();
-        locks.sort();
-        locks
+    /// The names in those keys that have the form `prefix:{name}`, sorted.
+    pub(super) fn decode_all(&self, keys: BTreeSet<Vec<u8>>) -> Vec<Key> {
+        let mut names: Vec<Key> = keys.into_iter().filter_map(|key| self.decode(&key)).collect();
+        names.sort();
+        names
     }
 
     /// The pattern of all records for `SCAN`; none with plain names. A prefix has no wildcards.
@@ -115,24 +102,25 @@ impl Keys {
     /// With plain names, clients of all prefixes share their locks. So they need a common clock: that of the default prefix. They
     /// keep their own one too, because older clients use only that.
     pub(super) fn common(&self) -> Option<Self> {
-        (self.is_plain && self.prefix != PREFIX).then(|| Self {
-            is_plain: true,
-            is_sharded: self.is_sharded,
-            ..Self::new(PREFIX)
-        })
+        if !self.is_plain || self.prefix == PREFIX {
+            return None;
+        }
+        Some(Self { is_plain: true, is_sharded: self.is_sharded, ..Self::new(PREFIX) })
     }
 
-    /// The key of a transaction's outcome, in the slot of its lock.
+    /// The key of a transaction's outcome, in the slot of its lock: `prefix:tx:{name}:id`.
     pub(super) fn outcome(&self, txid: &Txid) -> String {
         let in_braces = self.in_braces(&txid.lock);
-        format!("{}:tx{}:{:032x}", self.prefix, &in_braces[self.prefix.len()..], txid.bits)
+        let after_prefix = &in_braces[self.prefix.len()..];
+        format!("{}:tx{after_prefix}:{:032x}", self.prefix, txid.bits)
     }
 
     /// The key of the clock for a lock's fences. A cluster has one clock in each slot.
     pub(super) fn clock(&self, lock: &str) -> Cow<'_, str> {
-        match self.is_sharded {
-            true => self.clock_of_slot(slot_of(lock.as_bytes())).into(),
-            false => Cow::Borrowed(&self.clock),
+        if self.is_sharded {
+            Cow::Owned(self.clock_of_slot(slot_of(lock.as_bytes())))
+        } else {
+            Cow::Borrowed(&self.clock)
         }
     }
 
@@ -141,26 +129,36 @@ impl Keys {
         if self.is_sharded { slot_of(lock.as_bytes()) } else { 0 }
     }
 
+    /// The key `prefix:clock:{n}`, with a number that puts the key into that slot.
     pub(super) fn clock_of_slot(&self, slot: u16) -> String {
+        /// Each slot has at least one of the numbers below this.
+        const ENOUGH_NUMBERS: u32 = 110_000;
         /// For each slot, the smallest number that is in it.
         static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
-            let mut numbers = vec![0; SLOTS.into()];
-            // So many numbers are enough for all slots.
-            for number in (0..110_000).rev() {
-                numbers[usize::from(slot_of(number.to_string().as_bytes()))] = number;
+            let mut numbers = vec![0; usize::from(SLOTS)];
+            // The loop counts down, so the smallest number of each slot is written last.
+            for number in (0..ENOUGH_NUMBERS).rev() {
+                let slot = slot_of(number.to_string().as_bytes());
+                numbers[usize::from(slot)] = number;
             }
             numbers
         });
         format!("{}:clock:{{{}}}", self.prefix, NUMBERS[usize::from(slot)])
     }
 
+    /// Checks the keys of a commit. The first one is that of its outcome, and the second one that of its first lock.
+    ///
     /// # Errors
     ///
     /// [`Invalid`](crate::ErrorKind::Invalid) if a cluster cannot write these keys together, because they are in several slots.
     pub(super) fn check_slots(&self, keys: &[Bytes]) -> Result<()> {
+        if !self.is_sharded {
+            return Ok(());
+        }
         let slot = slot_of(&keys[0]);
-        let Some(key) = keys.iter().find(|key| self.is_sharded && slot_of(key) != slot) else { return Ok(()) };
-        let (key, lock) = (Shown(key), Shown(&keys[1]));
+        let Some(key) = keys.iter().find(|key| slot_of(key) != slot) else { return Ok(()) };
+        let key = Shown(key);
+        let lock = Shown(&keys[1]);
         Err(invalid(format!(
             "the key {key:?} is not in the slot of the lock {lock:?}, and a cluster commits only in one slot. Put the lock's name in \
              braces into each key: \"balance:{{account-42}}\" for the lock \"account-42\""
@@ -172,18 +170,38 @@ impl Keys {
         format!("{}:quorum", self.prefix)
     }
 
-    /// Whether the key belongs to a lock.
+    /// Whether the key is that of a lock, of a transaction's outcome, of a note, or of a clock.
     pub(super) fn is_ours(&self, key: &[u8]) -> bool {
-        let rest = key.strip_prefix(self.prefix.as_bytes());
+        let Some(after_prefix) = key.strip_prefix(self.prefix.as_bytes()) else { return false };
         self.decode(key).is_some()
-            || rest.is_some_and(|rest| {
-                rest.starts_with(b":tx:{") || rest.starts_with(b":note:{") || rest.starts_with(b":clock")
-            })
+            || after_prefix.starts_with(b":tx:{")
+            || after_prefix.starts_with(b":note:{")
+            || after_prefix.starts_with(b":clock")
     }
 
     /// The channel for a client's notifications.
     pub(super) fn inbox(&self, bits: u128) -> String {
         format!("{}:inbox:{bits:032x}", self.prefix)
+    }
+}
+
+/// Appends a name, with its braces, control characters and `%` percent-encoded.
+fn push_percent_encoded(encoded: &mut String, name: &str) {
+    // Most names are printable ASCII without such characters, and can be copied at once.
+    let stays_as_it_is = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'{' | b'}' | b'%');
+    if name.bytes().all(stays_as_it_is) {
+        encoded.push_str(name);
+        return;
+    }
+    for character in name.chars() {
+        if character.is_control() || matches!(character, '{' | '}' | '%') {
+            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                // Writing to a string cannot fail.
+                let _ = write!(encoded, "%{byte:02X}");
+            }
+        } else {
+            encoded.push(character);
+        }
     }
 }
 
@@ -193,15 +211,30 @@ pub(super) const SLOTS: u16 = 16_384;
 /// The cluster slot of a key: the CRC-16/XMODEM of its first non-empty tag in braces, or of the whole key. See the
 /// [specification](https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/).
 pub(super) fn slot_of(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|&byte| byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        rest.iter().position(|&byte| byte == b'}').filter(|&length| length > 0).map(|length| &rest[..length])
-    });
-    let crc = tag.unwrap_or(key).iter().fold(0, |crc, &byte| {
-        let shift = |crc: u16, _| (crc << 1) ^ (0x1021 * (crc >> 15));
-        (0..8).fold(crc ^ (u16::from(byte) << 8), shift)
-    });
-    crc % SLOTS
+    crc16(tag_of(key).unwrap_or(key)) % SLOTS
+}
+
+/// The bytes between the first `{` and the next `}`, unless there are none.
+fn tag_of(key: &[u8]) -> Option<&[u8]> {
+    let open = key.iter().position(|&byte| byte == b'{')?;
+    let after_open = &key[open + 1..];
+    let length = after_open.iter().position(|&byte| byte == b'}')?;
+    if length == 0 { None } else { Some(&after_open[..length]) }
+}
+
+/// CRC-16/XMODEM, computed bit by bit.
+fn crc16(bytes: &[u8]) -> u16 {
+    const POLYNOMIAL: u16 = 0x1021;
+    const HIGHEST_BIT: u16 = 0x8000;
+    let mut crc = 0;
+    for &byte in bytes {
+        crc ^= u16::from(byte) << 8;
+        for _bit in 0..8 {
+            let subtracted = if crc & HIGHEST_BIT == 0 { 0 } else { POLYNOMIAL };
+            crc = (crc << 1) ^ subtracted;
+        }
+    }
+    crc
 }
 
 #[cfg(test)]
@@ -229,7 +262,8 @@ mod tests {
         let keys = Keys { is_sharded: true, ..Keys::new("tenure") };
         for name in ["a", "}{", "{b}", "{}", "a{", "é}"] {
             let key = Key::new(name).unwrap();
-            let (record, clock) = (keys.encode(&key), keys.clock(&keys.encode(&key)));
+            let record = keys.encode(&key);
+            let clock = keys.clock(&record);
             let outcome = keys.outcome(&Txid { lock: key, until: 1, bits: 7 });
             let [slot, others @ ..] = [&*record, &clock, &outcome].map(|key| slot_of(key.as_bytes()));
             assert_eq!(others, [slot; 2], "{record} {clock} {outcome}");

@@ -46,6 +46,7 @@ mod scripts;
 mod topologies;
 mod url;
 
+use self::apply::ReleaseBy;
 pub use self::builder::RedisBuilder;
 use self::builder::Source;
 use self::connection::transport::Transport;
@@ -182,12 +183,19 @@ struct Inner {
     /// Whether holders are notified when somebody wants or breaks their lock.
     notifies_holders: AtomicBool,
     servers: Servers,
-    /// The option `replicas=k`: how many replicas must acknowledge grants, renewals and commits, and the command that asks them.
-    replicas: Option<(u32, Cmd)>,
+    replicas: Option<Replicas>,
     /// The server was a replica when the store was opened, and has carried out nothing since.
     is_replica: AtomicBool,
     stale_reads: bool,
     executor: Executor,
+}
+
+/// The option `replicas=k`.
+struct Replicas {
+    /// How many replicas must acknowledge grants, renewals and commits.
+    required: u32,
+    /// The command that waits for them.
+    wait: Cmd,
 }
 
 impl Redis {
@@ -207,7 +215,8 @@ impl Redis {
     ///
     /// Nothing is left behind when the future is dropped.
     pub async fn connect(url: &str) -> Result<Self> {
-        Self::open(Config::parse(url)?, None).await
+        let user_connection = None;
+        Self::open(Config::parse(url)?, user_connection).await
     }
 
     /// A store on a connection that the program has, such as a `ConnectionManager` of the `redis` crate, or one of a pool.
@@ -243,6 +252,10 @@ impl Redis {
     pub fn builder(url: &str) -> RedisBuilder {
         RedisBuilder::new(Source::Url(url.to_owned()))
     }
+
+    fn has_notifications(&self) -> bool {
+        !self.0.inbox.is_empty()
+    }
 }
 
 impl fmt::Debug for Redis {
@@ -254,7 +267,7 @@ impl fmt::Debug for Redis {
 #[async_trait]
 impl Store for Redis {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.apply_one(key, op, true).await
+        self.apply_one(key, op, ReleaseBy::DeleteOrScript).await
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
@@ -262,7 +275,8 @@ impl Store for Redis {
     }
 
     async fn flush(&self) {
-        if self.0.hub.is_done() {
+        let are_all_clients_closed = self.0.hub.is_done();
+        if are_all_clients_closed {
             self.0.servers.disconnect();
         }
     }
@@ -282,7 +296,7 @@ impl Store for Redis {
     fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
         self.0.hub.listen(holders);
         self.0.notifies_holders.store(true, Relaxed);
-        !self.0.inbox.is_empty()
+        self.has_notifications()
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
@@ -291,23 +305,27 @@ impl Store for Redis {
         {
             let text = notification.to_string();
             // Notifications are best effort.
-            let _ = master.one(redis::cmd("PUBLISH").arg(&*notification.inbox).arg(text)).await;
+            let _ = master.send_one(redis::cmd("PUBLISH").arg(&*notification.inbox).arg(text)).await;
         }
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        locks::read::read(self, std::slice::from_ref(key), Search::All).await?.remove(0)
+        let mut snapshots = locks::read::read(self, std::slice::from_ref(key), Search::All).await?;
+        snapshots.remove(0)
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        // With shards, locks share no clock, and each may be on its way to another node.
-        let together = if self.0.keys.is_sharded { 1 } else { locks::read::BATCH };
+        // With shards, each lock is read alone: the locks share no clock, and each may be on its way to another node.
+        let group_size = if self.0.keys.is_sharded { 1 } else { locks::read::BATCH };
         let mut snapshots = Vec::with_capacity(keys.len());
-        for keys in keys.chunks(locks::read::BATCH) {
-            let reads =
-                join_all(keys.chunks(together).map(|keys| locks::read::read(self, keys, Search::NearTheGrants))).await;
-            for (keys, read) in keys.chunks(together).zip(reads) {
-                snapshots.extend(read.unwrap_or_else(|error| vec![Err(error); keys.len()]));
+        for batch in keys.chunks(locks::read::BATCH) {
+            let reads = batch.chunks(group_size).map(|group| locks::read::read(self, group, Search::NearTheGrants));
+            let results = join_all(reads).await;
+            for (group, result) in batch.chunks(group_size).zip(results) {
+                match result {
+                    Ok(of_group) => snapshots.extend(of_group),
+                    Err(error) => snapshots.extend(vec![Err(error); group.len()]),
+                }
             }
         }
         snapshots
@@ -318,10 +336,16 @@ impl Store for Redis {
     }
 
     async fn ping(&self) -> Result<()> {
-        let (masters, ping) = (self.0.servers.masters(), redis::cmd("PING"));
-        let answers = masters.iter().map(async |master| master.ask("ping", &ping).await.map(drop));
-        let answers: Result<()> = join_all(answers).await.into_iter().collect();
-        answers.inspect_err(|_| self.0.servers.refresh())
+        let masters = self.0.servers.masters();
+        let ping = redis::cmd("PING");
+        let answers = join_all(masters.iter().map(|master| master.ask("ping", &ping))).await;
+        for answer in answers {
+            if let Err(error) = answer {
+                self.0.servers.look_for_new_master();
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     fn node_of(&self, key: &Key) -> usize {
@@ -331,7 +355,7 @@ impl Store for Redis {
     async fn mark(&self, is_new: bool) -> Result<()> {
         match &self.0.servers {
             Servers::One { master, .. } => master.mark(is_new).await,
-            // Without a marker, the data only counts as complete since the client has connected.
+            // A cluster gets no marker. So its data only counts as complete since the client has connected.
             Servers::Cluster(_) => Ok(()),
         }
     }
@@ -341,8 +365,12 @@ impl Store for Redis {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let (stale_reads, notifications) = (self.0.stale_reads, !self.0.inbox.is_empty());
-        let kept_since = self.0.servers.kept_since();
-        Capabilities { polled: true, notifications, stale_reads, kept_since, ..Capabilities::new("redis") }
+        Capabilities {
+            polled: true,
+            notifications: self.has_notifications(),
+            stale_reads: self.0.stale_reads,
+            kept_since: self.0.servers.kept_since(),
+            ..Capabilities::new("redis")
+        }
     }
 }

@@ -5,70 +5,90 @@ use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
 
 use super::connection::transport::Transport;
-use super::scripts::NOTE;
+use super::scripts::{NOTE, ScriptCalls};
 use super::{Redis, errors};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
 
+/// How many hex digits the version has.
+const VERSION_DIGITS: usize = 32;
+
 #[async_trait]
 impl NoteStore for Redis {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        let place = self.0.keys.notes().encode(key);
-        // It goes the way of a write, which only a master answers.
-        let answers = self.0.servers.run(&place, &NOTE, &[redis::cmd("GET").arg(&place).take()], None).await;
+        let redis_key = self.0.keys.notes().encode(key);
+        let get = [redis::cmd("GET").arg(&redis_key).take()];
+        // `GET` calls no script. But it goes the way of one, because there only a master answers.
+        let answers = self.0.servers.run(&redis_key, ScriptCalls::new(&NOTE, &get)).await;
         match answers.map_err(errors::of_reading)?.pop().unwrap_or_default() {
             Value::Nil => Ok(None),
-            value => decode(self, &place, value).map(Some),
+            value => decode(self, &redis_key, value).map(Some),
         }
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let place = self.0.keys.notes().encode(key);
+        let redis_key = self.0.keys.notes().encode(key);
         let value = [format!("n:{:032x} ", note.version).as_bytes(), &note.value].concat();
+        // `WAIT` only asks the replicas for the connection's last write. So with `replicas=k`, the script also writes a note that
+        // does not change.
+        let always_writes = self.0.replicas.is_some();
+        let key_count = 1;
         let mut command = redis::cmd("EVALSHA");
-        command.arg(&NOTE.sha).arg(1).arg(&place).arg(value).arg(u8::from(self.0.replicas.is_some()));
-        decode(self, &place, write(self, &place, command).await?)
+        command.arg(&NOTE.sha).arg(key_count).arg(&redis_key).arg(value).arg(always_writes);
+        let stored = write(self, &redis_key, command).await?;
+        decode(self, &redis_key, stored)
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        let (notes, masters) = (self.0.keys.notes(), self.0.servers.masters());
+        let notes = self.0.keys.notes();
+        let masters = self.0.servers.masters();
         let pattern = notes.pattern().unwrap_or_default();
         let found = try_join_all(masters.iter().map(|master| master.scan("listing the notes", &pattern))).await;
-        Ok(notes.locks(found.inspect_err(|_| self.0.servers.refresh())?.into_iter().flatten().collect()))
+        if found.is_err() {
+            self.0.servers.look_for_new_master();
+        }
+        let redis_keys = found?.into_iter().flatten().collect();
+        Ok(notes.decode_all(redis_keys))
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        let place = self.0.keys.notes().encode(key);
-        write(self, &place, redis::cmd("DEL").arg(&place).take()).await.map(drop)
+        let redis_key = self.0.keys.notes().encode(key);
+        write(self, &redis_key, redis::cmd("DEL").arg(&redis_key).take()).await?;
+        Ok(())
     }
 }
 
-async fn write(store: &Redis, place: &str, command: Cmd) -> Result<Value> {
-    let (mut answers, acknowledged) = store.run(place, &NOTE, &[command]).await?;
-    let answer = check(store, place, answers.pop().unwrap_or_default())?;
-    acknowledged.and(Ok(answer))
+/// Sends a command that changes a note, and waits for the replicas that have to acknowledge it.
+async fn write(store: &Redis, redis_key: &str, command: Cmd) -> Result<Value> {
+    let mut answers = store.run(redis_key, &NOTE, &[command]).await?;
+    let answer = check(store, redis_key, answers.take_next())?;
+    answers.acknowledged.check()?;
+    Ok(answer)
 }
 
-fn check(store: &Redis, place: &str, value: Value) -> Result<Value> {
-    errors::check(&store.0.server, || format!("note {place:?}"), value)
+fn check(store: &Redis, redis_key: &str, value: Value) -> Result<Value> {
+    errors::check(&store.0.server, || format!("note {redis_key:?}"), value)
 }
 
-fn decode(store: &Redis, place: &str, value: Value) -> Result<Note> {
-    let text: Vec<u8> = redis::from_redis_value(check(store, place, value)?).unwrap_or_default();
-    let note = || {
-        let (version, value) = text.strip_prefix(b"n:")?.split_at_checked(32)?;
-        let version = u128::from_str_radix(std::str::from_utf8(version).ok()?, 16).ok()?;
-        Note::new(version, value.strip_prefix(b" ")?.to_vec()).ok()
-    };
-    note().ok_or_else(|| {
-        let kind = if text.starts_with(b"n:") { ErrorKind::Corrupt } else { ErrorKind::Foreign };
-        let server = &store.0.server;
-        Error::new(
-            kind,
-            format!(
-                "Redis at {server} has a value under {place:?} that is not a note. Use another name, or delete the key"
-            ),
-        )
-    })
+/// The note in the server's answer.
+fn decode(store: &Redis, redis_key: &str, answer: Value) -> Result<Note> {
+    let answer = check(store, redis_key, answer)?;
+    let text: Vec<u8> = redis::from_redis_value(answer).unwrap_or_default();
+    if let Some(note) = parse(&text) {
+        return Ok(note);
+    }
+    let kind = if text.starts_with(b"n:") { ErrorKind::Corrupt } else { ErrorKind::Foreign };
+    let server = &store.0.server;
+    let message = format!(
+        "Redis at {server} has a value under {redis_key:?} that is not a note. Use another name, or delete the key"
+    );
+    Err(Error::new(kind, message))
+}
+
+fn parse(text: &[u8]) -> Option<Note> {
+    let (digits, rest) = text.strip_prefix(b"n:")?.split_at_checked(VERSION_DIGITS)?;
+    let version = u128::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
+    let value = rest.strip_prefix(b" ")?;
+    Note::new(version, value.to_vec()).ok()
 }

@@ -12,68 +12,105 @@ use super::locks::take_free::Contended;
 use super::probe::probe;
 use super::topologies::Servers;
 use super::topologies::server::ServerConnection;
-use super::url::{Config, Place};
-use super::{Inner, Redis, RedisConnection, errors};
+use super::url::{Address, Config, Place};
+use super::{Inner, Redis, RedisConnection, Replicas, errors};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::shared::Hub;
 
+/// The longest wait for replicas. Slower replicas count as gone, because the connection's other commands wait for them too.
+const LONGEST_WAIT: Duration = Duration::from_millis(500);
+
 impl Redis {
-    /// Opens a store. Commands go to the program's connection `user`, if there is one.
-    pub(super) async fn open(config: Config, user: Option<Arc<dyn RedisConnection>>) -> Result<Self> {
-        match (Self::open_at(config.clone(), user).await, &config.place) {
-            // Some providers have shards behind one address, and no command CLUSTER.
-            (Err(error), Place::Cluster { seeds }) if seeds.len() == 1 && !error.is_transient() => {
-                match Self::open_at(config.at(&seeds[0]), None).await {
-                    Ok(store) if store.0.keys.is_sharded => Ok(store),
-                    Ok(_) => {
-                        let message =
-                            format!("Redis at {} is not a cluster. Use redis://, or rediss:// for TLS", seeds[0]);
-                        Err(Error::with_source(ErrorKind::Unsupported, message, error))
-                    }
-                    Err(_) => Err(error),
-                }
+    /// Opens a store. Commands go to `user_connection`, if the program has given one.
+    pub(super) async fn open(config: Config, user_connection: Option<Arc<dyn RedisConnection>>) -> Result<Self> {
+        let error = match Self::open_at(config.clone(), user_connection).await {
+            Ok(store) => return Ok(store),
+            Err(error) => error,
+        };
+        // Some providers have shards behind one address, and no command `CLUSTER`.
+        if let Place::Cluster { seeds } = &config.place
+            && let [address] = &seeds[..]
+            && !error.is_transient()
+        {
+            return Self::open_shards_behind(address, &config, error).await;
+        }
+        Err(error)
+    }
+
+    /// Opens an address as a single server with shards, after opening it as a cluster has failed with `cluster_error`.
+    async fn open_shards_behind(address: &Address, config: &Config, cluster_error: Error) -> Result<Self> {
+        let user_connection = None;
+        match Self::open_at(config.at(address), user_connection).await {
+            Ok(store) if store.0.keys.is_sharded => Ok(store),
+            Ok(_) => {
+                let message = format!("Redis at {address} is not a cluster. Use redis://, or rediss:// for TLS");
+                Err(Error::with_source(ErrorKind::Unsupported, message, cluster_error))
             }
-            (opened, _) => opened,
+            Err(_) => Err(cluster_error),
         }
     }
 
-    fn open_at(config: Config, user: Option<Arc<dyn RedisConnection>>) -> BoxFuture<'static, Result<Self>> {
+    /// Connects to exactly the servers that the configuration names, and probes them.
+    fn open_at(config: Config, user_connection: Option<Arc<dyn RedisConnection>>) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
-            let (env, hub, mut keys) = (Env::system(), Hub::new(), Keys::of(&config));
-            let executor = if user.is_some() { Executor::Caller } else { Executor::Thread };
-            let inbox: Arc<str> = keys.inbox(env.bits()).into();
-            let connect = {
-                let (env, hub, inbox) = (env.clone(), hub.clone(), inbox.clone());
+            let env = Env::system();
+            let hub = Hub::new();
+            let mut keys = Keys::of(&config);
+            let executor = if user_connection.is_some() { Executor::Caller } else { Executor::Thread };
+            let inbox = Arc::<str>::from(keys.inbox(env.bits()));
+            let connect_to_master = {
+                let env = env.clone();
+                let hub = hub.clone();
+                let inbox = inbox.clone();
                 move |config, target| {
-                    ServerConnection::with_inbox(config, target, env.clone(), hub.clone(), inbox.clone(), user.clone())
+                    let user_connection = user_connection.clone();
+                    ServerConnection::with_inbox(
+                        config,
+                        target,
+                        env.clone(),
+                        hub.clone(),
+                        inbox.clone(),
+                        user_connection,
+                    )
                 }
             };
-            let servers = Servers::open(&config, env, connect).await?;
+            let servers = Servers::open(&config, env, connect_to_master).await?;
             let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::of_reading)?;
             keys.is_sharded = probed.is_sharded;
-            if probed.lacks_common_clock && probed.read_only.is_none() {
+            let may_take_locks = probed.read_only.is_none();
+            if probed.lacks_common_clock && may_take_locks {
                 let line = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
                 env::log(Level::WARN, move || tracing::warn!("{line}"));
             }
-            // Slower replicas count as gone, because the connection's other commands wait for them.
-            let limit = Duration::from_millis(500).min(config.response_timeout / 2).as_millis().max(1) as u64;
-            let wait = redis::cmd("WAIT").arg(config.replicas).arg(limit).take();
+            let replicas = replicas(&config);
             Ok(Self(Arc::new(Inner {
                 server: config.server,
-                common: keys.common().filter(|_| !probed.lacks_common_clock),
+                common: if probed.lacks_common_clock { None } else { keys.common() },
                 contended: Contended::new(),
                 keys,
                 hub,
-                inbox: if probed.has_pushes { inbox } else { "".into() },
+                inbox: if probed.has_pushes { inbox } else { Arc::from("") },
                 notifies_holders: AtomicBool::new(false),
                 servers,
-                replicas: (config.replicas > 0).then_some((config.replicas, wait)),
-                is_replica: probed.is_replica.into(),
+                replicas,
+                is_replica: AtomicBool::new(probed.is_replica),
                 probed,
                 stale_reads: config.read_replica,
                 executor,
             })))
         })
     }
+}
+
+/// The option `replicas=k`, if it asks for any.
+fn replicas(config: &Config) -> Option<Replicas> {
+    if config.replicas == 0 {
+        return None;
+    }
+    let limit = LONGEST_WAIT.min(config.response_timeout / 2);
+    // With a limit of zero, the server would wait for ever.
+    let limit_in_millis = limit.as_millis().max(1) as u64;
+    let wait = redis::cmd("WAIT").arg(config.replicas).arg(limit_in_millis).take();
+    Some(Replicas { required: config.replicas, wait })
 }

@@ -6,7 +6,7 @@ use redis::{Cmd, Value};
 use super::connection::transport::Transport;
 use super::errors::has_code;
 use super::keys::{Keys, SLOTS};
-use super::scripts::{COMMIT, LOCK, PROBE, RESOLVE};
+use super::scripts::{COMMIT, LOCK, PROBE, RESOLVE, ScriptCalls};
 use super::topologies::Servers;
 use super::topologies::server::ServerConnection;
 use super::url::Config;
@@ -29,34 +29,65 @@ pub(super) struct Probed {
     pub(super) read_only: Option<Error>,
 }
 
+/// A master to check.
+struct Shard {
+    master: ServerConnection,
+    /// The keys with which the probe's script runs there.
+    script_keys: Vec<String>,
+}
+
+/// What the user may do at one master.
+struct Rights {
+    /// As in [`Probed`].
+    has_ranges: bool,
+    /// As in [`Probed`].
+    read_only: Option<Error>,
+}
+
 /// Checks that all masters can store locks, and that the user may either run all commands for it, or only read. Of a cluster, one
 /// master that can be reached is enough.
 pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, channel: &str) -> Result<Probed> {
     let lock = keys.in_braces(&Key::new("rights")?);
     let mut commands = commands_of_locks(&lock, channel);
-    commands += if config.replicas > 0 { ", WAIT 0 1" } else { "" };
-    let shards = match servers {
-        // These keys are in two slots, so a server with shards refuses them together.
-        Servers::One { master, .. } => vec![(master.clone(), vec![lock.clone(), keys.clock(&lock).into_owned()])],
+    if config.replicas > 0 {
+        commands += ", WAIT 0 1";
+    }
+    let mut shards = Vec::new();
+    match servers {
+        Servers::One { master, .. } => {
+            // These keys are in two slots. So a server that hides shards refuses them together, which shows that it has shards.
+            let script_keys = vec![lock.clone(), keys.clock(&lock).into_owned()];
+            shards.push(Shard { master: master.clone(), script_keys });
+        }
         Servers::Cluster(cluster) => {
             commands += ", ASKING, CLUSTER SLOTS, CLUSTER INFO";
-            commands += if config.read_replica { ", READONLY" } else { "" };
-            cluster.shards().into_iter().map(|(master, slot)| (master, vec![keys.clock_of_slot(slot)])).collect()
+            if config.read_replica {
+                commands += ", READONLY";
+            }
+            for (master, slot) in cluster.shards() {
+                shards.push(Shard { master, script_keys: vec![keys.clock_of_slot(slot)] });
+            }
         }
-    };
-    let probes = join_all(shards.iter().map(|(master, of_script)| probe_one(master, keys, of_script, &commands))).await;
-    let probed = probes.into_iter().reduce(|one, other| match (one, other) {
-        (Ok(one), Ok(other)) => Ok(Probed {
-            has_ranges: one.has_ranges && other.has_ranges,
-            lacks_common_clock: one.lacks_common_clock || other.lacks_common_clock,
-            ..one
-        }),
-        (Err(error), _) | (_, Err(error)) if !error.is_transient() => Err(error),
-        (one, other) => one.or(other),
-    });
-    probed.unwrap_or_else(|| {
+    }
+    let results = join_all(shards.iter().map(|shard| probe_one(shard, keys, &commands))).await;
+    results.into_iter().reduce(combine).unwrap_or_else(|| {
         Err(Error::new(ErrorKind::Unavailable, "no node of the cluster has slots. See CLUSTER INFO"))
     })
+}
+
+/// The result for two masters together. A master that cannot be reached is left out, but a lasting failure counts.
+fn combine(first: Result<Probed>, second: Result<Probed>) -> Result<Probed> {
+    match (first, second) {
+        (Ok(first), Ok(second)) => Ok(Probed {
+            has_ranges: first.has_ranges && second.has_ranges,
+            lacks_common_clock: first.lacks_common_clock || second.lacks_common_clock,
+            ..first
+        }),
+        (Err(error), _) if !error.is_transient() => Err(error),
+        (_, Err(error)) if !error.is_transient() => Err(error),
+        (Ok(probed), Err(_)) | (Err(_), Ok(probed)) => Ok(probed),
+        (Err(_), Err(error)) => Err(error),
+    }
 }
 
 /// All commands that locks need, with the arguments that the rights depend on. Only listings need `SCAN`.
@@ -67,69 +98,118 @@ fn commands_of_locks(key: &str, channel: &str) -> String {
     )
 }
 
-async fn probe_one(server: &ServerConnection, keys: &Keys, of_script: &[String], commands: &str) -> Result<Probed> {
+/// Checks one master. `commands` has those that the user needs, separated by commas.
+async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed> {
+    let server = &shard.master;
     let (identity, has_pushes) = server.identity().await?;
     identity.check(server.server())?;
-    let check = |value| errors::check(server.server(), || "connecting".into(), value);
-    let is_needed = |line: &&str| has_pushes || !(line.starts_with("PUBLISH") || line.starts_with("SUBSCRIBE"));
-    let commands = &commands.split(", ").filter(is_needed).collect::<Vec<_>>();
-    let (mut keys, key) = (keys.clone(), &of_script[0]);
-    let mut rights = ask_rights(server, of_script, commands).await?;
-    if keys.is_sharded && ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&rights, code)) {
-        // The node does not serve that slot just now.
-        rights = ask_rights(server, &[], commands).await?;
-    } else if !keys.is_sharded && (has_code(&rights, "CROSSSLOT") || identity.mode == "cluster") {
-        // One address may serve all slots. A node that has only some of them needs the URL of a cluster.
-        let slots = (0..SLOTS).step_by(1_024).chain([SLOTS - 1]);
-        let samples: Vec<Cmd> = slots.map(|slot| redis::cmd("PTTL").arg(keys.clock_of_slot(slot)).take()).collect();
-        server.send(&samples).await?.into_iter().find(|answer| has_code(answer, "MOVED")).map(check).transpose()?;
-        keys.is_sharded = true;
-        rights = ask_rights(server, &[key.clone(), keys.clock(key).into_owned()], commands).await?;
+    let mut commands: Vec<&str> = commands.split(", ").collect();
+    if !has_pushes {
+        commands.retain(|command| !is_for_notifications(command));
     }
-    let (has_ranges, read_only) = match check(rights) {
-        Ok(answer) => (answer == Value::Int(1), None),
-        Err(error) if error.kind() == ErrorKind::Denied => {
-            match may(server, key, [&["GET"], &["SET", "", "PX", ""], &["PEXPIRE", ""], &["GETRANGE", "0", "0"]])
-                .await?
-            {
-                [true, false, false, has_ranges] => (has_ranges, Some(error)),
-                _ => return Err(error),
-            }
+
+    let mut keys = keys.clone();
+    let key = &shard.script_keys[0];
+    let mut answer = ask_rights(server, &shard.script_keys, &commands).await?;
+    let does_not_serve_slot = ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&answer, code));
+    let has_shards = has_code(&answer, "CROSSSLOT") || identity.mode == "cluster";
+    if keys.is_sharded && does_not_serve_slot {
+        // A script without keys runs on any node.
+        let no_keys = [];
+        answer = ask_rights(server, &no_keys, &commands).await?;
+    } else if !keys.is_sharded && has_shards {
+        // The URL names a single server, but that one has shards. So the store needs a clock in each slot.
+        check_serves_all_slots(server, &keys).await?;
+        keys.is_sharded = true;
+        answer = ask_rights(server, &[key.clone(), keys.clock(key).into_owned()], &commands).await?;
+    }
+
+    let Rights { has_ranges, read_only } = rights_in(answer, server, key).await?;
+    let mut lacks_common_clock = false;
+    if let Some(common) = keys.common() {
+        let [may_add] = may_run(server, &common.clock(key), [&["XADD", "0-0", "", ""]]).await?;
+        lacks_common_clock = !may_add;
+    }
+    Ok(Probed {
+        is_replica: identity.is_replica && !keys.is_sharded,
+        is_sharded: keys.is_sharded,
+        has_pushes,
+        has_ranges,
+        lacks_common_clock,
+        read_only,
+    })
+}
+
+fn is_for_notifications(command: &str) -> bool {
+    command.starts_with("PUBLISH") || command.starts_with("SUBSCRIBE")
+}
+
+/// Checks with a sample of the slots that one address serves all of them. A node that has only some needs the URL of a cluster.
+async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Result<()> {
+    let last_slot = SLOTS - 1;
+    let slots = (0..SLOTS).step_by(1_024).chain([last_slot]);
+    let questions: Vec<Cmd> = slots.map(|slot| redis::cmd("PTTL").arg(keys.clock_of_slot(slot)).take()).collect();
+    for answer in server.send(&questions).await? {
+        if has_code(&answer, "MOVED") {
+            check(server, answer)?;
         }
+    }
+    Ok(())
+}
+
+/// Reads the answer of `probe.lua`. If the user lacks a right, this only succeeds for a user who may read `key`, but not write it.
+async fn rights_in(answer: Value, server: &ServerConnection, key: &str) -> Result<Rights> {
+    let refusal = match check(server, answer) {
+        // The script answers 1 if the user may also call `GETRANGE` and `SETRANGE`.
+        Ok(answer) => return Ok(Rights { has_ranges: answer == Value::Int(1), read_only: None }),
+        Err(error) if error.kind() == ErrorKind::Denied => error,
         Err(error) => return Err(error),
     };
-    let lacks_common_clock = match keys.common() {
-        Some(common) => may(server, &common.clock(key), [&["XADD", "0-0", "", ""]]).await? == [false],
-        None => false,
-    };
-    let (is_replica, is_sharded) = (identity.is_replica && !keys.is_sharded, keys.is_sharded);
-    Ok(Probed { is_replica, is_sharded, has_pushes, has_ranges, lacks_common_clock, read_only })
+    let commands: [&[&str]; 4] = [&["GET"], &["SET", "", "PX", ""], &["PEXPIRE", ""], &["GETRANGE", "0", "0"]];
+    let [may_get, may_set, may_expire, may_get_range] = may_run(server, key, commands).await?;
+    let may_write = may_set || may_expire;
+    if may_get && !may_write {
+        Ok(Rights { has_ranges: may_get_range, read_only: Some(refusal) })
+    } else {
+        Err(refusal)
+    }
 }
 
-/// Whether the user may run these commands on a key. Give writes an invalid argument: the server checks the rights first.
-async fn may<const N: usize>(server: &ServerConnection, key: &str, commands: [&[&str]; N]) -> Result<[bool; N]> {
-    let answers = server.send(&commands.map(|words| redis::cmd(words[0]).arg(key).arg(&words[1..]).take())).await?;
-    Ok(std::array::from_fn(|n| !has_code(&answers[n], "NOPERM")))
+fn check(server: &ServerConnection, answer: Value) -> Result<Value> {
+    errors::check(server.server(), || "connecting".into(), answer)
 }
 
-/// The answer of `probe.lua`. It also loads the other scripts, because a program that ends has no time for that in its last release.
+/// Whether the user may run these commands on a key. Each has its name, and the arguments after the key.
+///
+/// The commands are really sent. So give each write an invalid argument: the server checks the rights first, and writes nothing.
+async fn may_run<const N: usize>(server: &ServerConnection, key: &str, commands: [&[&str]; N]) -> Result<[bool; N]> {
+    let commands = commands.map(|words| redis::cmd(words[0]).arg(key).arg(&words[1..]).take());
+    let answers = server.send(&commands).await?;
+    Ok(std::array::from_fn(|position| !has_code(&answers[position], "NOPERM")))
+}
+
+/// The answer of `probe.lua`, which checks that the user may run `commands`.
+///
+/// This also loads the other scripts, because a program that ends has no time for that in its last release.
 async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str]) -> Result<Value> {
-    let mut ask = redis::cmd("EVALSHA");
-    ask.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
-    // Redis before 7.0 refuses the scripts of commits.
-    let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), ask.clone()]).await?;
-    let (answer, is_loaded) = (answers.pop().unwrap_or_default(), !matches!(answers[0], Value::ServerError(_)));
-    if is_loaded && !has_code(&answer, "NOSCRIPT") {
+    let mut call = redis::cmd("EVALSHA");
+    call.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
+    let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), call.clone()]).await?;
+    let answer = answers.pop().unwrap_or_default();
+    // Only the first script shows whether the user may load scripts, because Redis before 7.0 refuses the scripts of commits.
+    let may_load = !matches!(answers[0], Value::ServerError(_));
+    if may_load && !has_code(&answer, "NOSCRIPT") {
         return Ok(answer);
     }
-    if !is_loaded {
-        // Without SCRIPT LOAD the store needs EVAL, even if the server has our scripts for now.
-        ask.arg("EVAL - 0");
+    if !may_load {
+        // Without `SCRIPT LOAD` the store needs `EVAL`, even if the server has our scripts for now. So the probe checks that too.
+        call.arg("EVAL - 0");
     }
-    Ok(scripts::run(&AnyRole(server), &PROBE, &[ask], None).await?.pop().unwrap_or_default())
+    let mut answers = scripts::run(&AnyRole(server), ScriptCalls::new(&PROBE, &[call])).await?;
+    Ok(answers.pop().unwrap_or_default())
 }
 
-/// A replica may run the probe, too.
+/// A connection that does not check the server's role when it writes, because a replica may run the probe too.
 struct AnyRole<'a>(&'a ServerConnection);
 
 impl Transport for AnyRole<'_> {

@@ -12,6 +12,7 @@
 //! They name the part that is wrong.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use redis::ConnectionAddr;
@@ -29,7 +30,7 @@ use crate::store::shared::url::{Options, Url, decode, wrong_value};
 const TLS: &Conventions = &Conventions {
     alpn: None,
     file_options: ["ca", "cert", "key"],
-    // As redis-py does.
+    // redis-py accepts such certificates too.
     accepts_common_name: true,
     adds_public_roots: true,
     if_name_is_wrong: GIVE_SERVER_NAME,
@@ -88,6 +89,9 @@ impl fmt::Debug for Config {
 }
 
 pub(super) const PREFIX: &str = "tenure";
+const PORT: u16 = 6379;
+const SENTINEL_PORT: u16 = 26_379;
+/// The shortest and the longest time limit that an option may give.
 const TIMEOUTS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(3600));
 /// Options for the pools, retries and replies of other clients. None of them decides where a lock lives, or who is trusted.
 const IGNORED: [&str; 17] = [
@@ -149,9 +153,13 @@ impl Config {
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         };
-        let (place, login) = (Place::Server(info.addr().clone()), info.redis_settings());
-        let (user, password) = (login.username().map(str::to_owned), login.password().map(Password::new));
-        let login = Login { user, password, database: login.db() };
+        let place = Place::Server(info.addr().clone());
+        let settings = info.redis_settings();
+        let login = Login {
+            user: settings.username().map(str::to_owned),
+            password: settings.password().map(Password::new),
+            database: settings.db(),
+        };
         Ok(Self { place, tls, login, ..Self::new(&info.addr().to_string()) })
     }
 
@@ -162,31 +170,52 @@ impl Config {
     /// [`ErrorKind::Invalid`], with the part that is wrong and what is expected.
     pub(super) fn parse(text: &str) -> Result<Self> {
         let mut url = parse_url(text)?;
-        let (place, server, database) = place(&mut url)?;
+        let Location { place, server, database } = location(&mut url)?;
         let mut config = Self { place, ..Self::new(&server) };
-        let options = &mut url.options;
-        config.prefix = options.take("prefix")?.map_or(Ok(config.prefix), prefix)?;
-        config.has_plain_names = options.choice("names", &[("prefixed", false), ("plain", true)])?.unwrap_or(false);
-        config.connect_timeout =
-            timeout(options, "connect_timeout", "socket_connect_timeout")?.unwrap_or(config.connect_timeout);
-        config.response_timeout =
-            timeout(options, "response_timeout", "socket_timeout")?.unwrap_or(config.response_timeout);
-        let replicas = |text: &str| text.parse().ok().filter(|number| *number <= MAX_REPLICAS);
-        config.replicas = options.read("replicas", &format!("0 to {MAX_REPLICAS}"), replicas)?.unwrap_or(0);
-        if !matches!(config.place, Place::Server(_)) {
-            config.read_replica = options.choice("read", &[("master", false), ("replica", true)])?.unwrap_or(false);
-        }
-        let protocols = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
-        config.is_resp2 = options.choice("protocol", &protocols)?.unwrap_or(false);
-        (config.login, config.tls) = (login(&mut url, database)?, tls(&mut url)?);
+        config.take_options(&mut url.options)?;
+        config.login = login(&mut url, database)?;
+        config.tls = tls(&mut url)?;
         if matches!(config.place, Place::Cluster { .. }) && config.login.database != 0 {
             return Err(invalid("a cluster has only one database: remove its number from the URL"));
         }
-        // Only those that are there, so that an error does not offer them all.
-        for name in IGNORED.into_iter().filter(|name| text.contains(name)) {
-            url.options.take_all(name);
+        // The error for an unknown option lists all names that we have asked for. So we only ask for those that are in the URL.
+        for name in IGNORED {
+            if text.contains(name) {
+                url.options.take_all(name);
+            }
         }
-        url.options.finish().map(|()| config)
+        url.options.finish()?;
+        Ok(config)
+    }
+
+    /// Takes the options that are not about the login or TLS. Those that the URL lacks keep their defaults.
+    fn take_options(&mut self, options: &mut Options<'_>) -> Result<()> {
+        if let Some(prefix) = options.take("prefix")? {
+            self.prefix = check_prefix(prefix)?;
+        }
+        if let Some(is_plain) = options.choice("names", &[("prefixed", false), ("plain", true)])? {
+            self.has_plain_names = is_plain;
+        }
+        if let Some(limit) = timeout(options, "connect_timeout", "socket_connect_timeout")? {
+            self.connect_timeout = limit;
+        }
+        if let Some(limit) = timeout(options, "response_timeout", "socket_timeout")? {
+            self.response_timeout = limit;
+        }
+        let parse_count = |text: &str| text.parse().ok().filter(|count| *count <= MAX_REPLICAS);
+        if let Some(count) = options.read("replicas", &format!("0 to {MAX_REPLICAS}"), parse_count)? {
+            self.replicas = count;
+        }
+        // For a single server, `read` stays an unknown option, because its URL names no replica.
+        let knows_replicas = !matches!(self.place, Place::Server(_));
+        if knows_replicas && let Some(is_replica) = options.choice("read", &[("master", false), ("replica", true)])? {
+            self.read_replica = is_replica;
+        }
+        let protocols = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
+        if let Some(is_resp2) = options.choice("protocol", &protocols)? {
+            self.is_resp2 = is_resp2;
+        }
+        Ok(())
     }
 
     /// The same configuration for a single server.
@@ -209,54 +238,33 @@ impl Config {
     }
 }
 
-/// The servers, their name in messages, and the database in the path.
-fn place(url: &mut Url<'_>) -> Result<(Place, String, Option<String>)> {
-    let parts: Vec<&str> = url.path.split('/').filter(|part| !part.is_empty()).collect();
-    let database = |parts: &[&str]| (!parts.is_empty()).then(|| parts.join("/"));
+/// What the hosts and the path of a URL say.
+struct Location {
+    place: Place,
+    /// The name of the servers in messages.
+    server: String,
+    /// The database in the path, which is not checked yet.
+    database: Option<String>,
+}
+
+fn location(url: &mut Url<'_>) -> Result<Location> {
+    let path: Vec<&str> = url.path.split('/').filter(|part| !part.is_empty()).collect();
     match url.scheme.family.name() {
         "redis" => {
-            let [address] = &addresses(url, 6379)?[..] else {
+            let [address] = &addresses(url, PORT)?[..] else {
                 return Err(invalid(
                     "a redis URL names one host. For several use redis-sentinel:// or redis-cluster://",
                 ));
             };
-            Ok((
-                Place::Server(ConnectionAddr::Tcp(address.host.clone(), address.port)),
-                address.to_string(),
-                database(&parts),
-            ))
+            let place = Place::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
+            Ok(Location { place, server: address.to_string(), database: database_in(&path) })
         }
-        "redis+unix" if !system::HAS_UNIX_SOCKETS => Err(no_unix_sockets("redis://host:port")),
-        "redis+unix" => {
-            let path = decode(url.path, "path")?;
-            if !matches!(url.hosts, None | Some("" | "localhost")) || !path.starts_with('/') || path.len() < 2 {
-                return Err(invalid("the URL of a socket needs three slashes: redis+unix:///run/redis.sock"));
-            }
-            Ok((Place::Server(ConnectionAddr::Unix(path.clone().into())), path, None))
-        }
-        "redis-sentinel" => {
-            let sentinels = addresses(url, 26_379)?;
-            let ([master] | [master, _]) = parts[..] else {
-                let form = "redis-sentinel://user:password@host:26379,host,host/master";
-                return Err(invalid(format!("the Redis URL needs the master's name after the Sentinels: {form}")));
-            };
-            let (master, options) = (decode(master, "master's name")?, &mut url.options);
-            let password = match (options.take("sentinel_password")?, options.take("sentinel_password_file")?) {
-                (Some(_), Some(_)) => {
-                    return Err(invalid(
-                        "the Redis URL has both sentinel_password and sentinel_password_file: remove one",
-                    ));
-                }
-                (text, file) => text.map(Password::new).or(file.map(Password::file)),
-            };
-            let login = Box::new(Login { user: options.take("sentinel_user")?, password, database: 0 });
-            let server = format!("{master} (Sentinels {})", join(&sentinels));
-            Ok((Place::Sentinel { sentinels, login, master }, server, database(&parts[1..])))
-        }
+        "redis+unix" => location_of_socket(url),
+        "redis-sentinel" => location_behind_sentinels(url, &path),
         "redis-cluster" => {
-            let seeds = addresses(url, 6379)?;
+            let seeds = addresses(url, PORT)?;
             let server = format!("the cluster of {}", join(&seeds));
-            Ok((Place::Cluster { seeds }, server, database(&parts)))
+            Ok(Location { place: Place::Cluster { seeds }, server, database: database_in(&path) })
         }
         _ => {
             Err(invalid(format!("a {} URL names no Redis server. Use redis://host, or tenure::open", url.scheme.name)))
@@ -264,78 +272,154 @@ fn place(url: &mut Url<'_>) -> Result<(Place, String, Option<String>)> {
     }
 }
 
+fn location_of_socket(url: &Url<'_>) -> Result<Location> {
+    if !system::HAS_UNIX_SOCKETS {
+        return Err(no_unix_sockets("redis://host:port"));
+    }
+    let path = decode(url.path, "path")?;
+    let is_local = matches!(url.hosts, None | Some("" | "localhost"));
+    let is_absolute_file = path.starts_with('/') && path != "/";
+    if !is_local || !is_absolute_file {
+        return Err(invalid("the URL of a socket needs three slashes: redis+unix:///run/redis.sock"));
+    }
+    let place = Place::Server(ConnectionAddr::Unix(PathBuf::from(&path)));
+    Ok(Location { place, server: path, database: None })
+}
+
+/// `path` has the parts of the URL's path: the master's name, and perhaps the database.
+fn location_behind_sentinels(url: &mut Url<'_>, path: &[&str]) -> Result<Location> {
+    let sentinels = addresses(url, SENTINEL_PORT)?;
+    let (master, database) = match *path {
+        [master] => (master, None),
+        [master, database] => (master, Some(database.to_owned())),
+        _ => {
+            let form = "redis-sentinel://user:password@host:26379,host,host/master";
+            return Err(invalid(format!("the Redis URL needs the master's name after the Sentinels: {form}")));
+        }
+    };
+    let master = decode(master, "master's name")?;
+    let login = Box::new(sentinel_login(&mut url.options)?);
+    let server = format!("{master} (Sentinels {})", join(&sentinels));
+    Ok(Location { place: Place::Sentinel { sentinels, login, master }, server, database })
+}
+
+fn sentinel_login(options: &mut Options<'_>) -> Result<Login> {
+    let text = options.take("sentinel_password")?;
+    let file = options.take("sentinel_password_file")?;
+    let password = match (text, file) {
+        (Some(_), Some(_)) => {
+            return Err(invalid("the Redis URL has both sentinel_password and sentinel_password_file: remove one"));
+        }
+        (Some(text), None) => Some(Password::new(text)),
+        (None, Some(file)) => Some(Password::file(file)),
+        (None, None) => None,
+    };
+    Ok(Login { user: options.take("sentinel_user")?, password, database: 0 })
+}
+
+/// The whole path counts as the database, so that [`login`] refuses a path with several parts.
+fn database_in(path: &[&str]) -> Option<String> {
+    if path.is_empty() { None } else { Some(path.join("/")) }
+}
+
+/// The URL's addresses. None may be there twice.
 fn addresses(url: &Url<'_>, default_port: u16) -> Result<Vec<Address>> {
     let addresses = url.addresses(default_port)?;
-    match (0..addresses.len()).find(|&n| addresses[..n].contains(&addresses[n])) {
-        Some(n) => Err(invalid(format!("host {} of the Redis URL is named twice: remove it", n + 1))),
-        None => Ok(addresses),
+    for (index, address) in addresses.iter().enumerate() {
+        if addresses[..index].contains(address) {
+            return Err(invalid(format!("host {} of the Redis URL is named twice: remove it", index + 1)));
+        }
     }
+    Ok(addresses)
 }
 
 /// The value that a URL gives in any of several ways. Other clients differ in which way wins, so all have to agree.
 fn agreed<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Option<T>>) -> Result<Option<T>> {
-    let mut values = values.into_iter().flatten();
-    let first = values.next();
-    match values.all(|other| Some(&other) == first.as_ref()) {
-        true => Ok(first),
-        false => Err(invalid(format!("the Redis URL gives {what} twice, with different values: remove one"))),
+    let mut given = values.into_iter().flatten();
+    let Some(first) = given.next() else { return Ok(None) };
+    if given.any(|other| other != first) {
+        return Err(invalid(format!("the Redis URL gives {what} twice, with different values: remove one")));
     }
+    Ok(Some(first))
 }
 
-fn login(url: &mut Url<'_>, database: Option<String>) -> Result<Login> {
-    let (user, password, options) = (url.user()?, url.password()?, &mut url.options);
-    let database =
-        agreed("the database", [database, options.take("db")?])?.map_or(Ok(0), |number| number.parse::<u16>());
-    let database = database.map_err(|_| invalid("invalid database number: expected 0 to 65535"))?.into();
+/// The login at the servers that store the locks. Options may give it too.
+fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
+    let user = url.user()?;
+    let password = url.password()?;
+    let options = &mut url.options;
+    let database: u16 = match agreed("the database", [database_in_path, options.take("db")?])? {
+        Some(number) => number.parse().map_err(|_| invalid("invalid database number: expected 0 to 65535"))?,
+        None => 0,
+    };
     let user = agreed("the user", [user, options.take("user")?, options.take("username")?])?;
     let password = agreed("the password", [password, options.take("password")?, options.take("pass")?])?;
-    Ok(Login { user, password: Password::of_url(password, options)?, database })
+    Ok(Login { user, password: Password::of_url(password, options)?, database: i64::from(database) })
 }
 
 /// Our options for TLS, and those of redis-py, redis-rs and go-redis.
 fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
-    let options = &mut url.options;
-    if agreed("the use of TLS", [url.scheme.is_tls.then_some(true), options.choice("ssl", &YES_NO)?])? != Some(true) {
-        return if url.is_insecure {
-            Err(invalid("#insecure is for TLS: use rediss://, or remove it"))
-        } else {
-            Ok(None)
-        };
+    // A scheme without TLS does not contradict `ssl=true`.
+    let by_scheme = if url.scheme.is_tls { Some(true) } else { None };
+    let by_option = url.options.choice("ssl", &YES_NO)?;
+    let uses_tls = agreed("the use of TLS", [by_scheme, by_option])?.unwrap_or(false);
+    if !uses_tls {
+        if url.is_insecure {
+            return Err(invalid("#insecure is for TLS: use rediss://, or remove it"));
+        }
+        return Ok(None);
     }
-    let mut tls = Tls::of_url(TLS, options)?;
-    for (path, name) in [(&mut tls.ca, "ssl_ca_certs"), (&mut tls.cert, "ssl_certfile"), (&mut tls.key, "ssl_keyfile")]
-    {
-        *path = agreed(
-            name,
-            [path.take(), options.read(name, "the path of a PEM file", |path| std::path::absolute(path).ok())?],
-        )?;
-    }
-    // For a client, `optional` is the same as `required`.
-    let is_none = |text: &str| match text.to_ascii_lowercase().trim_start_matches("cert_") {
-        "none" => Some(true),
-        "optional" | "required" => Some(false),
-        _ => None,
-    };
-    let is_none = options.read("ssl_cert_reqs", "required, optional or none", is_none)?;
-    let skips = [url.is_insecure.then_some(true), is_none, options.choice("skip_verify", &YES_NO)?];
-    tls.verify = match (agreed("the check of certificates", skips)?, options.choice("ssl_check_hostname", &YES_NO)?) {
-        (Some(true), _) => Verify::Nothing,
-        // Anybody can get a certificate for some name from a public authority.
-        (_, Some(false)) if tls.ca.is_some() => Verify::Authority,
-        _ => Verify::Full,
+
+    let mut tls = Tls::of_url(TLS, &mut url.options)?;
+    tls.ca = agreed_file(tls.ca, "ssl_ca_certs", &mut url.options)?;
+    tls.cert = agreed_file(tls.cert, "ssl_certfile", &mut url.options)?;
+    tls.key = agreed_file(tls.key, "ssl_keyfile", &mut url.options)?;
+
+    let skips_all_checks = skips_check_of_certificates(url)?;
+    let skips_host_name = url.options.choice("ssl_check_hostname", &YES_NO)? == Some(false);
+    tls.verify = if skips_all_checks {
+        Verify::Nothing
+    } else if skips_host_name && tls.ca.is_some() {
+        // This needs an authority of the user's own, because anybody can get a certificate for some name from a public one.
+        Verify::Authority
+    } else {
+        Verify::Full
     };
     Ok(Some(tls))
 }
 
-/// A time limit by our name, or by that of redis-py, which counts seconds.
-fn timeout(options: &mut Options<'_>, name: &'static str, in_seconds: &'static str) -> Result<Option<Duration>> {
-    let ours = options.duration(name, TIMEOUTS)?;
-    let seconds = |text: &str| match text.parse() {
+/// The path of a PEM file, which our own option or the one with `other_name` may give.
+fn agreed_file(ours: Option<PathBuf>, other_name: &'static str, options: &mut Options<'_>) -> Result<Option<PathBuf>> {
+    let other = options.read(other_name, "the path of a PEM file", |path| std::path::absolute(path).ok())?;
+    agreed(other_name, [ours, other])
+}
+
+/// Whether the URL turns the check of certificates off, in any of three ways.
+fn skips_check_of_certificates(url: &mut Url<'_>) -> Result<bool> {
+    let requires_nothing = |text: &str| match text.to_ascii_lowercase().trim_start_matches("cert_") {
+        "none" => Some(true),
+        // For a client, `optional` is the same as `required`.
+        "optional" | "required" => Some(false),
+        _ => None,
+    };
+    let by_fragment = if url.is_insecure { Some(true) } else { None };
+    let by_cert_reqs = url.options.read("ssl_cert_reqs", "required, optional or none", requires_nothing)?;
+    let by_skip_verify = url.options.choice("skip_verify", &YES_NO)?;
+    let skips = agreed("the check of certificates", [by_fragment, by_cert_reqs, by_skip_verify])?;
+    Ok(skips.unwrap_or(false))
+}
+
+/// A time limit by our name, or by that of redis-py, which counts seconds. If the URL has both, ours wins.
+fn timeout(options: &mut Options<'_>, our_name: &'static str, their_name: &'static str) -> Result<Option<Duration>> {
+    let ours = options.duration(our_name, TIMEOUTS)?;
+    let parse_time = |text: &str| match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => crate::base::duration::parse(text).ok(),
     };
-    let theirs = options.read(in_seconds, "a number of seconds, or a time such as 500ms", seconds)?;
-    theirs.map(|time| within(in_seconds, time, TIMEOUTS)).transpose()?;
+    let theirs = options.read(their_name, "a number of seconds, or a time such as 500ms", parse_time)?;
+    if let Some(time) = theirs {
+        within(their_name, time, TIMEOUTS)?;
+    }
     Ok(ours.or(theirs))
 }
 
@@ -343,12 +427,11 @@ fn join(addresses: &[Address]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn prefix(text: String) -> Result<String> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
-    match (1..=64).contains(&text.len()) && text.bytes().all(is_plain) {
-        true => Ok(text),
-        false => Err(wrong_value("prefix", &text, "1 to 64 of A-Z a-z 0-9 - _ . : /")),
-    }
+/// The text, if it is a valid prefix for keys.
+pub(super) fn check_prefix(text: String) -> Result<String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
+    let is_valid = (1..=64).contains(&text.len()) && text.bytes().all(is_allowed);
+    if is_valid { Ok(text) } else { Err(wrong_value("prefix", &text, "1 to 64 of A-Z a-z 0-9 - _ . : /")) }
 }
 
 #[cfg(test)]

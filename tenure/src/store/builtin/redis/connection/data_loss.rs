@@ -15,6 +15,8 @@ use crate::base::error::Result;
 use crate::record::Micros;
 use crate::store::builtin::redis::errors;
 
+const SECOND: Micros = 1_000_000;
+
 /// One run of a server process, as seen at the beginning of a connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Run {
@@ -25,7 +27,7 @@ pub(crate) struct Run {
     /// When the process started, rounded up to a second; `now` if this user may not ask.
     started: Micros,
     /// Whether the server writes to disk before it replies.
-    durable: bool,
+    is_durable: bool,
     marker: Option<Marker>,
     /// When this client noticed a failover to this run; zero without one.
     taken_over: Micros,
@@ -35,25 +37,27 @@ pub(crate) struct Run {
 #[derive(Clone, Debug, Default)]
 struct Marker {
     since: Micros,
-    run: String,
+    run_id: String,
 }
 
 impl Run {
-    /// The questions for a new connection. `marker` is the marker's key.
-    pub(crate) fn questions(marker: Option<&str>) -> Vec<Cmd> {
+    /// The questions for a new connection.
+    pub(crate) fn questions(marker_key: Option<&str>) -> Vec<Cmd> {
         let mut questions = vec![
             redis::cmd("TIME"),
             redis::cmd("INFO").arg("server").take(),
             redis::cmd("INFO").arg("persistence").take(),
             redis::cmd("INFO").arg("replication").take(),
-            // Before Redis 7.0 it takes only one argument. This pattern also finds `no-appendfsync-on-rewrite`.
+            // Before Redis 7.0, `CONFIG GET` takes only one argument. This pattern also finds `no-appendfsync-on-rewrite`.
             redis::cmd("CONFIG").arg("GET").arg("*appendfsync*").take(),
         ];
-        questions.extend(marker.map(|key| redis::cmd("GET").arg(key).take()));
+        if let Some(key) = marker_key {
+            questions.push(redis::cmd("GET").arg(key).take());
+        }
         questions
     }
 
-    /// Reads the answers of `server`. If this user may not ask, the server counts as one that has just lost everything.
+    /// Reads the answers of `server` to the [`questions`](Self::questions). If this user may not ask, the server counts as one that has just lost everything.
     ///
     /// # Errors
     ///
@@ -64,45 +68,45 @@ impl Run {
         {
             return Err(errors::refused(server, "connecting", error));
         }
-        let [time, server, persistence, replication, fsync, marker @ ..] = answers else { return Ok(Self::default()) };
+        let [time, server_info, persistence_info, replication_info, fsync_settings, marker @ ..] = answers else {
+            return Ok(Self::default());
+        };
         let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(time).unwrap_or_default();
-        let now = seconds * 1_000_000 + micros;
-        let text = |value| redis::from_redis_value_ref::<String>(value).unwrap_or_default();
-        let (server, persistence, replication) = (text(server), text(persistence), text(replication));
-        let uptime = field(&server, "uptime_in_seconds").and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-        let fsync: Vec<(String, String)> = redis::from_redis_value_ref(fsync).unwrap_or_default();
-        let marker: Option<String> = marker.first().and_then(|value| redis::from_redis_value_ref(value).ok());
-        let marker = marker.and_then(|text| Marker::read(&text));
-        let id = field(&server, "run_id").unwrap_or_default().to_owned();
-        // The master that this process followed until it became one itself. A restart with AOF sets it to zeros. After one from an
-        // RDB file, the server may count as one that has taken over, which errs on the safe side.
-        let was_replica = field(&replication, "master_replid2").is_none_or(|id| id.contains(|digit| digit != '0'));
-        let has_taken_over = was_replica && marker.as_ref().is_some_and(|marker| marker.run != id);
+        let now = seconds * SECOND + micros;
+        let id = field(server_info, "run_id").unwrap_or_default();
+        let uptime: u64 = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok()).unwrap_or(0);
+        // The server counts whole seconds, so it may have run for up to a second less than it says.
+        let certain_uptime = uptime.saturating_sub(1) * SECOND;
+        let marker = marker.first().and_then(Marker::read);
+        let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
+        let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
         Ok(Self {
             id,
             now,
-            started: now.saturating_sub(uptime.saturating_sub(1) * 1_000_000),
-            durable: field(&persistence, "aof_enabled") == Some("1")
-                && fsync.iter().any(|(name, when)| name == "appendfsync" && when == "always")
-                && !fsync.iter().any(|(name, on)| name == "no-appendfsync-on-rewrite" && on == "yes"),
+            started: now.saturating_sub(certain_uptime),
+            is_durable: is_durable(persistence_info, fsync_settings),
             marker,
             taken_over: if has_taken_over { now } else { 0 },
         })
     }
 
-    /// The command that writes the marker, if it is missing or older than a failover. A new server has lost nothing, so its
-    /// marker says 0.
-    pub(crate) fn mark(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
-        let since = match &self.marker {
-            _ if is_new => 0,
-            None => self.now,
-            Some(marker) if marker.since < self.taken_over => self.taken_over,
-            Some(_) => return None,
+    /// Gives this run a new marker if it has none, or one that is older than a failover. Then it returns the command that stores
+    /// the marker. A server that `is_new` has lost nothing, so its marker says 0.
+    pub(crate) fn update_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
+        let since = if is_new {
+            0
+        } else {
+            match &self.marker {
+                None => self.now,
+                Some(marker) if marker.since < self.taken_over => self.taken_over,
+                Some(_) => return None,
+            }
         };
-        let marker = Marker { since, run: self.id.clone() };
+        let marker = Marker { since, run_id: self.id.clone() };
         let mut command = redis::cmd("SET");
-        command.arg(key).arg(format!("{} {}", marker.since, marker.run));
+        command.arg(key).arg(format!("{} {}", marker.since, marker.run_id));
         if !is_new && self.marker.is_none() {
+            // If another client has written the missing marker meanwhile, that marker stays.
             command.arg("NX");
         }
         self.marker = Some(marker);
@@ -111,23 +115,25 @@ impl Run {
 
     /// The time in the marker, if this run wrote it.
     pub(crate) fn marked_since(&self) -> Option<Micros> {
-        self.marker.as_ref().filter(|marker| !self.id.is_empty() && marker.run == self.id).map(|marker| marker.since)
+        let marker = self.marker.as_ref()?;
+        let is_of_this_run = !self.id.is_empty() && marker.run_id == self.id;
+        is_of_this_run.then_some(marker.since)
     }
 
     /// Whether both are the same run.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         self.id == other.id
     }
 
     /// Compares this run with the one of the client's last connection, to notice a failover.
     pub(crate) fn after(self, before: &Self) -> Self {
-        let failed_over = !before.id.is_empty() && !self.is(before) && self.started < before.now;
-        let taken_over = match failed_over {
-            true => self.now,
-            false if self.is(before) => before.taken_over,
-            false => self.taken_over,
-        };
-        Self { taken_over, ..self }
+        if self.is_same_as(before) {
+            return Self { taken_over: before.taken_over, ..self };
+        }
+        // A process that was already running during the last connection is no restart of that server. So it has taken over.
+        let is_last_run_known = !before.id.is_empty();
+        let has_taken_over = is_last_run_known && self.started < before.now;
+        if has_taken_over { Self { taken_over: self.now, ..self } } else { self }
     }
 
     /// Since when the server has kept everything, by its own clock.
@@ -135,7 +141,8 @@ impl Run {
         let Some(marker) = &self.marker else { return self.now };
         let since = match self.marked_since() {
             Some(since) => since,
-            None if self.durable => marker.since,
+            // An earlier run wrote the marker. Only a durable server has lost nothing in the restart.
+            None if self.is_durable => marker.since,
             None => self.started,
         };
         since.max(self.taken_over)
@@ -143,14 +150,36 @@ impl Run {
 }
 
 impl Marker {
-    fn read(text: &str) -> Option<Self> {
-        let (since, run) = text.split_once(' ')?;
-        Some(Self { since: since.parse().ok()?, run: run.to_owned() })
+    /// Reads the answer to `GET`.
+    fn read(answer: &Value) -> Option<Self> {
+        let text: String = redis::from_redis_value_ref(answer).ok()?;
+        let (since, run_id) = text.split_once(' ')?;
+        Some(Self { since: since.parse().ok()?, run_id: run_id.to_owned() })
     }
 }
 
-fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+/// Whether the server's process was a replica before, or does not tell.
+///
+/// `master_replid2` names the master that the process followed until it became one itself. A restart with AOF sets it to zeros.
+/// After a restart from an RDB file, the server may count as one that has taken over, which errs on the safe side.
+fn may_have_been_replica(replication_info: &Value) -> bool {
+    let Some(former_master) = field(replication_info, "master_replid2") else { return true };
+    former_master.chars().any(|digit| digit != '0')
+}
+
+/// Whether the server writes to disk before it replies.
+fn is_durable(persistence_info: &Value, fsync_settings: &Value) -> bool {
+    let settings: Vec<(String, String)> = redis::from_redis_value_ref(fsync_settings).unwrap_or_default();
+    let is_set = |name: &str, value: &str| settings.iter().any(|(key, set_to)| key == name && set_to == value);
+    let has_aof = field(persistence_info, "aof_enabled").is_some_and(|value| value == "1");
+    has_aof && is_set("appendfsync", "always") && !is_set("no-appendfsync-on-rewrite", "yes")
+}
+
+/// The value in the line `name:value` of an answer to `INFO`.
+fn field(info: &Value, name: &str) -> Option<String> {
+    let text: String = redis::from_redis_value_ref(info).ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    Some(value.to_owned())
 }
 
 #[cfg(test)]
@@ -175,7 +204,8 @@ mod tests {
 
     #[test]
     fn data_is_complete_since_the_marker_the_start_or_a_failover() {
-        let (new, none) = (Some("0 a"), Run::default());
+        let new = Some("0 a");
+        let none = Run::default();
         let before = Run { now: NOW - 10_000_000, ..run("a", 30, 1, "always", new) };
         for (what, run, before, since) in [
             ("no marker", run("a", 30, 1, "always", None), &none, NOW),

@@ -13,68 +13,94 @@ use crate::record::RequestId;
 
 /// A longer value is not remembered.
 const LONGEST: usize = 512;
+/// The table has one entry for each value of the last byte of a request's id.
+const ENTRIES: usize = 256;
 
 /// The conditional delete of one session.
 pub(crate) struct Delete {
     is_valkey: bool,
     /// The server has the command, and has not refused it.
     is_usable: AtomicBool,
-    values: Vec<Mutex<(Option<RequestId>, Vec<u8>)>>,
+    /// It is empty if the server lacks the command.
+    table: Vec<Mutex<Entry>>,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// The request that took a lock with this value; `None` if the entry is unused.
+    id: Option<RequestId>,
+    value: Vec<u8>,
 }
 
 impl Delete {
     pub(crate) fn of(server: &Identity) -> Self {
         let version: Vec<u32> = server.version.split('.').map_while(|number| number.parse().ok()).collect();
-        let is_usable = version >= if server.is_valkey { vec![9, 0] } else { vec![8, 4] };
-        let values = (0..if is_usable { 256 } else { 0 }).map(|_| Mutex::default()).collect();
-        Self { is_valkey: server.is_valkey, is_usable: is_usable.into(), values }
+        let first_version_with_command = if server.is_valkey { vec![9, 0] } else { vec![8, 4] };
+        let has_command = version >= first_version_with_command;
+        let mut table = Vec::new();
+        if has_command {
+            table.resize_with(ENTRIES, Mutex::default);
+        }
+        Self { is_valkey: server.is_valkey, is_usable: AtomicBool::new(has_command), table }
     }
 
     pub(crate) fn is_usable(&self) -> bool {
         self.is_usable.load(Relaxed)
     }
 
-    fn entry(&self, id: RequestId) -> Option<MutexGuard<'_, (Option<RequestId>, Vec<u8>)>> {
-        let entry = self.values.get(usize::from(id.as_bytes()[15])).filter(|_| self.is_usable())?;
-        Some(entry.lock())
+    /// The entry that this request shares with others. `None` if the command is not usable.
+    fn entry(&self, id: RequestId) -> Option<MutexGuard<'_, Entry>> {
+        if !self.is_usable() {
+            return None;
+        }
+        let [.., last_byte] = *id.as_bytes();
+        Some(self.table.get(usize::from(last_byte))?.lock())
     }
 
     /// Remembers the value with which a request takes a lock.
     pub(crate) fn remember(&self, id: RequestId, value: &[u8]) {
-        if let Some(mut entry) = self.entry(id).filter(|_| value.len() <= LONGEST) {
-            entry.0 = Some(id);
-            value.clone_into(&mut entry.1);
+        if value.len() > LONGEST {
+            return;
+        }
+        if let Some(mut entry) = self.entry(id) {
+            entry.id = Some(id);
+            value.clone_into(&mut entry.value);
         }
     }
 
     /// Forgets a value that has changed. Then the release needs no second round trip.
     pub(crate) fn forget(&self, id: RequestId) {
-        if let Some(mut entry) = self.entry(id) {
-            entry.0.take_if(|known| *known == id);
+        if let Some(mut entry) = self.entry(id)
+            && entry.id == Some(id)
+        {
+            entry.id = None;
         }
     }
 
-    /// The command that releases a lock, if its value is known.
-    pub(crate) fn command(&self, lock: &str, id: RequestId) -> Option<Cmd> {
+    /// The command that releases a lock, if its value is known. This forgets the value.
+    pub(crate) fn take_command(&self, lock: &str, id: RequestId) -> Option<Cmd> {
         let mut entry = self.entry(id)?;
-        entry.0.take_if(|known| *known == id)?;
-        let mut command = Cmd::with_capacity(4, 16 + lock.len() + entry.1.len());
-        match self.is_valkey {
-            true => command.arg("DELIFEQ").arg(lock).arg(&entry.1),
-            false => command.arg("DELEX").arg(lock).arg("IFEQ").arg(&entry.1),
-        };
+        if entry.id != Some(id) {
+            return None;
+        }
+        entry.id = None;
+        let mut command = Cmd::with_capacity(4, 16 + lock.len() + entry.value.len());
+        if self.is_valkey {
+            command.arg("DELIFEQ").arg(lock).arg(&entry.value);
+        } else {
+            command.arg("DELEX").arg(lock).arg("IFEQ").arg(&entry.value);
+        }
         Some(command)
     }
 
-    /// Whether the command has deleted the key. If the server lacks the command, or the user the right, the session stops using it.
-    pub(crate) fn has_deleted(&self, reply: &Value) -> bool {
-        if let Value::ServerError(error) = reply {
-            let is_about_the_key =
-                error.details().is_some_and(|why| why.contains("string type") || why.contains("to access"));
-            if matches!(error.code(), "NOPERM" | "ERR") && !is_about_the_key {
-                self.is_usable.store(false, Relaxed);
-            }
+    /// Stops using the command if its reply shows that the server lacks the command, or that the user lacks the right.
+    pub(crate) fn notice_refusal(&self, reply: &Value) {
+        let Value::ServerError(error) = reply else { return };
+        let detail = error.details().unwrap_or_default();
+        // If only this key has another type, or is denied to the user, the command still works for other locks.
+        let is_about_the_key = detail.contains("string type") || detail.contains("to access");
+        if matches!(error.code(), "NOPERM" | "ERR") && !is_about_the_key {
+            self.is_usable.store(false, Relaxed);
         }
-        *reply == Value::Int(1)
     }
 }

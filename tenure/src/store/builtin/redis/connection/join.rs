@@ -5,6 +5,8 @@
 //!   EVALSHA renew c       EVALSHA release d      ──▶  EVALSHA joined c d
 //! ```
 //!
+//! An `XADD` to the clock is a *tick*: the id of its entry gives the fence.
+//!
 //! Each operation gets the replies that it would get alone. `locks/` makes the single commands, and `scripts/joined.lua` answers
 //! a joined call.
 
@@ -18,9 +20,10 @@ use smallvec::{SmallVec, smallvec};
 use crate::store::builtin::redis::errors;
 
 /// How many locks share a call of the script. The server does nothing else meanwhile.
-pub(crate) const CALL: usize = 64;
-/// How many locks share a tick. Its entry in the clock has all their ids, and a listing reads a hundred entries.
-const TICK: usize = 16;
+pub(crate) const LOCKS_PER_CALL: usize = 64;
+/// How many locks share a tick. Their number is small, because the tick's entry in the clock has all their ids, and a listing
+/// reads a hundred entries.
+const LOCKS_PER_TICK: usize = 16;
 /// How many operations are sorted into calls and ticks at a time.
 const BATCH: usize = 256;
 
@@ -29,9 +32,12 @@ thread_local! {
     static UNUSED: RefCell<Vec<Cmd>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An empty command.
-pub(crate) fn command() -> Cmd {
-    UNUSED.try_with(|unused| unused.borrow_mut().pop()).ok().flatten().unwrap_or_else(|| Cmd::with_capacity(10, 256))
+/// An empty command. It uses the memory of an earlier one if possible.
+pub(crate) fn empty_command() -> Cmd {
+    match UNUSED.try_with(|unused| unused.borrow_mut().pop()) {
+        Ok(Some(command)) => command,
+        Ok(None) | Err(_) => Cmd::with_capacity(10, 256),
+    }
 }
 
 /// The replies to the commands of one task.
@@ -54,92 +60,169 @@ impl Part {
         }
     }
 
-    fn lock(&self) -> u64 {
-        let at = if matches!(self, Self::Take(_)) { 1 } else { 3 };
-        BuildHasherDefault::<DefaultHasher>::new().hash_one(words(&self.commands()[0]).nth(at))
+    fn kind(&self) -> Kind {
+        match self {
+            Self::Take(_) => Kind::Take,
+            Self::Call(_) => Kind::Call,
+        }
+    }
+
+    /// The hash of the key of the operation's lock.
+    fn lock_hash(&self) -> u64 {
+        let lock = match self {
+            Self::Take([set, _tick]) => words(set).nth(1),
+            Self::Call([call]) => lock_of_call(call),
+        };
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(lock)
     }
 }
 
 impl Drop for Part {
+    /// Keeps the memory of the commands for [`empty_command`].
     fn drop(&mut self) {
-        let commands = match self {
-            Self::Take(commands) => &mut commands[..],
+        let commands: &mut [Cmd] = match self {
+            Self::Take(commands) => commands,
             Self::Call(commands) => commands,
         };
-        commands.iter_mut().for_each(Cmd::clear);
+        // This fails while the thread is ending. Then the memory is freed as usual.
         let _ = UNUSED.try_with(|unused| {
-            let room = BATCH - unused.borrow().len();
-            unused.borrow_mut().extend(commands.iter_mut().take(room).map(Cmd::take));
+            let mut unused = unused.borrow_mut();
+            for command in commands {
+                if unused.len() < BATCH {
+                    command.clear();
+                    unused.push(command.take());
+                }
+            }
         });
     }
 }
 
-/// Operations that are not written yet, each with the task `T` that waits for it.
+/// The kind of a [`Part`]. A batch is written in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Call,
+    Take,
+}
+
+/// Operations may be joined if they are in the same group.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    kind: Kind,
+    slot: u16,
+}
+
+/// An operation, and the task `T` that waits for it.
+struct Operation<T> {
+    slot: u16,
+    part: Part,
+    task: T,
+}
+
+impl<T> Operation<T> {
+    fn group(&self) -> Group {
+        Group { kind: self.part.kind(), slot: self.slot }
+    }
+}
+
+/// Operations that are not written yet.
 pub(super) struct Batch<T> {
-    parts: Vec<(u16, Part, T)>,
-    /// The hashes of the locks that the parts take.
+    operations: Vec<Operation<T>>,
+    /// The hashes of the locks that the operations take.
     taken: Vec<u64>,
 }
 
 /// The tasks that wait for the replies to commands that were written together.
 pub(super) enum Tasks<T> {
     One(T),
+    /// Each has its own `SET`, and they share a tick.
     Tick(Vec<T>),
+    /// They share a call of the script.
     Call(Vec<T>),
 }
 
 impl<T> Default for Batch<T> {
     fn default() -> Self {
-        Self { parts: Vec::new(), taken: Vec::new() }
+        Self { operations: Vec::new(), taken: Vec::new() }
     }
 }
 
 impl<T> Batch<T> {
     pub(super) fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.operations.is_empty()
     }
 
-    /// Whether the part may be added before the batch is written. After a lock was taken, its next operation may not: a call would
-    /// overtake the `SET`, and a second holder would get the same fence.
+    /// Whether the part may be added before the batch is written. If the batch takes a lock, it must not get another operation on
+    /// that lock: a call would overtake the `SET`, and a second holder would get the same fence.
     pub(super) fn has_room_for(&self, part: &Part) -> bool {
-        self.parts.len() < BATCH && !self.taken.contains(&part.lock())
+        self.operations.len() < BATCH && !self.taken.contains(&part.lock_hash())
     }
 
     /// Adds an operation. Only those of the same `slot` are joined.
     pub(super) fn add(&mut self, slot: u16, part: Part, task: T) {
         if let Part::Take(_) = part {
-            self.taken.push(part.lock());
+            self.taken.push(part.lock_hash());
         }
-        self.parts.push((slot, part, task));
+        self.operations.push(Operation { slot, part, task });
     }
 
-    /// Writes all calls, and then takes the locks. `expect` gets the number of replies for each group of tasks, in their order.
+    /// Empties the batch into `out`: first all calls, and then the commands that take locks. For each set of joined operations,
+    /// in their order, `expect` gets the number of replies and the tasks that wait for them.
     pub(super) fn write(&mut self, out: &mut Vec<u8>, mut expect: impl FnMut(usize, Tasks<T>)) {
-        let group = |(slot, part, _): &(u16, Part, T)| (matches!(part, Part::Take(_)), *slot);
         self.taken.clear();
-        self.parts.sort_by_key(group);
-        let mut all = self.parts.drain(..).peekable();
-        while let Some(first) = all.next() {
-            let own @ (is_take, _) = group(&first);
-            if all.peek().is_none_or(|next| group(next) != own) {
-                let (_, part, task) = first;
-                part.commands().iter().for_each(|command| command.write_packed_command(out));
-                expect(part.commands().len(), Tasks::One(task));
+        self.operations.sort_by_key(Operation::group);
+        let mut operations = self.operations.drain(..).peekable();
+        while let Some(first) = operations.next() {
+            let group = first.group();
+            let is_in_group = |operation: &Operation<T>| operation.group() == group;
+            let is_alone = !operations.peek().is_some_and(is_in_group);
+            if is_alone {
+                for command in first.part.commands() {
+                    command.write_packed_command(out);
+                }
+                expect(first.part.commands().len(), Tasks::One(first.task));
                 continue;
             }
-            let same = std::iter::once(first).chain(std::iter::from_fn(|| all.next_if(|next| group(next) == own)));
-            let (parts, tasks): (Vec<Part>, Vec<T>) =
-                same.take(if is_take { TICK } else { CALL }).map(|(_, part, task)| (part, task)).unzip();
-            let nth = |n: usize| parts.iter().map(|part| &part.commands()[n]).collect::<Vec<_>>();
-            if is_take {
-                nth(0).into_iter().chain([&tick(&nth(1))]).for_each(|command| command.write_packed_command(out));
-                expect(tasks.len() + 1, Tasks::Tick(tasks));
-            } else {
-                call(&nth(0)).write_packed_command(out);
-                expect(1, Tasks::Call(tasks));
+
+            let limit = match group.kind {
+                Kind::Call => LOCKS_PER_CALL,
+                Kind::Take => LOCKS_PER_TICK,
+            };
+            let followers = std::iter::from_fn(|| operations.next_if(is_in_group));
+            let joined = std::iter::once(first).chain(followers).take(limit);
+            let (parts, tasks): (Vec<Part>, Vec<T>) = joined.map(|operation| (operation.part, operation.task)).unzip();
+            match group.kind {
+                Kind::Call => {
+                    write_calls(&parts, out);
+                    let reply_count = 1;
+                    expect(reply_count, Tasks::Call(tasks));
+                }
+                Kind::Take => {
+                    write_takes(&parts, out);
+                    // Each `SET` has a reply, and the tick has one more.
+                    let reply_count = tasks.len() + 1;
+                    expect(reply_count, Tasks::Tick(tasks));
+                }
             }
         }
     }
+}
+
+/// Writes one call in place of those of these [`Part::Call`]s.
+fn write_calls(parts: &[Part], out: &mut Vec<u8>) {
+    let calls: Vec<&Cmd> = parts.iter().map(|part| &part.commands()[0]).collect();
+    join_calls(&calls).write_packed_command(out);
+}
+
+/// Writes the `SET` of each [`Part::Take`], and then one tick for all of them.
+fn write_takes(parts: &[Part], out: &mut Vec<u8>) {
+    let mut ticks = Vec::with_capacity(parts.len());
+    for part in parts {
+        if let Part::Take([set, tick]) = part {
+            set.write_packed_command(out);
+            ticks.push(tick);
+        }
+    }
+    join_ticks(&ticks).write_packed_command(out);
 }
 
 impl<T> Tasks<T> {
@@ -148,75 +231,111 @@ impl<T> Tasks<T> {
         match self {
             Self::One(task) => give(task, replies),
             Self::Tick(tasks) => {
-                let time = replies.pop().unwrap_or_default();
-                tasks.into_iter().zip(replies).for_each(|(task, set)| give(task, smallvec![set, time.clone()]));
+                let reply_to_tick = replies.pop().unwrap_or_default();
+                for (task, reply_to_set) in tasks.into_iter().zip(replies) {
+                    give(task, smallvec![reply_to_set, reply_to_tick.clone()]);
+                }
             }
             Self::Call(tasks) => {
-                let answers = answers(replies.pop().unwrap_or_default(), tasks.len());
-                tasks.into_iter().zip(answers).for_each(|(task, answer)| give(task, smallvec![answer]));
+                let answers = split_reply(replies.pop().unwrap_or_default(), tasks.len());
+                for (task, answer) in tasks.into_iter().zip(answers) {
+                    give(task, smallvec![answer]);
+                }
             }
         }
     }
 }
 
-/// One `XADD` in place of several, with all their ids in its value.
-fn tick(ticks: &[&Cmd]) -> Cmd {
+/// One `XADD` in place of several. They differ only in their last word, the request's id. The joined one has all ids in that word.
+fn join_ticks(ticks: &[&Cmd]) -> Cmd {
     let mut joined = Cmd::with_capacity(8, 128 + 34 * ticks.len());
-    words(ticks[0]).take(ticks[0].args_iter().len() - 1).for_each(|word| _ = joined.arg(word));
-    concatenate(&mut joined, ticks.iter().filter_map(|tick| words(tick).last()));
+    let words_before_id = ticks[0].args_iter().len() - 1;
+    for word in words(ticks[0]).take(words_before_id) {
+        joined.arg(word);
+    }
+    let ids = ticks.iter().filter_map(|tick| words(tick).last());
+    add_concatenated(&mut joined, ids);
     joined
 }
 
-/// One call of the script in place of several that have the form of [`Part::Call`], and the same clocks.
-pub(crate) fn call(calls: &[&Cmd]) -> Cmd {
-    let first: Vec<&[u8]> = words(calls[0]).collect();
-    let clocks = &first[4..first.len() - 4];
+/// One call of the script in place of several that have the form of [`Part::Call`], and the same clocks:
+///
+/// ```text
+///   EVALSHA sha key_count locks… clocks… joined lock_count heads… ttls…
+/// ```
+///
+/// The *head* of an operation is how the lock's value begins if its holder is alone. Only renewals have a ttl.
+pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
+    let first_call: Vec<&[u8]> = words(calls[0]).collect();
+    let [evalsha, sha, _key_count, _lock, ref clocks @ .., _name, _id, _fence, _ttl] = first_call[..] else {
+        unreachable!("a call has the form of `Part::Call`")
+    };
     let mut joined = Cmd::with_capacity(8 + 3 * calls.len(), 128 + 96 * calls.len());
-    joined.arg(&first[..2]).arg(calls.len() + clocks.len());
-    calls.iter().filter_map(|call| words(call).nth(3)).for_each(|lock| _ = joined.arg(lock));
+    joined.arg(evalsha).arg(sha).arg(calls.len() + clocks.len());
+    for lock in calls.iter().filter_map(|call| lock_of_call(call)) {
+        joined.arg(lock);
+    }
     joined.arg(clocks).arg("joined").arg(calls.len());
     let mut ttls = Vec::new();
     for call in calls {
-        let mut rest = words(call).skip(4 + clocks.len());
-        let [name, id, fence, ms] = [(); 4].map(|()| rest.next().unwrap_or_default());
+        let mut after_keys = words(call).skip(WORDS_BEFORE_LOCK + 1 + clocks.len());
+        let name = after_keys.next().unwrap_or_default();
+        let id = after_keys.next().unwrap_or_default();
+        let fence = after_keys.next().unwrap_or_default();
+        let ttl = after_keys.next().unwrap_or_default();
         if name == b"renew" {
-            concatenate(&mut joined, [id, b" ", fence, b" "]);
-            ttls.push(ms);
+            add_concatenated(&mut joined, [id, b" ", fence, b" "]);
+            ttls.push(ttl);
         } else {
-            concatenate(&mut joined, [id, b" "]);
+            add_concatenated(&mut joined, [id, b" "]);
         }
     }
     joined.arg(ttls);
     joined
 }
 
-/// The answer for each of the `count` operations of a joined call. It is `Nil` if the server has refused the call because of one
-/// of its keys, or of their combination. Then it has run nothing, and each operation has to be sent alone. It is also
-/// `Nil` for a lock whose key the server lacks, because another shard may have it.
-pub(crate) fn answers(reply: Value, count: usize) -> Vec<Value> {
-    let own = |answer| match answer {
-        Value::BulkString(error) => {
-            let line = String::from_utf8_lossy(&error).replace(['\r', '\n'], " ");
-            redis::parse_redis_value(format!("-{line}\r\n").as_bytes()).unwrap_or(Value::BulkString(error))
-        }
-        answer => answer,
-    };
+/// In a call, `EVALSHA`, the hash and the number of keys come before the lock.
+const WORDS_BEFORE_LOCK: usize = 3;
+
+fn lock_of_call(call: &Cmd) -> Option<&[u8]> {
+    words(call).nth(WORDS_BEFORE_LOCK)
+}
+
+/// The answer for each of the `count` operations of a joined call.
+///
+/// An answer is `Nil` if the server has not run the operation, which then has to be sent alone. That happens to all operations if
+/// the server refuses the call because of one of its keys, or of their combination. It also happens to a lock whose key the server
+/// lacks, because another shard may have it.
+pub(crate) fn split_reply(reply: Value, count: usize) -> Vec<Value> {
+    let is_refused_for_keys = errors::has_code(&reply, "NOPERM") || errors::has_code(&reply, "CROSSSLOT");
+    if is_refused_for_keys {
+        return vec![Value::Nil; count];
+    }
     match reply {
-        Value::Array(answers) if answers.len() == count => answers.into_iter().map(own).collect(),
-        reply if ["NOPERM", "CROSSSLOT"].iter().any(|code| errors::has_code(&reply, code)) => vec![Value::Nil; count],
+        Value::Array(answers) if answers.len() == count => answers.into_iter().map(restore_error).collect(),
         Value::ServerError(_) => vec![reply; count],
-        // No operation has this answer, so all fail as corrupt.
+        // The reply is unexpected. No operation expects an empty array either, so all of them fail as corrupt.
         _ => vec![Value::Array(Vec::new()); count],
     }
 }
 
-/// Adds one argument that consists of these pieces.
-fn concatenate<'a>(command: &mut Cmd, pieces: impl IntoIterator<Item = &'a [u8]>) {
-    let mut argument = command.writer_for_next_arg();
-    // Writing to memory cannot fail.
-    pieces.into_iter().for_each(|piece| _ = argument.write_all(piece));
+/// In a joined call, the script returns the error of an operation as a string. This makes it an error again.
+fn restore_error(answer: Value) -> Value {
+    let Value::BulkString(error) = &answer else { return answer };
+    let line = String::from_utf8_lossy(error).replace(['\r', '\n'], " ");
+    redis::parse_redis_value(format!("-{line}\r\n").as_bytes()).unwrap_or(answer)
 }
 
+/// Adds one argument that consists of these pieces.
+fn add_concatenated<'a>(command: &mut Cmd, pieces: impl IntoIterator<Item = &'a [u8]>) {
+    let mut argument = command.writer_for_next_arg();
+    for piece in pieces {
+        // Writing to memory cannot fail.
+        let _ = argument.write_all(piece);
+    }
+}
+
+/// The name of a command, and then its arguments.
 fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
     command.args_iter().map(|arg| if let Arg::Simple(word) = arg { word } else { &[] })
 }

@@ -9,9 +9,9 @@ use redis::{Cmd, Value};
 use crate::base::env::Moment;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 
-/// How long an answer counts if the server would refuse writes as a replica. Somebody may change that setting.
+/// How long a master's role is not asked again if the server would refuse writes as a replica. Somebody may change that setting.
 const IF_READ_ONLY: Duration = Duration::from_secs(1);
-/// How long it counts if the server does not tell the setting.
+/// The same if the server does not tell that setting.
 const IF_UNKNOWN: Duration = Duration::from_millis(100);
 
 /// What a server says about itself. A proxy may say nothing.
@@ -29,44 +29,65 @@ impl Identity {
     /// Reads the answer to `HELLO` or `INFO`.
     pub(crate) fn of(answer: &Value) -> Self {
         let hello: HashMap<String, Value> = redis::from_redis_value_ref(answer).unwrap_or_default();
-        let info: String =
-            if hello.is_empty() { redis::from_redis_value_ref(answer).unwrap_or_default() } else { String::new() };
-        let field = |in_hello: &str, in_info: &[&str]| -> String {
-            let text = hello.get(in_hello).and_then(|value| redis::from_redis_value_ref(value).ok());
-            let mut fields = info.lines().filter_map(|line| line.split_once(':'));
-            text.or_else(|| Some(fields.find(|(name, _)| in_info.contains(name))?.1.to_owned())).unwrap_or_default()
+        if hello.is_empty() { Self::of_info(answer) } else { Self::of_hello(&hello) }
+    }
+
+    fn of_hello(hello: &HashMap<String, Value>) -> Self {
+        let field = |name: &str| -> String {
+            hello.get(name).and_then(|value| redis::from_redis_value_ref(value).ok()).unwrap_or_default()
         };
         Self {
-            version: field("version", &["redis_version"]),
-            is_valkey: field("server", &[]) == "valkey",
+            version: field("version"),
+            is_valkey: field("server") == "valkey",
+            mode: field("mode"),
+            is_replica: is_replica(&field("role")),
+        }
+    }
+
+    fn of_info(answer: &Value) -> Self {
+        let info: String = redis::from_redis_value_ref(answer).unwrap_or_default();
+        let field = |names: &[&str]| -> &str {
+            let mut fields = info.lines().filter_map(|line| line.split_once(':'));
+            fields.find(|(name, _)| names.contains(name)).map_or("", |(_, value)| value)
+        };
+        Self {
+            version: field(&["redis_version"]).to_owned(),
+            is_valkey: false,
             // Valkey 8 and later use the second name.
-            mode: field("mode", &["redis_mode", "server_mode"]),
-            is_replica: matches!(&*field("role", &["role"]), "replica" | "slave"),
+            mode: field(&["redis_mode", "server_mode"]).to_owned(),
+            is_replica: is_replica(field(&["role"])),
         }
     }
 
     /// Refuses a server that can store no locks. `name` is its address.
     pub(crate) fn check(&self, name: &str) -> Result<()> {
         let Self { version, mode, .. } = self;
-        let (cause, problem) = match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
-            _ if mode == "sentinel" => {
-                (Cause::Other, format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name"))
-            }
-            Some(..6) => (Cause::TooOld, format!("has version {version:?}. Use 6.0 or newer")),
-            _ => return Ok(()),
+        let major_version: Option<u32> = version.split('.').next().and_then(|major| major.parse().ok());
+        let (cause, problem) = if mode == "sentinel" {
+            (Cause::Other, format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name"))
+        } else if major_version.is_some_and(|major| major < 6) {
+            (Cause::TooOld, format!("has version {version:?}. Use 6.0 or newer"))
+        } else {
+            return Ok(());
         };
         Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")).because(cause))
     }
 
-    /// Refuses a server that has joined a cluster since it said `first`. The store has chosen its keys for one without slots.
-    pub(crate) fn check_against(&self, first: &Self, name: &str) -> Result<()> {
-        if (&*first.mode, &*self.mode) != ("standalone", "cluster") {
+    /// Refuses a server that has joined a cluster since it said `first`, because the store has chosen its keys for a server without
+    /// slots.
+    pub(crate) fn check_has_joined_no_cluster(&self, first: &Self, name: &str) -> Result<()> {
+        let has_joined_cluster = first.mode == "standalone" && self.mode == "cluster";
+        if !has_joined_cluster {
             return Ok(());
         }
         let message =
             format!("Redis at {name} has become a node of a cluster. Start this program again with redis-cluster://");
         Err(Error::new(ErrorKind::Unsupported, message))
     }
+}
+
+fn is_replica(role: &str) -> bool {
+    matches!(role, "replica" | "slave")
 }
 
 /// The role of the server behind one connection.
@@ -83,20 +104,27 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// The question whose answer is the `setting` of [`new`](Self::new).
-    pub(crate) fn setting() -> Cmd {
+    /// Asks whether the server would refuse writes as a replica. The answer is the `read_only_setting` of [`new`](Self::new).
+    pub(crate) fn read_only_question() -> Cmd {
         redis::cmd("CONFIG").arg("GET").arg("replica-read-only").take()
     }
 
-    pub(crate) fn new(identity: &Identity, setting: &Value, since: Moment) -> Self {
-        let setting: HashMap<String, String> = redis::from_redis_value_ref(setting).unwrap_or_default();
-        let period =
-            setting.values().next().map_or(IF_UNKNOWN, |on| if on == "yes" { IF_READ_ONLY } else { Duration::ZERO });
-        match identity {
-            Identity { version, mode, .. } if version.is_empty() || mode == "cluster" => Self::Unchecked,
-            Identity { is_replica: true, .. } => Self::Replica,
-            _ => Self::Master { since, period },
+    /// The role of a server that was asked at `since`.
+    pub(crate) fn new(identity: &Identity, read_only_setting: &Value, since: Moment) -> Self {
+        if identity.version.is_empty() || identity.mode == "cluster" {
+            return Self::Unchecked;
         }
+        if identity.is_replica {
+            return Self::Replica;
+        }
+        let setting: HashMap<String, String> = redis::from_redis_value_ref(read_only_setting).unwrap_or_default();
+        let period = match setting.values().next() {
+            Some(is_read_only) if is_read_only == "yes" => IF_READ_ONLY,
+            // As a replica, the server would carry out our writes. So each write has to be checked.
+            Some(_) => Duration::ZERO,
+            None => IF_UNKNOWN,
+        };
+        Self::Master { since, period }
     }
 }
 

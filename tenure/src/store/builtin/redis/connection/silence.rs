@@ -56,7 +56,7 @@ impl Silence {
         self.under_way
     }
 
-    /// A task has sent its commands. Most calls do not need the time.
+    /// A task has sent its commands. `now` is a function, because most calls do not need the time.
     pub(super) fn sent(&mut self, now: impl FnOnce() -> Moment) {
         self.under_way += 1;
         if self.timed.is_none() {
@@ -68,16 +68,20 @@ impl Silence {
         }
     }
 
-    /// The server has sent something, which has completed the replies of so many tasks. Returns how long the timed request took, if
-    /// it is one of them.
+    /// The server has sent something, and with it that many `tasks` have got all their replies. Returns how long the timed request
+    /// took, if it is one of them.
     pub(super) fn heard(&mut self, tasks: usize, now: Moment) -> Option<Duration> {
-        // Nobody has noticed so long a silence, so it was this process that stood still.
+        // Our timer would have noticed so long a silence. If it has not, this process stood still, and the server was not slow.
         let was_frozen = self.standing == Standing::Answering && now - self.since > 2 * self.silent_after;
         self.standing = Standing::Answering;
         self.since = now;
         self.under_way -= tasks;
-        let timed = self.timed.take().filter(|_| !was_frozen)?;
-        if timed.position > tasks {
+        let timed = self.timed.take()?;
+        if was_frozen {
+            return None;
+        }
+        let is_still_unanswered = timed.position > tasks;
+        if is_still_unanswered {
             self.timed = Some(TimedRequest { position: timed.position - tasks, ..timed });
             return None;
         }
@@ -94,14 +98,16 @@ impl Silence {
         if now < silent_at {
             return Some(silent_at);
         }
-        // A reply may come, and the next silence begin, before that time.
-        let latest = now + self.silent_after;
-        if now < overdue_at && self.standing != Standing::Overdue {
+        // The server may answer at any moment, and then fall silent again. The next check must come in time for that silence too.
+        let latest_check = now + self.silent_after;
+        let is_overdue = now >= overdue_at || self.standing == Standing::Overdue;
+        if is_overdue {
+            self.standing = Standing::Overdue;
+            Some(latest_check)
+        } else {
             self.standing = Standing::Silent;
-            return Some(overdue_at.min(latest));
+            Some(overdue_at.min(latest_check))
         }
-        self.standing = Standing::Overdue;
-        Some(latest)
     }
 }
 

@@ -18,17 +18,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use redis::{Cmd, PushKind, Value};
+use redis::{Cmd, PushKind, ServerError, Value};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot, watch};
 use tracing::Level;
 
 use super::join::{Batch, Part, Replies, Tasks};
+use super::resp;
 use super::silence::{Silence, Standing};
 use crate::base::env;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::process::Process;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::base::time_limit::caller_has_timer;
 use crate::store::shared::net::server::KnownServer;
 
@@ -44,9 +45,9 @@ struct Shared {
     env: Env,
     state: Mutex<State>,
     /// Wakes the task that writes.
-    wake: Notify,
+    wake_writer: Notify,
     /// Wakes the timer for a silent server.
-    watch: Notify,
+    wake_timer: Notify,
     server: Arc<KnownServer>,
     response_timeout: Duration,
     /// The standing of `State::silence`, for those who wait for a change.
@@ -58,7 +59,7 @@ struct State {
     /// Operations that come after `unsent`, and that are joined when they are written.
     batch: Batch<ReplyTo>,
     /// `None` while the socket's task writes.
-    writer: Option<WriteHalf<Box<dyn Stream>>>,
+    writer: Option<Writer>,
     /// The socket's task has a timer for a silent server.
     is_watched: bool,
     waiting: VecDeque<Waiting>,
@@ -75,6 +76,8 @@ struct State {
     /// The server's last reply, if no task has got it. A server that turns a client away says why, and hangs up.
     last_words: Option<Value>,
 }
+
+type Writer = WriteHalf<Box<dyn Stream>>;
 
 /// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
 const FEW: usize = 2;
@@ -93,8 +96,8 @@ struct Waiting {
 #[derive(Clone, Copy)]
 enum Until {
     Count(usize),
-    /// A successful subscription has no reply, only a push. So `HELLO` follows, and its reply, a map, marks the end. A server
-    /// never refuses it, unlike `PING`.
+    /// A successful subscription has no reply, only a push. So we send `HELLO` after it, and the reply to that, a map, marks the
+    /// end. A server may refuse `PING`, but never `HELLO`.
     Map,
 }
 
@@ -102,11 +105,40 @@ enum Until {
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A message that the server pushes.
-pub(crate) type Push = (PushKind, Vec<Value>);
+/// A message that the server sends on its own.
+pub(crate) struct Push {
+    kind: PushKind,
+    data: Vec<Value>,
+}
 
-/// Receives the pushes, and at last `None` when the connection has ended.
-pub(super) type OnPush = Box<dyn Fn(Option<Push>) + Send + Sync>;
+impl Push {
+    /// The text, if this is a message that somebody has published to a channel.
+    pub(crate) fn published_text(&self) -> Option<&[u8]> {
+        match (&self.kind, &self.data[..]) {
+            (PushKind::Message, [_channel, Value::BulkString(text)]) => Some(text),
+            _ => None,
+        }
+    }
+}
+
+/// What a socket reports to its owner.
+pub(crate) enum Event {
+    Pushed(Push),
+    /// The connection has ended. This is the last event.
+    Ended,
+}
+
+pub(crate) type OnEvent = Box<dyn Fn(Event) + Send + Sync>;
+
+pub(crate) fn ignore_events() -> OnEvent {
+    Box::new(|_| {})
+}
+
+/// The server's answer to a subscription.
+pub(crate) enum Subscribed {
+    Yes,
+    Refused(ServerError),
+}
 
 impl Socket {
     /// Uses a connection from now on.
@@ -115,32 +147,18 @@ impl Socket {
         server: &str,
         stream: Box<dyn Stream>,
         response_timeout: Duration,
-        on_push: OnPush,
+        on_event: OnEvent,
     ) -> Self {
         let shared = Arc::new(Shared {
             env,
             state: Mutex::new(State::new(response_timeout)),
-            wake: Notify::new(),
-            watch: Notify::new(),
+            wake_writer: Notify::new(),
+            wake_timer: Notify::new(),
             server: KnownServer::named(server),
             response_timeout,
             standing: watch::Sender::default(),
         });
-        let task = Task { shared: shared.clone(), on_push };
-        Executor::Thread.spawn(async move {
-            let ended = tokio::select! {
-                biased;
-                ended = task.shared.exchange(stream, &task.on_push) => ended,
-                never = task.shared.watch_for_silence() => match never {},
-            };
-            if let Err(error) = ended {
-                let mut state = task.shared.state();
-                state.alert = error.get_ref().and_then(|cause| cause.downcast_ref().cloned());
-                state.ended.get_or_insert(error.kind());
-                drop(state);
-                env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Redis has ended"));
-            }
-        });
+        Executor::Thread.spawn(Task { shared: shared.clone(), on_event }.run(stream));
         Self { shared, process: Process::default(), has_pushes: true }
     }
 
@@ -161,10 +179,15 @@ impl Socket {
     ///
     /// # Errors
     ///
-    /// As [`send`](Self::send). The value is an error of the server.
-    pub(crate) async fn subscribe(&self, command: &Cmd) -> io::Result<Option<Value>> {
+    /// As [`send`](Self::send).
+    pub(crate) async fn subscribe(&self, command: &Cmd) -> io::Result<Subscribed> {
         let replies = self.exchange(&[command.clone(), redis::cmd("HELLO").arg(3).take()], Until::Map).await?;
-        Ok(replies.into_iter().find(|reply| matches!(reply, Value::ServerError(_))))
+        for reply in replies {
+            if let Value::ServerError(error) = reply {
+                return Ok(Subscribed::Refused(error));
+            }
+        }
+        Ok(Subscribed::Yes)
     }
 
     /// Sends the commands of an operation. If others of the same `slot` are waiting for the same write, it joins them.
@@ -175,7 +198,9 @@ impl Socket {
     pub(crate) fn join(&self, slot: u16, part: Part) -> impl Future<Output = io::Result<Replies>> {
         self.request(move |state, task| {
             if state.may_write_now() {
-                return state.push(part.commands(), Until::Count(part.commands().len()), task);
+                let commands = part.commands();
+                state.push(commands, Until::Count(commands.len()), task);
+                return;
             }
             if !state.batch.has_room_for(&part) {
                 state.close_batch();
@@ -186,43 +211,53 @@ impl Socket {
 
     /// Whether so little is under way that a further operation would be written alone.
     pub(crate) fn is_quiet(&self) -> bool {
-        self.shared.state().silence.under_way() < FEW
+        self.shared.state.lock().silence.under_way() < FEW
     }
 
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
         self.request(|state, task| state.push(commands, until, task)).await.map(Replies::into_vec)
     }
 
+    /// Waits for the replies to the commands that `add` puts into the state.
     async fn request(&self, add: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
-        let (task, replies) = oneshot::channel();
+        let (reply_to, replies) = oneshot::channel();
         {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             if state.is_closed || state.silence.standing() == Standing::Overdue {
-                return Err(io::ErrorKind::NotConnected.into());
+                return Err(io::Error::from(io::ErrorKind::NotConnected));
             }
             state.silence.sent(|| self.shared.env.now());
             if !state.is_watched {
                 state.is_watched = true;
-                self.shared.watch.notify_one();
+                self.shared.wake_timer.notify_one();
             }
-            add(&mut state, task);
-            if !state.write_now() {
-                self.shared.wake.notify_one();
+            add(&mut state, reply_to);
+            let is_all_written = state.write_now();
+            if !is_all_written {
+                self.shared.wake_writer.notify_one();
             }
         }
+        // A caller with a timer of its own decides itself when to give up.
         let replies = if caller_has_timer() {
             replies.await
         } else {
             tokio::select! {
                 biased;
                 replies = replies => replies,
-                () = Box::pin(self.until_overdue()) => return Err(io::ErrorKind::TimedOut.into()),
+                () = Box::pin(self.until_overdue()) => return Err(io::Error::from(io::ErrorKind::TimedOut)),
             }
         };
-        replies.map_err(|_| {
-            let ended = self.shared.state().ended.filter(|kind| *kind != io::ErrorKind::NotConnected);
-            ended.unwrap_or(io::ErrorKind::ConnectionReset).into()
-        })
+        replies.map_err(|_| self.why_unanswered())
+    }
+
+    /// The error for a request whose connection has ended before the reply.
+    fn why_unanswered(&self) -> io::Error {
+        let ended = self.shared.state.lock().ended;
+        match ended {
+            // The error must not be `NotConnected`, which tells the caller that nothing was sent.
+            None | Some(io::ErrorKind::NotConnected) => io::Error::from(io::ErrorKind::ConnectionReset),
+            Some(kind) => io::Error::from(kind),
+        }
     }
 
     async fn until_overdue(&self) {
@@ -239,7 +274,7 @@ impl Socket {
 
     /// Ends the connection when it has given all the replies that it owes.
     pub(crate) fn retire(&self) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         state.is_retired = true;
         if state.silence.under_way() == 0 {
             drop(state);
@@ -249,12 +284,12 @@ impl Socket {
 
     /// The error of TLS that ended the connection, if there was one.
     pub(super) fn alert(&self) -> Option<io::Error> {
-        self.shared.state().alert.clone().map(io::Error::other)
+        self.shared.state.lock().alert.clone().map(io::Error::other)
     }
 
     /// The last reply before the connection ended, if no task has got it.
     pub(super) fn last_words(&self) -> Option<Value> {
-        self.shared.state().last_words.clone()
+        self.shared.state.lock().last_words.clone()
     }
 
     /// Ends the connection. All tasks that wait for a reply get an error.
@@ -275,13 +310,30 @@ impl Drop for Socket {
 /// The task that writes and reads, on tenure's own thread. The connection ends with it.
 struct Task {
     shared: Arc<Shared>,
-    on_push: OnPush,
+    on_event: OnEvent,
+}
+
+impl Task {
+    async fn run(self, stream: Box<dyn Stream>) {
+        let result = tokio::select! {
+            biased;
+            result = self.shared.write_and_read(stream, &self.on_event) => result,
+            never = self.shared.watch_for_silence() => match never {},
+        };
+        if let Err(error) = result {
+            let mut state = self.shared.state.lock();
+            state.alert = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).cloned();
+            state.ended.get_or_insert(error.kind());
+            drop(state);
+            env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Redis has ended"));
+        }
+    }
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
         // The owner learns of the end first. Otherwise it would give this socket to tasks that could wait for the next one.
-        (self.on_push)(None);
+        (self.on_event)(Event::Ended);
         self.shared.close();
     }
 }
@@ -306,7 +358,9 @@ impl State {
     /// Adds commands after all that came before.
     fn push(&mut self, commands: &[Cmd], until: Until, task: ReplyTo) {
         self.close_batch();
-        commands.iter().for_each(|command| command.write_packed_command(&mut self.unsent));
+        for command in commands {
+            command.write_packed_command(&mut self.unsent);
+        }
         self.waiting.push_back(Waiting {
             replies: Replies::with_capacity(commands.len()),
             until,
@@ -314,51 +368,88 @@ impl State {
         });
     }
 
+    /// Joins the operations of the batch, and moves their commands to `unsent`.
     fn close_batch(&mut self) {
-        if !self.batch.is_empty() {
-            self.batch.write(&mut self.unsent, |count, tasks| {
-                self.waiting.push_back(Waiting {
-                    replies: Replies::with_capacity(count),
-                    until: Until::Count(count),
-                    tasks,
-                });
-            });
+        if self.batch.is_empty() {
+            return;
         }
+        self.batch.write(&mut self.unsent, |reply_count, tasks| {
+            self.waiting.push_back(Waiting {
+                replies: Replies::with_capacity(reply_count),
+                until: Until::Count(reply_count),
+                tasks,
+            });
+        });
     }
 
     fn may_write_now(&self) -> bool {
         self.writer.is_some() && self.silence.under_way() <= FEW
     }
 
-    /// Writes from the calling task if little else is under way: waking the socket's task takes longer. False if that task has
-    /// to write the rest.
+    /// Writes from the calling task if little else is under way, because waking the socket's task takes longer. Returns whether
+    /// all is written. If not, the socket's task has to write the rest.
     fn write_now(&mut self) -> bool {
-        let may_write = self.may_write_now();
-        let Some(writer) = self.writer.as_mut().filter(|_| may_write) else { return false };
-        let (mut writer, mut context) = (Pin::new(writer), Context::from_waker(Waker::noop()));
+        if !self.may_write_now() {
+            return false;
+        }
+        let Some(writer) = &mut self.writer else { return false };
+        let mut writer = Pin::new(writer);
+        // This never waits for the stream, so it needs no waker.
+        let mut context = Context::from_waker(Waker::noop());
         let Poll::Ready(Ok(written)) = writer.as_mut().poll_write(&mut context, &self.unsent) else { return false };
         self.unsent.drain(..written);
-        self.unsent.is_empty() && matches!(writer.poll_flush(&mut context), Poll::Ready(Ok(())))
+        if !self.unsent.is_empty() {
+            return false;
+        }
+        let flushed = writer.poll_flush(&mut context);
+        matches!(flushed, Poll::Ready(Ok(())))
+    }
+
+    /// Adds a reply to those of the oldest request. If the request has all its replies then, its tasks get them. Returns how many
+    /// tasks that were.
+    fn add_reply(&mut self, reply: Value) -> io::Result<usize> {
+        let Some(oldest) = self.waiting.front_mut() else {
+            self.last_words = Some(reply);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply that nobody waits for"));
+        };
+        let is_last = match oldest.until {
+            Until::Count(count) => oldest.replies.len() + 1 >= count,
+            Until::Map => matches!(&reply, Value::Map(_)),
+        };
+        oldest.replies.push(reply);
+        if !is_last {
+            return Ok(0);
+        }
+        let mut answered_tasks = 0;
+        if let Some(Waiting { replies, tasks, .. }) = self.waiting.pop_front() {
+            tasks.answer(replies, |task, its_replies| {
+                answered_tasks += 1;
+                // Sending fails if the task has given up.
+                let _ = task.send(its_replies);
+            });
+        }
+        Ok(answered_tasks)
     }
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_closed = true;
         state.ended.get_or_insert(io::ErrorKind::ConnectionAborted);
-        if let Some(reply) = state.waiting.front_mut().and_then(|waiting| waiting.replies.pop()) {
+        // A request with only some of its replies never gets them, but the last one may say why the server has hung up.
+        if let Some(oldest) = state.waiting.front_mut()
+            && let Some(reply) = oldest.replies.pop()
+        {
             state.last_words = Some(reply);
         }
+        // This drops the senders of the replies, so all waiting tasks get an error.
         state.waiting.clear();
         state.batch = Batch::default();
         state.writer = None;
         drop(state);
-        self.wake.notify_one();
+        // The socket's task finds no writer, and ends.
+        self.wake_writer.notify_one();
     }
 
     /// One timer serves all replies, because a timer for each would cost more than the command.
@@ -366,14 +457,15 @@ impl Shared {
         loop {
             match self.check_silence() {
                 Some(next_check) => self.env.sleep_until(next_check).await,
-                None => self.watch.notified().await,
+                None => self.wake_timer.notified().await,
             }
         }
     }
 
+    /// Updates the standing. Returns when to do that again, or `None` if no reply is due.
     fn check_silence(&self) -> Option<Moment> {
         let overdue_after = self.server.limit(self.response_timeout);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let next_check = state.silence.time_passed(overdue_after, self.env.now());
         state.is_watched = next_check.is_some();
         self.publish(state.silence.standing());
@@ -381,51 +473,50 @@ impl Shared {
     }
 
     fn publish(&self, standing: Standing) {
-        self.standing.send_if_modified(|known| std::mem::replace(known, standing) != standing);
+        self.standing.send_if_modified(|published| {
+            let has_changed = *published != standing;
+            *published = standing;
+            has_changed
+        });
     }
 
     /// Writes and reads until the connection ends.
-    async fn exchange(&self, stream: Box<dyn Stream>, on_push: &OnPush) -> io::Result<()> {
+    async fn write_and_read(&self, stream: Box<dyn Stream>, on_event: &OnEvent) -> io::Result<()> {
         let (mut reader, writer) = tokio::io::split(stream);
-        self.state().writer = Some(writer);
-        let (mut received, mut unsent) = (Vec::with_capacity(16 * 1024), Vec::new());
+        self.state.lock().writer = Some(writer);
+        let mut received = Vec::with_capacity(16 * 1024);
+        let mut unsent = Vec::new();
         loop {
             tokio::select! {
                 biased;
                 read = reader.read_buf(&mut received) => {
                     if read? == 0 {
-                        return Err(io::ErrorKind::UnexpectedEof.into());
+                        return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
                     }
-                    let length = self.deliver(&received, on_push)?;
-                    received.drain(..length);
+                    let delivered = self.deliver(&received, on_event)?;
+                    received.drain(..delivered);
                 }
-                () = self.wake.notified() => {
-                    // While replies are due, other tasks may soon have commands for the same write.
-                    if self.state().silence.under_way() > 1 {
+                () = self.wake_writer.notified() => {
+                    // While several replies are due, other tasks may soon have commands for the same write.
+                    let under_way = self.state.lock().silence.under_way();
+                    if under_way > 1 {
                         tokio::task::yield_now().await;
                     }
-                    let mut writer = {
-                        let mut state = self.state();
-                        state.close_batch();
-                        std::mem::swap(&mut state.unsent, &mut unsent);
-                        // It is gone when the connection was closed.
-                        let Some(writer) = state.writer.take() else { return Ok(()) };
-                        writer
-                    };
-                    let written = async {
-                        writer.write_all(&unsent).await?;
-                        // TLS may keep the end of it.
-                        writer.flush().await
-                    };
+                    let Some(mut writer) = self.begin_write(&mut unsent) else { return Ok(()) };
                     let limit = self.server.limit(self.response_timeout);
-                    if let Err(error) = self.env.timeout(limit, written).await.ok_or(io::ErrorKind::TimedOut)? {
-                        // The server may have said why it hung up.
-                        self.env.timeout(limit, reader.read_buf(&mut received)).await.transpose()?;
-                        self.deliver(&received, on_push)?;
+                    let Some(written) = self.env.timeout(limit, write_and_flush(&mut writer, &unsent)).await else {
+                        return Err(io::Error::from(io::ErrorKind::TimedOut));
+                    };
+                    if let Err(error) = written {
+                        // The server may have said why it hung up, so we read once more.
+                        if let Some(read) = self.env.timeout(limit, reader.read_buf(&mut received)).await {
+                            read?;
+                        }
+                        self.deliver(&received, on_event)?;
                         return Err(error);
                     }
                     unsent.clear();
-                    let mut state = self.state();
+                    let mut state = self.state.lock();
                     if state.is_closed {
                         return Ok(());
                     }
@@ -435,88 +526,55 @@ impl Shared {
         }
     }
 
-    /// Gives replies to their tasks, and pushes to `on_push`. Returns how many bytes it has read.
-    fn deliver(&self, received: &[u8], on_push: &OnPush) -> io::Result<usize> {
-        let (mut length, mut pushes) = (0, Vec::new());
-        let mut state = self.state();
-        let mut answered = 0;
-        while let Some((value, next)) = parse(&received[length..])? {
-            length += next;
-            if let Value::Push { kind, data } = value {
-                pushes.push((kind, data));
-                continue;
-            }
-            let Some(waiting) = state.waiting.front_mut() else {
-                state.last_words = Some(value);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply that nobody waits for"));
-            };
-            let is_last = match waiting.until {
-                Until::Count(count) => waiting.replies.len() + 1 >= count,
-                Until::Map => matches!(&value, Value::Map(_)),
-            };
-            waiting.replies.push(value);
-            if is_last && let Some(Waiting { replies, tasks, .. }) = state.waiting.pop_front() {
-                tasks.answer(replies, |task, replies| {
-                    answered += 1;
-                    // It fails if the task has given up.
-                    let _ = task.send(replies);
-                });
+    /// Moves all unsent commands into the empty `buffer`, and takes the writer, so that no other task writes meanwhile. Returns
+    /// `None` if the connection was closed.
+    fn begin_write(&self, buffer: &mut Vec<u8>) -> Option<Writer> {
+        let mut state = self.state.lock();
+        state.close_batch();
+        std::mem::swap(&mut state.unsent, buffer);
+        state.writer.take()
+    }
+
+    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes those had.
+    fn deliver(&self, received: &[u8], on_event: &OnEvent) -> io::Result<usize> {
+        let mut delivered = 0;
+        let mut pushes = Vec::new();
+        let mut answered_tasks = 0;
+        let mut state = self.state.lock();
+        while let Some((value, length)) = resp::parse(&received[delivered..])? {
+            delivered += length;
+            match value {
+                Value::Push { kind, data } => pushes.push(Push { kind, data }),
+                reply => answered_tasks += state.add_reply(reply)?,
             }
         }
+
         let now = self.env.now();
         let was_silent = state.silence.standing() != Standing::Answering;
-        if let Some(took) = state.silence.heard(answered, now) {
-            self.server.health.took(took, now);
+        let round_trip = state.silence.heard(answered_tasks, now);
+        if let Some(round_trip) = round_trip {
+            self.server.health.took(round_trip, now);
         }
         if was_silent {
             self.publish(Standing::Answering);
         }
         let has_ended = state.is_retired && state.silence.under_way() == 0;
         drop(state);
+
         if has_ended {
             self.close();
         }
-        pushes.into_iter().for_each(|push| on_push(Some(push)));
-        Ok(length)
+        for push in pushes {
+            on_event(Event::Pushed(push));
+        }
+        Ok(delivered)
     }
 }
 
-/// The first value in `bytes` and its length; `None` if it is incomplete.
-fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
-    let Some((line, length)) = measure(bytes) else { return Ok(None) };
-    // The parser of the `redis` crate takes several times as long for these.
-    let value = match (bytes[0], number(&bytes[..line])) {
-        (b'$', Some(0..)) => Ok(Value::BulkString(bytes[line..length - 2].to_vec())),
-        (b':', Some(number)) => Ok(Value::Int(number)),
-        (b'+', _) if bytes.starts_with(b"+OK\r\n") => Ok(Value::Okay),
-        _ => redis::parse_redis_value(&bytes[..length]),
-    };
-    let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-    value.map(|value| Some((value, length))).map_err(invalid)
-}
-
-/// The lengths of the first line in `bytes`, and of the value that begins with it; `None` if it is incomplete.
-fn measure(bytes: &[u8]) -> Option<(usize, usize)> {
-    let line = bytes.iter().position(|byte| *byte == b'\n')? + 1;
-    let count = number(&bytes[..line]).and_then(|count| usize::try_from(count).ok());
-    let items = match bytes[0] {
-        b'$' | b'!' | b'=' => {
-            let length = count.map_or(line, |count| line + count + 2);
-            return (bytes.len() >= length).then_some((line, length));
-        }
-        b'*' | b'~' | b'>' => count.unwrap_or(0),
-        b'%' => 2 * count.unwrap_or(0),
-        // Attributes come before the value that they are about.
-        b'|' => 2 * count.unwrap_or(0) + 1,
-        _ => 0,
-    };
-    let length = (0..items).try_fold(line, |at, _| Some(at + measure(bytes.get(at..)?)?.1))?;
-    Some((line, length))
-}
-
-/// The number in a line such as `:42`.
-fn number(line: &[u8]) -> Option<i64> {
-    std::str::from_utf8(line.get(1..)?.strip_suffix(b"\r\n")?).ok()?.parse().ok()
+async fn write_and_flush(writer: &mut Writer, bytes: &[u8]) -> io::Result<()> {
+    writer.write_all(bytes).await?;
+    // Without a flush, TLS may keep the last bytes in its buffer.
+    writer.flush().await
 }
 
 #[cfg(test)]
@@ -526,42 +584,17 @@ mod tests {
     #[tokio::test]
     async fn the_owner_learns_of_the_end_before_a_request_is_refused() {
         let (ours, theirs) = tokio::io::duplex(64);
-        let ((ended, mut ends), shared) = (tokio::sync::mpsc::unbounded_channel(), Arc::new(Mutex::new(None)));
-        let seen: Arc<Mutex<Option<Arc<Shared>>>> = shared.clone();
-        let on_push = move |_| ended.send(seen.lock().take().unwrap().state().is_closed).unwrap();
-        let socket = Socket::new(Env::steady(0), "", Box::new(ours), Duration::from_secs(60), Box::new(on_push));
+        let (report, mut was_closed_at_the_end) = tokio::sync::mpsc::unbounded_channel();
+        let shared: Arc<Mutex<Option<Arc<Shared>>>> = Arc::default();
+        let shared_for_owner = shared.clone();
+        let on_event = move |_| {
+            let shared = shared_for_owner.lock().take().unwrap();
+            report.send(shared.state.lock().is_closed).unwrap();
+        };
+        let socket = Socket::new(Env::steady(0), "", Box::new(ours), Duration::from_secs(60), Box::new(on_event));
         *shared.lock() = Some(socket.shared.clone());
         drop(theirs);
-        assert_eq!(ends.recv().await, Some(false));
+        assert_eq!(was_closed_at_the_end.recv().await, Some(false));
         assert!(socket.send(&[redis::cmd("PING")]).await.is_err());
-    }
-
-    #[test]
-    fn replies_are_complete_at_their_last_byte() {
-        for reply in [
-            "+OK\r\n",
-            ":-7\r\n",
-            "$-1\r\n",
-            "$0\r\n\r\n",
-            "$3\r\na\r\n\r\n",
-            "*0\r\n",
-            "_\r\n",
-            "#t\r\n",
-            ",1.5\r\n",
-            "-NOPERM no\r\n",
-            "!5\r\nERR x\r\n",
-            "=5\r\ntxt:a\r\n",
-            "*2\r\n:1\r\n*1\r\n$1\r\na\r\n",
-            "%1\r\n+a\r\n~1\r\n:1\r\n",
-            ">3\r\n+message\r\n+a\r\n+b\r\n",
-        ] {
-            let bytes = reply.as_bytes();
-            for end in 0..bytes.len() {
-                assert_eq!(parse(&bytes[..end]).unwrap(), None, "{reply:?} until {end}");
-            }
-            let more = [bytes, b":1\r\n"].concat();
-            let (value, length) = parse(&more).unwrap().expect(reply);
-            assert_eq!((value, length), (redis::parse_redis_value(bytes).unwrap(), bytes.len()));
-        }
     }
 }

@@ -12,8 +12,8 @@ pub(crate) trait Transport: Send + Sync {
     /// The server, as messages name it.
     fn server(&self) -> &str;
 
-    /// Sends commands together. The replies have the order of the commands. So has what the server does, except on a connection of
-    /// the program.
+    /// Sends commands together. The replies have the order of the commands. The server also carries them out in that order,
+    /// except on a connection of the program.
     ///
     /// # Errors
     ///
@@ -30,14 +30,14 @@ pub(crate) trait Transport: Send + Sync {
     /// # Errors
     ///
     /// As [`send`](Self::send).
-    fn one(&self, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
+    fn send_one(&self, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
         async { Ok(self.send(std::slice::from_ref(command)).await?.pop().unwrap_or_default()) }
     }
 
     /// Sends a command that only reads. Errors call it `what`.
     fn ask(&self, what: &str, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
         async move {
-            let value = self.one(command).await.map_err(errors::of_reading)?;
+            let value = self.send_one(command).await.map_err(errors::of_reading)?;
             errors::check(self.server(), || what.to_owned(), value)
         }
     }
@@ -45,11 +45,12 @@ pub(crate) trait Transport: Send + Sync {
     /// All keys that match a pattern.
     fn scan(&self, what: &str, pattern: &str) -> impl Future<Output = Result<BTreeSet<Vec<u8>>>> + Send {
         async move {
-            let (mut found, mut cursor) = (BTreeSet::new(), Some(b"0".to_vec()));
-            while let Some(at) = cursor {
-                let (next, keys) = self.scan_page(what, &at, ["MATCH", pattern]).await?;
-                found.extend(keys);
-                cursor = next;
+            let mut found = BTreeSet::new();
+            let mut next_cursor = Some(FIRST_CURSOR.to_vec());
+            while let Some(cursor) = next_cursor {
+                let page = self.scan_page(what, &cursor, ["MATCH", pattern]).await?;
+                found.extend(page.keys);
+                next_cursor = page.next_cursor;
             }
             Ok(found)
         }
@@ -58,15 +59,23 @@ pub(crate) trait Transport: Send + Sync {
     /// One step of `SCAN`.
     fn scan_page(&self, what: &str, cursor: &[u8], filter: [&str; 2]) -> impl Future<Output = Result<Page>> + Send {
         async move {
-            let page = self.ask(what, redis::cmd("SCAN").arg(cursor).arg(&filter).arg("COUNT").arg(1_000)).await?;
-            let (next, keys): (Vec<u8>, _) = redis::from_redis_value(page).map_err(|error| {
+            let answer = self.ask(what, redis::cmd("SCAN").arg(cursor).arg(&filter).arg("COUNT").arg(1_000)).await?;
+            let (next_cursor, keys): (Vec<u8>, _) = redis::from_redis_value(answer).map_err(|error| {
                 let message = format!("{what}: unexpected answer from Redis at {}", self.server());
                 Error::with_source(ErrorKind::Corrupt, message, error)
             })?;
-            Ok(((next != b"0").then_some(next), keys))
+            let is_last_page = next_cursor == FIRST_CURSOR;
+            Ok(Page { keys, next_cursor: if is_last_page { None } else { Some(next_cursor) } })
         }
     }
 }
 
-/// The next cursor, unless this is the last page, and the keys.
-type Page = (Option<Vec<u8>>, Vec<Vec<u8>>);
+/// A scan begins with this cursor, and ends when the server returns it again.
+pub(crate) const FIRST_CURSOR: &[u8] = b"0";
+
+/// The answer to one step of `SCAN`.
+pub(crate) struct Page {
+    pub(crate) keys: Vec<Vec<u8>>,
+    /// `None` on the last page.
+    pub(crate) next_cursor: Option<Vec<u8>>,
+}

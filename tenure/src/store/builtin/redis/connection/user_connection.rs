@@ -57,31 +57,35 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> RedisConnection for C {
 ///
 /// As [`Transport::send`](super::transport::Transport::send).
 pub(crate) async fn send(connection: &dyn RedisConnection, server: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
-    let replies = join_all(commands.iter().map(|command| connection.send(command))).await;
-    let replies: Vec<RedisResult<Value>> = replies.into_iter().map(with_server_errors).collect();
-    let is_unsent = |reply: &RedisResult<Value>| reply.as_ref().is_err_and(is_unsent);
-    // The server may have carried out the others.
-    let is_any_sent = !replies.iter().all(is_unsent);
-    let mut replies: Vec<Value> =
-        replies.into_iter().collect::<RedisResult<_>>().map_err(|error| match is_any_sent {
-            true => errors::no_reply_to_user(server, error),
-            false => {
-                let message = format!("Redis at {server} cannot be reached: {error}");
-                Error::with_source(ErrorKind::Unavailable, message, error)
+    let results = join_all(commands.iter().map(|command| connection.send(command))).await;
+    let results: Vec<RedisResult<Value>> = results.into_iter().map(server_error_as_reply).collect();
+    // If only some commands were not sent, the server may have carried out the others.
+    let are_all_unsent = results.iter().all(|result| result.as_ref().is_err_and(is_unsent));
+    let mut replies = Vec::with_capacity(results.len());
+    for result in results {
+        match result {
+            Ok(mut reply) => {
+                errors::reveal(&mut reply);
+                replies.push(reply);
             }
-        })?;
-    replies.iter_mut().for_each(errors::reveal);
+            Err(error) if are_all_unsent => {
+                let message = format!("Redis at {server} cannot be reached: {error}");
+                return Err(Error::with_source(ErrorKind::Unavailable, message, error));
+            }
+            Err(error) => return Err(errors::no_reply_to_user(server, error)),
+        }
+    }
     Ok(replies)
 }
 
-/// The `redis` crate reports an error of the server in several ways.
-fn with_server_errors(reply: RedisResult<Value>) -> RedisResult<Value> {
-    let error = match reply {
-        Ok(value) => return Ok(value),
+/// The `redis` crate reports an error of the server either as a reply or as an `Err`. This always makes it a reply.
+fn server_error_as_reply(result: RedisResult<Value>) -> RedisResult<Value> {
+    let error = match result {
+        Ok(reply) => return Ok(reply),
         Err(error) => error,
     };
     match error.clone().into_server_errors().as_deref() {
-        Some([(_, error), ..]) => Ok(Value::ServerError(error.clone())),
+        Some([(_position, server_error), ..]) => Ok(Value::ServerError(server_error.clone())),
         _ => Err(error),
     }
 }

@@ -12,16 +12,17 @@ use crate::store::builtin::redis::{Inner, Redis, errors};
 use crate::store::shared::commit::{Commit, CommitStep, CommitStore, Shown, Verdict};
 
 /// A larger transaction would block the server for too long.
-const STEPS: usize = 1_000;
-const BYTES: usize = 4 << 20;
+const MAX_STEPS: usize = 1_000;
+const MAX_BYTES: usize = 4 << 20;
 /// The longest expiry, in milliseconds: a hundred years.
 const LONGEST: u64 = 100 * 366 * 24 * 3600 * 1000;
 
-/// The command that resolves a transaction. With `acknowledged`, the server writes an earlier decision again, so that replicas can
+/// The command that resolves a transaction. With `always_writes`, the server writes an earlier decision again, so that replicas can
 /// acknowledge it.
-pub(crate) fn resolve_command(keys: &Keys, txid: &Txid, acknowledged: bool) -> Cmd {
+pub(crate) fn resolve_command(keys: &Keys, txid: &Txid, always_writes: bool) -> Cmd {
+    let key_count = 1;
     let mut cmd = redis::cmd("EVALSHA");
-    cmd.arg(&RESOLVE.sha).arg(1).arg(keys.outcome(txid)).arg(txid.until).arg(u8::from(acknowledged));
+    cmd.arg(&RESOLVE.sha).arg(key_count).arg(keys.outcome(txid)).arg(txid.until).arg(always_writes);
     cmd
 }
 
@@ -32,32 +33,38 @@ pub(crate) fn resolve_command(keys: &Keys, txid: &Txid, acknowledged: bool) -> C
 /// [`ErrorKind::Invalid`] for a transaction that can never be carried out.
 #[cfg(feature = "internals")]
 pub fn command_for(prefix: &str, commit: &Commit) -> Result<Cmd> {
-    commit_command(&Keys::new(prefix), commit, false)
+    let always_writes = false;
+    commit_command(&Keys::new(prefix), commit, always_writes)
 }
 
-/// The command that commits. For `acknowledged` see [`resolve_command`].
+/// The command that commits. For `always_writes` see [`resolve_command`].
 ///
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] for a transaction that can never be carried out.
-pub(crate) fn commit_command(keys: &Keys, commit: &Commit, acknowledged: bool) -> Result<Cmd> {
+pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) -> Result<Cmd> {
     let Commit { txid, holds, steps, retention } = commit;
     check_size(steps)?;
-    let mut all = vec![Bytes::from(keys.outcome(txid))];
-    all.extend(holds.iter().map(|hold| Bytes::from(keys.encode(&hold.lock))));
-    let of_locks = all.clone();
-    all.extend(steps.iter().map(|step| step.key().clone()));
-    keys.check_slots(&all)?;
+    // The script's keys are the outcome, the locks, and then the key of each step.
+    let mut own_keys = vec![Bytes::from(keys.outcome(txid))];
+    own_keys.extend(holds.iter().map(|hold| Bytes::from(keys.encode(&hold.lock))));
+    let mut all_keys = own_keys.clone();
+    all_keys.extend(steps.iter().map(|step| step.key().clone()));
+    keys.check_slots(&all_keys)?;
 
     let mut cmd = redis::cmd("EVALSHA");
-    cmd.arg(&COMMIT.sha).arg(all.len());
-    all.iter().for_each(|key| _ = cmd.arg(&key[..]));
-    cmd.arg(txid.until).arg(retention.as_millis().max(1) as u64).arg(u8::from(acknowledged)).arg(holds.len());
+    cmd.arg(&COMMIT.sha).arg(all_keys.len());
+    for key in &all_keys {
+        cmd.arg(&key[..]);
+    }
+    let retention_in_millis = retention.as_millis().max(1) as u64;
+    cmd.arg(txid.until).arg(retention_in_millis).arg(always_writes).arg(holds.len());
     for hold in holds {
         cmd.arg(format!("t:{}", hold.id)).arg(hold.fence);
     }
     for step in steps {
-        if keys.is_ours(step.key()) || of_locks.contains(step.key()) {
+        // With plain names, `is_ours` cannot recognise the key of a lock. So the keys of this commit's locks are compared too.
+        if keys.is_ours(step.key()) || own_keys.contains(step.key()) {
             let key = Shown(step.key());
             let message =
                 format!("a transaction cannot write the key {key:?}, which belongs to a lock. Use another key");
@@ -71,44 +78,49 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, acknowledged: bool) -
             }
         };
         cmd.arg(command).arg(args.len());
-        args.iter().for_each(|arg| _ = cmd.arg(&arg[..]));
+        for arg in args {
+            cmd.arg(&arg[..]);
+        }
     }
     Ok(cmd)
 }
 
 fn check_size(steps: &[CommitStep]) -> Result<()> {
-    let size = |step: &CommitStep| match step {
+    let size_of_step = |step: &CommitStep| match step {
         CommitStep::Write { key, args, .. } => key.len() + args.iter().map(Bytes::len).sum::<usize>(),
         CommitStep::Expect { key, value } => key.len() + value.as_ref().map_or(0, Bytes::len),
     };
-    let (n, size) = (steps.len(), steps.iter().map(size).sum::<usize>());
-    if n <= STEPS && size <= BYTES {
+    let count = steps.len();
+    let size: usize = steps.iter().map(size_of_step).sum();
+    if count <= MAX_STEPS && size <= MAX_BYTES {
         return Ok(());
     }
     Err(invalid(format!(
-        "a transaction of {n} steps and {size} bytes would block the store for too long: the limits are {STEPS} steps and {BYTES} \
-         bytes. Split it"
+        "a transaction of {count} steps and {size} bytes would block the store for too long: the limits are {MAX_STEPS} steps and \
+         {MAX_BYTES} bytes. Split it"
     )))
 }
 
-/// Checks what the script does not.
+/// Checks the arguments that the script does not check.
 fn check_args(command: &str, key: &Bytes, args: &[Bytes]) -> Result<()> {
     let problem = match (command, args) {
-        ("PEXPIRE", [millis]) | ("SET", [_, _, millis]) => {
-            let millis = std::str::from_utf8(millis).ok().and_then(|millis| millis.parse().ok());
-            let is_in_range = millis.is_some_and(|millis| (1..=LONGEST).contains(&millis));
-            (!is_in_range).then_some("the expiry is out of range: expected 1 ms to 100 years")
+        ("PEXPIRE", [millis]) | ("SET", [_, _, millis]) if !is_valid_expiry(millis) => {
+            "the expiry is out of range: expected 1 ms to 100 years"
         }
-        ("ZADD", args) => {
-            let has_nan = args.iter().step_by(2).any(|score| &score[..] == b"NaN");
-            has_nan.then_some("the score is not a number")
-        }
-        _ => None,
+        ("ZADD", scores_and_members) if has_nan(scores_and_members) => "the score is not a number",
+        _ => return Ok(()),
     };
-    match problem {
-        Some(problem) => Err(invalid(format!("{} of {:?}: {problem}", command, Shown(key)))),
-        None => Ok(()),
-    }
+    Err(invalid(format!("{command} of {:?}: {problem}", Shown(key))))
+}
+
+fn is_valid_expiry(millis: &[u8]) -> bool {
+    let millis: Option<u64> = std::str::from_utf8(millis).ok().and_then(|text| text.parse().ok());
+    millis.is_some_and(|millis| (1..=LONGEST).contains(&millis))
+}
+
+/// Whether a score in the arguments of `ZADD` is not a number. Each score is followed by its member.
+fn has_nan(scores_and_members: &[Bytes]) -> bool {
+    scores_and_members.iter().step_by(2).any(|score| &score[..] == b"NaN")
 }
 
 /// Decodes the answer to either command.
@@ -122,6 +134,7 @@ pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> R
     let Value::BulkString(answer) = errors::check(server, || name.clone(), value)? else {
         return Err(damaged("sent an unexpected answer"));
     };
+    // The letter `B` means that a write has failed after all checks had passed. The server's error follows the letter.
     if let Some((b'B', why)) = answer.split_first() {
         let why = String::from_utf8_lossy(why);
         let problem = "refused a command that it had approved, so only a part was written. Check the keys";
@@ -130,16 +143,17 @@ pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> R
     decode(keys, &answer).ok_or_else(|| damaged("has a damaged outcome"))
 }
 
+/// Reads an outcome of the scripts. It is a letter, and for some letters the key that is to blame follows.
 fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
     let (letter, rest) = answer.split_first()?;
-    let (lock, key) = (|| keys.lock(rest), || Bytes::copy_from_slice(rest));
     Some(match letter {
         b'C' => Verdict::Committed,
-        b'L' => Verdict::NotHeld { lock: lock()? },
-        b'X' => Verdict::Unexpected { key: key() },
-        b'W' => Verdict::WrongType { key: key() },
-        b'N' => Verdict::NotANumber { key: key() },
+        b'L' => Verdict::NotHeld { lock: keys.decode_known_lock(rest)? },
+        b'X' => Verdict::Unexpected { key: Bytes::copy_from_slice(rest) },
+        b'W' => Verdict::WrongType { key: Bytes::copy_from_slice(rest) },
+        b'N' => Verdict::NotANumber { key: Bytes::copy_from_slice(rest) },
         b'P' => {
+            // The denied command and a space come before the key.
             let space = rest.iter().position(|&byte| byte == b' ')?;
             let command = String::from_utf8_lossy(&rest[..space]).into_owned();
             Verdict::Denied { command, key: Bytes::copy_from_slice(&rest[space + 1..]) }
@@ -153,17 +167,23 @@ fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
 #[async_trait::async_trait]
 impl CommitStore for Redis {
     async fn commit(&self, commit: &Commit) -> Result<Verdict> {
-        settle(self, &commit.txid, &COMMIT, commit_command(&self.0.keys, commit, self.0.replicas.is_some())?).await
+        let always_writes = self.0.replicas.is_some();
+        let command = commit_command(&self.0.keys, commit, always_writes)?;
+        decide(self, &commit.txid, &COMMIT, command).await
     }
 
     async fn resolve(&self, txid: &Txid) -> Result<Verdict> {
-        settle(self, txid, &RESOLVE, resolve_command(&self.0.keys, txid, self.0.replicas.is_some())).await
+        let always_writes = self.0.replicas.is_some();
+        let command = resolve_command(&self.0.keys, txid, always_writes);
+        decide(self, txid, &RESOLVE, command).await
     }
 }
 
-async fn settle(store: &Redis, txid: &Txid, script: &Script, command: Cmd) -> Result<Verdict> {
+/// Runs one of the scripts that decide a transaction. The verdict only counts if enough replicas acknowledge it.
+async fn decide(store: &Redis, txid: &Txid, script: &Script, command: Cmd) -> Result<Verdict> {
     let Inner { server, keys, .. } = &*store.0;
-    let (mut values, acknowledged) = store.run(&keys.outcome(txid), script, &[command]).await?;
-    let verdict = verdict(server, keys, txid, values.pop().unwrap_or_default())?;
-    acknowledged.and(Ok(verdict))
+    let mut answers = store.run(&keys.outcome(txid), script, &[command]).await?;
+    let verdict = verdict(server, keys, txid, answers.take_next())?;
+    answers.acknowledged.check()?;
+    Ok(verdict)
 }

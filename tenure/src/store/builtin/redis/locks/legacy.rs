@@ -14,10 +14,11 @@ use bytes::{Buf, Bytes};
 use redis::Value;
 
 use crate::base::error::Result;
-use crate::record::{Entry, Micros, Owner, Record, RequestId, Tombstone};
+use crate::record::{Entry, Inbox, Micros, Owner, Record, RequestId, Tombstone};
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::topologies::Servers;
 
+/// How many bytes the header has.
 const HEADER: usize = 56;
 
 /// Whether a string, or the field `h` of a hash, begins with such a header.
@@ -28,8 +29,10 @@ pub(crate) fn is_record(value: &[u8]) -> bool {
 /// The whole stored value, if the lock has such a record. `value` is the answer to `GET`.
 pub(super) async fn find(servers: &Servers, lock: &str, value: &Value) -> Result<Option<Value>> {
     let begins_record = |value: &Value| matches!(value, Value::BulkString(text) if is_record(text));
-    if !errors::has_code(value, "WRONGTYPE") {
-        return Ok(begins_record(value).then(|| value.clone()));
+    // `GET` refuses a key that is no string. Then the key may be the hash of a large record.
+    let may_be_hash = errors::has_code(value, "WRONGTYPE");
+    if !may_be_hash {
+        return Ok(if begins_record(value) { Some(value.clone()) } else { None });
     }
     let header = servers.read(lock, &[redis::cmd("HGET").arg(lock).arg("h").take()]).await?.pop();
     if !header.as_ref().is_some_and(begins_record) {
@@ -41,27 +44,40 @@ pub(super) async fn find(servers: &Servers, lock: &str, value: &Value) -> Result
 /// Reads the value that [`find`] returned. The record itself says when it expires.
 pub(super) fn decode(value: Value, _expires: Micros) -> Option<Record> {
     match value {
-        Value::BulkString(text) => of_string(text.into()),
+        Value::BulkString(text) => of_string(Bytes::from(text)),
         fields => of_hash(redis::from_redis_value(fields).ok()?),
     }
 }
 
+/// Reads a large record. Its header and its entries together are the string of a small one.
 fn of_hash(fields: HashMap<Vec<u8>, Vec<u8>>) -> Option<Record> {
-    let mut bytes = fields.get(&b"h"[..])?.get(..HEADER)?.to_vec();
-    bytes.extend(fields.into_iter().filter(|(name, _)| name.starts_with(b"e")).flat_map(|(_, entry)| entry));
-    of_string(bytes.into())
+    let header = fields.get(b"h".as_slice())?.get(..HEADER)?;
+    let mut bytes = header.to_vec();
+    for (name, entry) in fields {
+        if name.starts_with(b"e") {
+            bytes.extend(entry);
+        }
+    }
+    of_string(Bytes::from(bytes))
 }
 
 fn of_string(mut bytes: Bytes) -> Option<Record> {
-    take(&mut bytes, 8)?;
-    let [retention, fence, _, limit, _, expires] = numbers(&mut bytes)?.map(|number| number as u64);
+    let _name_and_count = take(&mut bytes, "tenure2".len() + 1)?;
+    let retention = take_number(&mut bytes)? as u64;
+    let fence = take_number(&mut bytes)? as u64;
+    let _ticket = take_number(&mut bytes)?;
+    let limit = take_number(&mut bytes)? as u64;
+    let _next_expiry = take_number(&mut bytes)?;
+    let expires = take_number(&mut bytes)? as u64;
     let mut record = Record { fence, limit: limit as u32, retention, expires, ..Record::default() };
+
     let mut entries = Vec::new();
     while !bytes.is_empty() {
-        entries.push(entry(&mut bytes)?);
+        entries.push(take_entry(&mut bytes)?);
     }
-    entries.sort_by_key(|(ticket, entry)| (entry.fence, *ticket));
-    for (_, entry) in entries {
+    // This orders the holders by their fences, and the waiters by their tickets.
+    entries.sort_by_key(|TicketedEntry { ticket, entry }| (entry.fence, *ticket));
+    for TicketedEntry { entry, .. } in entries {
         match entry {
             Entry { permits: 0, id, until, .. } => record.tombstones.push(Tombstone { id, until }),
             Entry { fence: 0, .. } => record.queue.push(entry),
@@ -71,23 +87,41 @@ fn of_string(mut bytes: Bytes) -> Option<Record> {
     Some(record)
 }
 
-/// The next entry, and its ticket. It gets no inbox, because its client would not understand our notifications.
-fn entry(bytes: &mut Bytes) -> Option<(i64, Entry)> {
-    let [until, since, fence] = numbers(bytes)?.map(|number| number as u64);
-    let ([ticket], id, [permits]) = (numbers(bytes)?, RequestId::new(bytes.try_get_u128().ok()?), numbers(bytes)?);
-    let length = bytes.try_get_u16_le().ok()?;
-    let owner = std::str::from_utf8(&take(bytes, length.into())?).ok()?.strip_prefix('o').map(Owner::new);
-    let length = bytes.try_get_u32_le().ok()?;
-    let mut meta = take(bytes, length as usize)?;
-    let length = meta.try_get_u16_le().ok()?;
-    take(&mut meta, length.into())?;
-    Some((ticket as i64, Entry { id, owner, permits: permits as u32, since, until, fence, inbox: "".into(), meta }))
+struct TicketedEntry {
+    ticket: i64,
+    entry: Entry,
 }
 
-fn numbers<const N: usize>(bytes: &mut Bytes) -> Option<[f64; N]> {
-    (bytes.len() >= 8 * N).then(|| [(); N].map(|()| bytes.get_f64_le()))
+/// Reads the next entry. It gets no inbox, because its client would not understand our notifications.
+fn take_entry(bytes: &mut Bytes) -> Option<TicketedEntry> {
+    let until = take_number(bytes)? as u64;
+    let since = take_number(bytes)? as u64;
+    let fence = take_number(bytes)? as u64;
+    let ticket = take_number(bytes)? as i64;
+    let id = RequestId::new(bytes.try_get_u128().ok()?);
+    let permits = take_number(bytes)? as u32;
+
+    let owner_length = bytes.try_get_u16_le().ok()?;
+    let owner = take(bytes, usize::from(owner_length))?;
+    // The name of an owner follows the letter `o`.
+    let owner = std::str::from_utf8(&owner).ok()?.strip_prefix('o').map(Owner::new);
+
+    let rest_length = bytes.try_get_u32_le().ok()?;
+    let mut rest = take(bytes, rest_length as usize)?;
+    let inbox_length = rest.try_get_u16_le().ok()?;
+    let _inbox = take(&mut rest, usize::from(inbox_length))?;
+    let entry = Entry { id, owner, permits, since, until, fence, inbox: Inbox::from(""), meta: rest };
+    Some(TicketedEntry { ticket, entry })
 }
 
+fn take_number(bytes: &mut Bytes) -> Option<f64> {
+    bytes.try_get_f64_le().ok()
+}
+
+/// Removes the first bytes, and returns them.
 fn take(bytes: &mut Bytes, length: usize) -> Option<Bytes> {
-    (bytes.len() >= length).then(|| bytes.split_to(length))
+    if bytes.len() < length {
+        return None;
+    }
+    Some(bytes.split_to(length))
 }

@@ -18,45 +18,57 @@ use crate::store::shared::Snapshot;
 /// Without a clock, nobody new is granted the lock.
 #[cfg(feature = "internals")]
 pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
-    command_with(lock, clock.as_slice(), op, inbox)
+    command_with_clocks(lock, clock.as_slice(), op, inbox)
 }
 
 /// The same with any number of clocks.
-pub(crate) fn command_with(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
+pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
     let mut cmd = match op {
         Op::Acquire(_) => Cmd::with_capacity(19, 512),
-        Op::Renew(_) | Op::Release(_) => join::command(),
+        Op::Renew(_) | Op::Release(_) => join::empty_command(),
     };
-    cmd.arg("EVALSHA").arg(&LOCK.sha).arg(1 + clocks.len()).arg(lock).arg(clocks);
-    let mut request = |name: &str, id: RequestId, fence: u64, time: Duration| {
-        cmd.arg(name).write_arg(&request_text(id));
-        match fence {
-            0 => cmd.write_arg(b"0-0"),
-            _ => cmd.write_arg_fmt(format_args!("{}-{}", fence / 1_000, fence % 1_000)),
-        }
-        cmd.arg(millis(time));
-    };
+    let key_count = 1 + clocks.len();
+    cmd.arg("EVALSHA").arg(&LOCK.sha).arg(key_count).arg(lock).arg(clocks);
     match op {
-        Op::Renew(renew) => request("renew", renew.id, renew.fence, renew.ttl),
-        Op::Release(release) => request("release", release.id, release.fence, release.tombstone),
+        Op::Renew(renew) => add_request(&mut cmd, "renew", renew.id, renew.fence, renew.ttl),
+        Op::Release(release) => add_request(&mut cmd, "release", release.id, release.fence, release.tombstone),
         Op::Acquire(acquire) => {
-            request("acquire", acquire.id, acquire.fence, acquire.ttl);
-            let (owner, limit) = (acquire.owner.as_ref(), acquire.permits.limit());
+            add_request(&mut cmd, "acquire", acquire.id, acquire.fence, acquire.ttl);
             cmd.arg(inbox).arg(&acquire.meta[..]).arg(millis(acquire.queue_ttl));
-            cmd.arg(acquire.permits.count()).arg(limit);
-            // The letter distinguishes an owner with an empty name from no owner.
-            cmd.arg(owner.map_or(String::new(), |owner| format!("o{owner}"))).arg(acquire.owner_limit);
-            cmd.arg(millis(acquire.retention));
+            cmd.arg(acquire.permits.count()).arg(acquire.permits.limit());
+            // The letter `o` distinguishes an owner with an empty name from no owner.
+            let owner = match &acquire.owner {
+                Some(owner) => format!("o{owner}"),
+                None => String::new(),
+            };
+            cmd.arg(owner).arg(acquire.owner_limit).arg(millis(acquire.retention));
         }
     }
     cmd
 }
 
+/// Adds the four arguments with which each operation begins.
+fn add_request(cmd: &mut Cmd, operation: &str, id: RequestId, fence: u64, time: Duration) {
+    cmd.arg(operation).write_arg(&request_text(id));
+    // The script takes a fence in the form of the clock, `milliseconds-number`.
+    match fence {
+        0 => cmd.write_arg(b"0-0"),
+        _ => cmd.write_arg_fmt(format_args!("{}-{}", fence / 1_000, fence % 1_000)),
+    }
+    cmd.arg(millis(time));
+}
+
+/// How many bytes [`request_text`] has.
+pub(super) const REQUEST_LENGTH: usize = 34;
+
 /// A request as it stands in a record: `t:` and its id in hex digits.
-pub(super) fn request_text(id: RequestId) -> [u8; 34] {
+pub(super) fn request_text(id: RequestId) -> [u8; REQUEST_LENGTH] {
+    const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = *b"t:00000000000000000000000000000000";
-    for (digits, byte) in text[2..].chunks_exact_mut(2).zip(id.as_bytes()) {
-        digits.copy_from_slice(&[byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
+    let pairs_of_digits = text["t:".len()..].chunks_exact_mut(2);
+    for (pair, byte) in pairs_of_digits.zip(id.as_bytes()) {
+        pair[0] = HEX_DIGITS[usize::from(byte / 16)];
+        pair[1] = HEX_DIGITS[usize::from(byte % 16)];
     }
     text
 }
@@ -79,39 +91,48 @@ pub fn reply(op: &Op, answer: &Value) -> Result<Reply> {
     reply.ok_or_else(|| Error::new(ErrorKind::Corrupt, "unexpected answer of the script"))
 }
 
-/// The answer in the usual cases: the time that a renewed hold has left, or the number of deleted keys.
+/// The answer in the usual cases: the milliseconds that a renewed hold has left, or the number of deleted keys.
+///
+/// Such an answer lacks the server's time. So `now` is 0, and the times in the outcome count from the answer.
 fn short_reply(op: &Op, answer: &Value) -> Option<Reply> {
-    match (op, answer) {
-        (Op::Renew(renew), Value::Int(left)) => {
-            let until = u64::try_from(*left).ok()? * 1_000;
-            Some(Reply { outcome: Outcome::Held { fence: renew.fence, until, waiting: 0 }, now: 0 })
+    let outcome = match (op, answer) {
+        (Op::Renew(renew), Value::Int(millis_left)) => {
+            let until = u64::try_from(*millis_left).ok()? * 1_000;
+            Outcome::Held { fence: renew.fence, until, waiting: 0 }
         }
-        (Op::Release(_), Value::Int(_)) => Some(Reply { outcome: Outcome::NotHeld { was: Role::Holder }, now: 0 }),
-        _ => None,
-    }
+        (Op::Release(_), Value::Int(_)) => Outcome::NotHeld { was: Role::Holder },
+        _ => return None,
+    };
+    Some(Reply { outcome, now: 0 })
 }
 
+/// The answer in all other cases: a word for the outcome, the numbers of that outcome, and at last the server's time.
 fn full_reply(words: &[Value]) -> Option<Reply> {
-    let (Value::BulkString(kind), numbers) = words.split_first()? else { return None };
-    let number = |n: usize| match numbers.get(n)? {
-        Value::Int(number) => u64::try_from(*number).ok(),
-        _ => None,
+    let [Value::BulkString(kind), numbers @ ..] = words else { return None };
+    let outcome = match (&kind[..], numbers) {
+        (b"held", [fence, until, waiting, ..]) => {
+            Outcome::Held { fence: number(fence)?, until: number(until)?, waiting: number(waiting)? as u32 }
+        }
+        (b"busy", [ahead, retry_in, ..]) => {
+            Outcome::Busy { ahead: number(ahead)? as u32, retry_in: Duration::from_micros(number(retry_in)?) }
+        }
+        (b"holder", _) => Outcome::NotHeld { was: Role::Holder },
+        (b"waiter", _) => Outcome::NotHeld { was: Role::Waiter },
+        (b"none", _) => Outcome::NotHeld { was: Role::None },
+        (b"deadlock", _) => Outcome::Refused(Refusal::Deadlock),
+        (b"owner limit", _) => Outcome::Refused(Refusal::OwnerLimit),
+        (b"full", _) => Outcome::Refused(Refusal::Full),
+        (b"released", _) => Outcome::Refused(Refusal::AlreadyReleased),
+        (b"limit", [limit, ..]) => Outcome::Refused(Refusal::LimitMismatch { limit: number(limit)? as u32 }),
+        _ => return None,
     };
-    let not_held = |was| Some(Outcome::NotHeld { was });
-    let outcome = match &kind[..] {
-        b"held" => Some(Outcome::Held { fence: number(0)?, until: number(1)?, waiting: number(2)? as u32 }),
-        b"busy" => Some(Outcome::Busy { ahead: number(0)? as u32, retry_in: Duration::from_micros(number(1)?) }),
-        b"holder" => not_held(Role::Holder),
-        b"waiter" => not_held(Role::Waiter),
-        b"none" => not_held(Role::None),
-        b"deadlock" => Some(Outcome::Refused(Refusal::Deadlock)),
-        b"owner limit" => Some(Outcome::Refused(Refusal::OwnerLimit)),
-        b"full" => Some(Outcome::Refused(Refusal::Full)),
-        b"released" => Some(Outcome::Refused(Refusal::AlreadyReleased)),
-        b"limit" => Some(Outcome::Refused(Refusal::LimitMismatch { limit: number(0)? as u32 })),
-        _ => None,
-    };
-    Some(Reply { outcome: outcome?, now: number(numbers.len().checked_sub(1)?)? })
+    let now = number(numbers.last()?)?;
+    Some(Reply { outcome, now })
+}
+
+fn number(value: &Value) -> Option<u64> {
+    let Value::Int(number) = value else { return None };
+    u64::try_from(*number).ok()
 }
 
 /// The fence for a time of the clock, such as `1700000000000-7`. `None` if the number does not fit into a fence.
@@ -131,6 +152,9 @@ pub fn notification(text: &str, inbox: Inbox) -> Option<crate::record::Notificat
 pub fn read_commands(lock: &str) -> [Cmd; 3] {
     [redis::cmd("GET").arg(lock).take(), redis::cmd("PTTL").arg(lock).take(), redis::cmd("TIME")]
 }
+
+/// How the value of a full record begins: `t=`, and the first byte of a map with six fields in MessagePack.
+const RECORD_START: &[u8] = b"t=\x86";
 
 /// A record as `lock.lua` stores it.
 #[derive(Deserialize)]
@@ -176,98 +200,123 @@ pub(super) type Decode = fn(Value, Micros) -> Option<Record>;
 
 /// Reads a record in today's format.
 pub(super) fn decode(value: Value, expires: Micros) -> Option<Record> {
-    match value {
-        Value::BulkString(text) if text.starts_with(b"t=\x86") => {
-            rmp_serde::from_slice::<Stored>(&text[2..]).ok()?.decode(expires)
-        }
-        Value::BulkString(text) => Some(single(text.into(), expires)),
-        _ => None,
+    let Value::BulkString(text) = value else { return None };
+    if text.starts_with(RECORD_START) {
+        let stored: Stored = rmp_serde::from_slice(&text["t=".len()..]).ok()?;
+        stored.decode(expires)
+    } else {
+        Some(record_of_sole_holder(Bytes::from(text), expires))
     }
 }
 
 /// The lock in the answers to [`read_commands`], whose first answer `decode` understands.
 pub(super) fn snapshot_with(answers: Vec<Value>, decode: Decode) -> Result<Snapshot> {
-    let decoded = || {
-        let [text, left, time] = <[Value; 3]>::try_from(answers).ok()?;
-        let (seconds, fraction): (u64, u64) = redis::from_redis_value(time).ok()?;
-        let now = seconds * 1_000_000 + fraction;
-        let left: i64 = redis::from_redis_value(left).ok()?;
-        // A key lives until the end of its last millisecond. Another library may hold a lock without an expiry.
-        let expires = u64::try_from(left).map_or(Micros::MAX, |left| now - now % 1_000 + (left + 1) * 1_000);
-        let record = match text {
-            Value::Nil => Record::default(),
-            // The key was deleted between the two commands.
-            _ if left == -2 => Record::default(),
-            value => decode(value, expires)?,
-        };
-        Some(Snapshot { record: record.snapshot_at(now), now })
-    };
-    decoded().ok_or_else(|| {
+    read_snapshot(answers, decode).ok_or_else(|| {
         Error::new(ErrorKind::Corrupt, "the lock's record is damaged. Wait until it expires, or delete its key")
     })
 }
 
-/// How many bytes of a value [`is_ours`] needs.
-pub(super) const HEAD: usize = 35;
+/// The answer of `PTTL` for a key that does not exist.
+const NO_KEY: i64 = -2;
+
+fn read_snapshot(answers: Vec<Value>, decode: Decode) -> Option<Snapshot> {
+    let [value, millis_left, time] = <[Value; 3]>::try_from(answers).ok()?;
+    let (seconds, fraction): (u64, u64) = redis::from_redis_value(time).ok()?;
+    let now = seconds * 1_000_000 + fraction;
+    let millis_left: i64 = redis::from_redis_value(millis_left).ok()?;
+    // The key may also have been deleted between `GET` and `PTTL`.
+    let is_free = value == Value::Nil || millis_left == NO_KEY;
+    let record = if is_free { Record::default() } else { decode(value, expiry(now, millis_left))? };
+    Some(Snapshot { record: record.snapshot_at(now), now })
+}
+
+/// When a key expires, by the answer of `PTTL`.
+fn expiry(now: Micros, millis_left: i64) -> Micros {
+    // The answer is negative for a key without an expiry. Another library may hold a lock in that way.
+    let Ok(millis_left) = u64::try_from(millis_left) else { return Micros::MAX };
+    // A key lives until the end of its last millisecond.
+    let start_of_millisecond = now - now % 1_000;
+    start_of_millisecond + (millis_left + 1) * 1_000
+}
+
+/// How many bytes of a value [`is_ours`] needs: a request, and the space after it.
+pub(super) const HEAD: usize = REQUEST_LENGTH + 1;
 
 /// Whether a value that begins like this is a lock of tenure.
 pub(crate) fn is_ours(head: &[u8]) -> bool {
-    let holder = || id(std::str::from_utf8(head.get(..HEAD)?).ok()?.strip_suffix(' ')?);
-    head.starts_with(b"t=\x86") || holder().is_some()
+    head.starts_with(RECORD_START) || sole_holder_in(head).is_some()
+}
+
+fn sole_holder_in(head: &[u8]) -> Option<RequestId> {
+    let request_and_space = std::str::from_utf8(head.get(..HEAD)?).ok()?;
+    parse_request(request_and_space.strip_suffix(' ')?)
 }
 
 /// The record of a lock with one exclusive holder. The text of another library's lock becomes the metadata.
-fn single(text: Bytes, until: Micros) -> Record {
-    let entry = |id, since, fence, inbox, meta| Entry {
-        id,
+fn record_of_sole_holder(text: Bytes, until: Micros) -> Record {
+    let holder = our_sole_holder(&text, until).unwrap_or_else(|| Entry {
+        id: RequestId::new(0),
         owner: None,
         permits: Permits::ALL,
-        since,
+        since: 0,
         until,
-        fence,
-        inbox,
-        meta,
-    };
-    let ours = || {
-        let mut words = text.splitn(4, |byte| *byte == b' ');
-        let mut word = || std::str::from_utf8(words.next()?).ok();
-        let (id, granted, inbox) = (id(word()?)?, word()?, word()?.into());
-        let (since, fence) = match granted.parse::<u64>() {
-            Ok(ttl) => (until.saturating_sub(ttl.saturating_add(1).saturating_mul(1_000)), 0),
-            Err(_) => fence_of(granted.as_bytes()).map(|fence| (fence, fence))?,
-        };
-        Some(entry(id, since, fence, inbox, text.slice_ref(words.next()?)))
-    };
-    let entry = ours().unwrap_or_else(|| entry(RequestId::new(0), 0, 0, Inbox::from(""), text.clone()));
-    Record { fence: entry.fence, limit: Permits::ALL, expires: until, holders: vec![entry], ..Record::default() }
+        fence: 0,
+        inbox: Inbox::from(""),
+        meta: text,
+    });
+    Record { fence: holder.fence, limit: Permits::ALL, expires: until, holders: vec![holder], ..Record::default() }
 }
 
-fn id(text: &str) -> Option<RequestId> {
+/// Reads `t:<id> <ttl> <inbox> <meta>`. After the first renewal, the value has the fence in place of the ttl.
+fn our_sole_holder(text: &Bytes, until: Micros) -> Option<Entry> {
+    let mut words = text.splitn(4, |byte| *byte == b' ');
+    let id = parse_request(std::str::from_utf8(words.next()?).ok()?)?;
+    let ttl_or_fence = std::str::from_utf8(words.next()?).ok()?;
+    let inbox = Inbox::from(std::str::from_utf8(words.next()?).ok()?);
+    let meta = text.slice_ref(words.next()?);
+    let mut holder = Entry { id, owner: None, permits: Permits::ALL, since: 0, until, fence: 0, inbox, meta };
+    if let Ok(ttl_in_millis) = ttl_or_fence.parse::<u64>() {
+        // The fence is still unknown. The key was set one ttl before its last millisecond.
+        let lifetime = ttl_in_millis.saturating_add(1).saturating_mul(1_000);
+        holder.since = until.saturating_sub(lifetime);
+    } else {
+        holder.fence = fence_of(ttl_or_fence.as_bytes())?;
+        // A fence is also the time of its grant.
+        holder.since = holder.fence;
+    }
+    Some(holder)
+}
+
+/// Reads what [`request_text`] writes.
+fn parse_request(text: &str) -> Option<RequestId> {
     RequestId::parse(text.strip_prefix("t:")?)
 }
 
 impl Stored {
     fn decode(self, expires: Micros) -> Option<Record> {
-        let entries = |entries: Vec<StoredEntry>| entries.into_iter().map(StoredEntry::decode).collect::<Option<_>>();
-        let tombstones = self.tombstones.into_iter();
         Some(Record {
             fence: self.fence,
             limit: self.limit,
             retention: self.retention,
             expires,
-            holders: entries(self.holders)?,
-            queue: entries(self.queue)?,
-            tombstones: tombstones
-                .map(|one| Some(Tombstone { id: id(&one.id)?, until: one.ends }))
-                .collect::<Option<_>>()?,
+            holders: self.holders.into_iter().map(StoredEntry::decode).collect::<Option<_>>()?,
+            queue: self.queue.into_iter().map(StoredEntry::decode).collect::<Option<_>>()?,
+            tombstones: self.tombstones.into_iter().map(StoredTombstone::decode).collect::<Option<_>>()?,
         })
     }
 }
 
 impl StoredEntry {
     fn decode(self) -> Option<Entry> {
-        let Self { id: text, owner, permits, since, ends: until, fence, inbox, meta } = self;
+        let Self { id, owner, permits, since, ends, fence, inbox, meta } = self;
+        // The name of an owner follows the letter `o`. Without an owner, the text is empty.
         let owner = owner.strip_prefix('o').map(Owner::new);
-        Some(Entry { id: id(&text)?, owner, permits, since, until, fence, inbox, meta })
+        Some(Entry { id: parse_request(&id)?, owner, permits, since, until: ends, fence, inbox, meta })
+    }
+}
+
+impl StoredTombstone {
+    fn decode(self) -> Option<Tombstone> {
+        Some(Tombstone { id: parse_request(&self.id)?, until: self.ends })
     }
 }

@@ -5,13 +5,13 @@ use std::collections::{BTreeSet, HashMap};
 use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
 
-use super::lock_script::{Decode, HEAD, fence_of, read_commands, request_text};
+use super::lock_script::{Decode, HEAD, REQUEST_LENGTH, fence_of, read_commands, request_text};
 use super::{legacy, lock_script};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::Record;
-use crate::store::builtin::redis::connection::transport::Transport;
+use crate::store::builtin::redis::connection::transport::{FIRST_CURSOR, Transport};
 use crate::store::builtin::redis::topologies::server::ServerConnection;
 use crate::store::builtin::redis::{Redis, errors};
 use crate::store::shared::Snapshot;
@@ -26,105 +26,151 @@ const LISTING: &str = "listing the locks";
 #[derive(Clone, Copy)]
 pub(crate) enum Search {
     All,
-    /// This misses a fence after the server's time was set back.
+    /// Only the entries around the times of the grants. This misses a fence after the server's time was set back.
     NearTheGrants,
 }
 
 /// Reads locks that share a server and a clock. There is at least one.
 pub(crate) async fn read(store: &Redis, keys: &[Key], search: Search) -> Result<Vec<Result<Snapshot>>> {
     let locks: Vec<String> = keys.iter().map(|key| store.0.keys.encode(key)).collect();
-    let mut commands: Vec<Cmd> = locks.iter().flat_map(|lock| read_commands(lock).into_iter().take(2)).collect();
+    // All locks have the same server, so any of them leads to it.
+    let any_lock = &locks[0];
+    let mut commands = Vec::new();
+    for lock in &locks {
+        // One `TIME` at the end serves all locks.
+        let [get, pttl, _time] = read_commands(lock);
+        commands.extend([get, pttl]);
+    }
     commands.push(redis::cmd("TIME"));
-    let mut answers = store.0.servers.read(&locks[0], &commands).await?.into_iter();
-    let time = match answers.next_back().unwrap_or_default() {
-        // The rights `+@read` do not include TIME.
-        time if errors::has_code(&time, "NOPERM") => {
-            let now = Env::system().wall() as i64;
-            Value::Array(vec![Value::Int(now / 1_000_000), Value::Int(now % 1_000_000)])
-        }
-        time => time,
-    };
+    let mut answers = store.0.servers.read(any_lock, &commands).await?;
+    let mut time = answers.pop().unwrap_or_default();
+    // The rights `+@read` do not include `TIME`.
+    if errors::has_code(&time, "NOPERM") {
+        time = own_time();
+    }
+
+    let mut answers = answers.into_iter();
     let mut snapshots = Vec::with_capacity(keys.len());
     for (key, lock) in keys.iter().zip(&locks) {
-        let (value, left) = (answers.next().unwrap_or_default(), answers.next().unwrap_or_default());
-        let (value, decode): (_, Decode) = match legacy::find(&store.0.servers, lock, &value).await? {
-            Some(old) => (old, legacy::decode),
-            None => (value, lock_script::decode),
+        let value = answers.next().unwrap_or_default();
+        let millis_left = answers.next().unwrap_or_default();
+        let snapshot = match legacy::find(&store.0.servers, lock, &value).await? {
+            Some(old_value) => snapshot(store, key, [old_value, millis_left, time.clone()], legacy::decode),
+            None => snapshot(store, key, [value, millis_left, time.clone()], lock_script::decode),
         };
-        let checked: Result<_> =
-            [value, left, time.clone()].into_iter().map(|answer| store.check(key, answer)).collect();
-        snapshots.push(checked.and_then(|answers| {
-            lock_script::snapshot_with(answers, decode).map_err(|error| store.explain(key, &error))
-        }));
+        snapshots.push(snapshot);
     }
-    if let Some(command) = fences_command(&store.0.keys.clock(&locks[0]), &snapshots, search) {
-        add_fences(&mut snapshots, ask(store, &locks[0], command).await?);
+
+    if let Some(command) = fences_command(&store.0.keys.clock(any_lock), &snapshots, search) {
+        let entries = store.0.servers.read(any_lock, &[command]).await?.pop().unwrap_or_default();
+        add_fences(&mut snapshots, entries);
     }
     Ok(snapshots)
 }
 
-async fn ask(store: &Redis, lock: &str, command: Cmd) -> Result<Value> {
-    Ok(store.0.servers.read(lock, &[command]).await?.pop().unwrap_or_default())
+/// This machine's time, in the form of an answer to `TIME`: seconds and microseconds.
+fn own_time() -> Value {
+    let now = Env::system().wall() as i64;
+    Value::Array(vec![Value::Int(now / 1_000_000), Value::Int(now % 1_000_000)])
 }
 
-/// The command that asks the clock for the fences of holders that have taken a free lock and not renewed it yet.
+/// The lock in the answers to [`read_commands`], unless one of them is an error.
+fn snapshot(store: &Redis, key: &Key, answers: [Value; 3], decode: Decode) -> Result<Snapshot> {
+    let answers = answers.into_iter().map(|answer| store.check(key, answer)).collect::<Result<_>>()?;
+    lock_script::snapshot_with(answers, decode).map_err(|error| store.explain(key, &error))
+}
+
+/// The command that asks the clock for the fences of holders that have taken a free lock and not renewed it yet. `None` if there is
+/// no such holder.
 fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -> Option<Cmd> {
-    let holders = snapshots.iter().flatten().flat_map(|snapshot| &snapshot.record.holders);
-    // The holder of another library has no time.
-    let times = holders.filter(|holder| holder.fence == 0 && holder.since > 0).map(|holder| holder.since / 1_000);
-    let (first, last) = (times.clone().min()?, times.max()?);
-    Some(match search {
-        Search::All => redis::cmd("XRANGE").arg(clock).arg("-").arg("+").take(),
-        Search::NearTheGrants => {
-            redis::cmd("XRANGE").arg(clock).arg(first.saturating_sub(SLACK)).arg(last + SLACK).take()
+    let mut granted_at_millis = Vec::new();
+    for snapshot in snapshots.iter().flatten() {
+        for holder in &snapshot.record.holders {
+            // A holder of another library lacks a fence too, but its `since` is 0.
+            if holder.fence == 0 && holder.since > 0 {
+                granted_at_millis.push(holder.since / 1_000);
+            }
         }
-    })
+    }
+    let first = *granted_at_millis.iter().min()?;
+    let last = *granted_at_millis.iter().max()?;
+    let mut command = redis::cmd("XRANGE");
+    match search {
+        Search::All => command.arg(clock).arg("-").arg("+"),
+        Search::NearTheGrants => command.arg(clock).arg(first.saturating_sub(SLACK)).arg(last + SLACK),
+    };
+    Some(command)
 }
 
-/// Adds the fences from the answer to [`fences_command`]. One remains unknown if there were many grants since.
+/// Adds the fences from the answer to [`fences_command`]. A fence remains unknown if there were many grants since.
 fn add_fences(snapshots: &mut [Result<Snapshot>], answer: Value) {
-    let grants: Vec<(String, [String; 2])> = redis::from_redis_value(answer).unwrap_or_default();
-    // The last entry of a request counts. Earlier ones are of attempts that failed.
-    let grants: HashMap<&[u8], &String> = grants
-        .iter()
-        // Requests that shared a tick follow each other in its value.
-        .flat_map(|(time, [_, ids])| ids.as_bytes().chunks(HEAD - 1).map(move |id| (id, time)))
-        .collect();
-    for Snapshot { record: Record { fence, holders, .. }, .. } in snapshots.iter_mut().flatten() {
-        for holder in holders.iter_mut().filter(|holder| holder.fence == 0) {
-            holder.fence =
-                grants.get(&request_text(holder.id)[..]).and_then(|time| fence_of(time.as_bytes())).unwrap_or(0);
-            *fence = holder.fence.max(*fence);
+    // Each entry of the clock has a time, which gives the fence, and one field with its value.
+    let entries: Vec<(String, [String; 2])> = redis::from_redis_value(answer).unwrap_or_default();
+    let mut time_of_request = HashMap::new();
+    for (time, [_field, requests]) in &entries {
+        // Requests that shared an entry follow each other in its value.
+        for request in requests.as_bytes().chunks(REQUEST_LENGTH) {
+            // The last entry of a request counts. Earlier ones are of attempts that failed.
+            time_of_request.insert(request, time);
+        }
+    }
+    for snapshot in snapshots.iter_mut().flatten() {
+        let Record { fence: highest_fence, holders, .. } = &mut snapshot.record;
+        for holder in holders {
+            if holder.fence == 0
+                && let Some(time) = time_of_request.get(&request_text(holder.id)[..])
+                && let Some(fence) = fence_of(time.as_bytes())
+            {
+                holder.fence = fence;
+                *highest_fence = fence.max(*highest_fence);
+            }
         }
     }
 }
 
 /// The names of all locks that have a record, sorted.
 pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
-    let Some(pattern) = store.0.keys.pattern() else {
-        let masters = store.0.servers.masters();
-        let found = try_join_all(masters.iter().map(|master| scan_plain(store, master))).await?;
-        return Ok(found.into_iter().flatten().collect::<BTreeSet<_>>().into_iter().collect());
-    };
-    Ok(store.0.keys.locks(store.0.servers.scan(LISTING, &pattern).await?))
+    if let Some(pattern) = store.0.keys.pattern() {
+        let redis_keys = store.0.servers.scan(LISTING, &pattern).await?;
+        return Ok(store.0.keys.decode_all(redis_keys));
+    }
+    // With plain names, no pattern matches the locks.
+    let masters = store.0.servers.masters();
+    let locks_of_masters = try_join_all(masters.iter().map(|master| scan_plain(store, master))).await?;
+    let sorted: BTreeSet<Key> = locks_of_masters.into_iter().flatten().collect();
+    Ok(Vec::from_iter(sorted))
 }
 
 /// With plain names any key may be a lock, so this looks at the beginning of each value that the user may read.
 async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>> {
-    let head = |key: &Key| match store.0.probed.has_ranges {
-        true => redis::cmd("GETRANGE").arg(key.as_str()).arg(0).arg(HEAD - 1).take(),
-        false => redis::cmd("GET").arg(key.as_str()).take(),
-    };
-    let (mut locks, mut cursor) = (Vec::new(), Some(b"0".to_vec()));
-    while let Some(at) = cursor {
-        let (next, keys) = master.scan_page(LISTING, &at, ["TYPE", "string"]).await?;
-        let is_plain = |key: &&Vec<u8>| store.0.keys.decode(key).is_none();
-        let keys: Vec<Key> = keys.iter().filter(is_plain).filter_map(|key| store.0.keys.lock(key)).collect();
-        let commands: Vec<Cmd> = keys.iter().map(head).collect();
+    let keys = &store.0.keys;
+    let mut locks = Vec::new();
+    let mut next_cursor = Some(FIRST_CURSOR.to_vec());
+    while let Some(cursor) = next_cursor {
+        let page = master.scan_page(LISTING, &cursor, ["TYPE", "string"]).await?;
+        // A key of the form `prefix:{name}` is the lock of a client without plain names.
+        let plain_keys = page.keys.iter().filter(|key| keys.decode(key).is_none());
+        let candidates: Vec<Key> = plain_keys.filter_map(|key| keys.decode_known_lock(key)).collect();
+        let commands: Vec<Cmd> = candidates.iter().map(|key| head_command(store, key)).collect();
         let heads = master.send(&commands).await.map_err(errors::of_reading)?;
-        let is_lock = |head: &Value| matches!(head, Value::BulkString(head) if lock_script::is_ours(head));
-        locks.extend(keys.into_iter().zip(&heads).filter(|(_, head)| is_lock(head)).map(|(key, _)| key));
-        cursor = next;
+        for (key, head) in candidates.into_iter().zip(&heads) {
+            if let Value::BulkString(head) = head
+                && lock_script::is_ours(head)
+            {
+                locks.push(key);
+            }
+        }
+        next_cursor = page.next_cursor;
     }
     Ok(locks)
+}
+
+/// The command that reads the beginning of a value. If the user may not call `GETRANGE`, it reads the whole value.
+fn head_command(store: &Redis, key: &Key) -> Cmd {
+    if store.0.probed.has_ranges {
+        let last_byte = HEAD - 1;
+        redis::cmd("GETRANGE").arg(key.as_str()).arg(0).arg(last_byte).take()
+    } else {
+        redis::cmd("GET").arg(key.as_str()).take()
+    }
 }

@@ -13,27 +13,27 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use redis::{Arg, Cmd, RedisWrite, Value};
 
 use super::lock_script::{fence_of, millis, request_text};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Acquire, Op, Outcome, Permits, Reply, micros};
+use crate::record::{Acquire, Micros, Op, Outcome, Permits, Reply, micros};
 use crate::store::builtin::redis::connection::join::{self, Part};
-use crate::store::builtin::redis::topologies::server::Ready;
+use crate::store::builtin::redis::topologies::server::{Joining, Ready};
 
 /// How many of its latest ticks the clock remembers, with the ids of their requests.
 pub(super) const REMEMBERED: usize = 100;
 
-/// Whether a lock was free.
+/// The result of trying to take a lock without the script.
 pub(crate) enum TakeOutcome {
     Granted(Reply),
-    /// It was, and the request holds it now. But there is no usable fence, so the script has to give one.
+    /// The request holds the lock now. But the clock gave no usable fence, so the script has to give one.
     WithoutFence,
-    /// It was not, or only the script can carry out the operation.
-    No,
+    /// The lock was not free, or only the script can carry out the operation.
+    NotTaken,
 }
 
 /// Carries out an operation that takes a free lock for one exclusive holder. Others are for the script.
@@ -49,55 +49,58 @@ pub(crate) async fn take(
     op: &Op,
     inbox: &str,
 ) -> Result<TakeOutcome> {
-    let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::No) };
-    let is_plain = acquire.permits == Permits::EXCLUSIVE
+    let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::NotTaken) };
+    let needs_no_record = acquire.permits == Permits::EXCLUSIVE
         && acquire.owner.is_none()
         && acquire.retention.is_zero()
         && acquire.fence == 0;
-    if !is_plain || session.has_refused() {
-        return Ok(TakeOutcome::No);
+    if !needs_no_record || session.has_refused() {
+        return Ok(TakeOutcome::NotTaken);
     }
-    let commands = commands(lock, clock, inbox, acquire);
-    if let Some(Arg::Simple(value)) = commands[0].args_iter().nth(2) {
-        session.delete().remember(acquire.id, value);
+    let [set, xadd] = commands(lock, clock, inbox, acquire);
+    if let Some(value) = value_of(&set) {
+        session.conditional_delete().remember(acquire.id, value);
     }
-    let slot = (!is_candidate(&acquire.meta)).then_some(slot);
-    let answers = match session.write(slot, Part::Take(commands)).await {
-        // Nothing was sent. The script waits for the next connection.
-        Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::No),
-        answers => answers?,
+    let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
+    let replies = match session.write(joining, Part::Take([set, xadd])).await {
+        Ok(replies) => replies,
+        // Nothing was sent. The call of the script will wait for the next connection.
+        Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::NotTaken),
+        Err(error) => return Err(error),
     };
-    let fence = match &answers[..] {
-        [Value::Okay, Value::BulkString(time)] => fence_of(time),
-        [Value::Okay, _] => None,
-        _ => {
-            session.delete().forget(acquire.id);
-            return Ok(TakeOutcome::No);
-        }
+    let [Value::Okay, reply_to_xadd] = &replies[..] else {
+        // `SET` has not stored our value.
+        session.conditional_delete().forget(acquire.id);
+        return Ok(TakeOutcome::NotTaken);
     };
-    let Some(fence) = fence else { return Ok(TakeOutcome::WithoutFence) };
-    // The stream's id is `milliseconds-number`. Number 0: these are the server's milliseconds. Otherwise its time may have been set
-    // back, and is unknown.
-    let now = if fence % 1_000 == 0 { fence } else { 0 };
+    let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };
+    let Some(fence) = fence_of(entry_id) else { return Ok(TakeOutcome::WithoutFence) };
+    let now = server_time_in(fence);
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
 }
 
-/// Whether this is the metadata of a candidate in an election. It shares no tick, because clients of earlier releases find no fence
-/// in a shared one, and their observers see no leader without its fence.
-fn is_candidate(meta: &[u8]) -> bool {
-    std::str::from_utf8(meta).is_ok_and(|meta| meta.contains(r#""leader":true"#))
+/// The value in the command `SET key value …`.
+fn value_of(set: &Cmd) -> Option<&[u8]> {
+    match set.args_iter().nth(2)? {
+        Arg::Simple(value) => Some(value),
+        _ => None,
+    }
 }
 
-impl TakeOutcome {
-    /// The reply of the script that followed. If the lock was taken before, an error is [`ErrorKind::NoReply`]: the request may hold
-    /// the lock.
-    pub(crate) fn and_then(self, reply: Result<Reply>) -> Result<Reply> {
-        match self {
-            Self::WithoutFence => reply.map_err(|error| error.with_kind(ErrorKind::NoReply)),
-            Self::Granted(_) | Self::No => reply,
-        }
-    }
+/// The server's time when it made a fence. Zero if that is unknown: then the times in the reply count from the answer.
+///
+/// The clock's entry has the id `milliseconds-number`, and the fence is `milliseconds * 1000 + number`. If the number is 0, these
+/// are the server's present milliseconds. Otherwise the server's time may have been set back.
+fn server_time_in(fence: u64) -> Micros {
+    let number = fence % 1_000;
+    if number == 0 { fence } else { 0 }
+}
+
+/// Whether this is the metadata of a candidate in an election. A candidate needs an entry of its own in the clock: clients of earlier
+/// releases find no fence in a shared entry, and their observers see no leader without its fence.
+fn is_candidate(meta: &[u8]) -> bool {
+    std::str::from_utf8(meta).is_ok_and(|meta| meta.contains(r#""leader":true"#))
 }
 
 /// The locks that were contended at their last request, so that `SET NX` would only cost a round trip. Locks may share a flag.
@@ -108,24 +111,51 @@ impl Contended {
         Self([const { AtomicBool::new(false) }; 1024])
     }
 
-    pub(crate) fn of(&self, key: &Key) -> &AtomicBool {
-        &self.0[BuildHasherDefault::<DefaultHasher>::new().hash_one(key.as_str()) as usize % self.0.len()]
+    pub(crate) fn contains(&self, key: &Key) -> bool {
+        self.flag(key).load(Relaxed)
+    }
+
+    pub(crate) fn set(&self, key: &Key, is_contended: bool) {
+        self.flag(key).store(is_contended, Relaxed);
+    }
+
+    fn flag(&self, key: &Key) -> &AtomicBool {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(key.as_str()) as usize;
+        &self.0[hash % self.0.len()]
     }
 }
 
 /// The commands that take a free lock.
 pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd; 2] {
-    let (id, ttl) = (request_text(acquire.id), millis(acquire.ttl));
-    let (mut set, mut xadd) = (join::command(), join::command());
-    let mut value = set.arg("SET").arg(lock).writer_for_next_arg();
-    // Writing to memory cannot fail.
-    _ = value.write_all(&id).and(write!(value, " {ttl} {inbox} ")).and(value.write_all(&acquire.meta));
-    drop(value);
+    let id = request_text(acquire.id);
+    let ttl = millis(acquire.ttl);
+
+    let mut set = join::empty_command();
+    set.arg("SET").arg(lock);
+    {
+        let mut value = set.writer_for_next_arg();
+        // Writing to memory cannot fail.
+        let _ = value.write_all(&id);
+        let _ = write!(value, " {ttl} {inbox} ");
+        let _ = value.write_all(&acquire.meta);
+    }
     set.arg("NX").arg("PX").arg(ttl);
-    // For `tenure doctor`, which looks for clients that disagree on the option `names`.
-    let prefix = clock.strip_suffix("clock").or_else(|| Some(clock.rsplit_once("clock")?.0));
-    let name = prefix.and_then(|prefix| lock.strip_prefix(prefix));
-    let names = if name.is_some_and(|name| name.starts_with('{')) { "prefixed" } else { "plain" };
-    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*").arg(names).write_arg(&id);
+
+    // The entry has one field, whose value is the request. The field's name is for `tenure doctor`, which looks for clients that
+    // disagree on the option `names`.
+    let mut xadd = join::empty_command();
+    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*");
+    xadd.arg(names_option(lock, clock)).write_arg(&id);
     [set, xadd]
+}
+
+/// The value of the option `names` that gives a lock this key. The key of the clock shows the store's prefix.
+fn names_option(lock: &str, clock: &str) -> &'static str {
+    let prefix = match clock.strip_suffix("clock") {
+        Some(prefix) => Some(prefix),
+        // With shards, the clock's key is `prefix:clock:{n}`.
+        None => clock.rsplit_once("clock").map(|(prefix, _)| prefix),
+    };
+    let after_prefix = prefix.and_then(|prefix| lock.strip_prefix(prefix));
+    if after_prefix.is_some_and(|name| name.starts_with('{')) { "prefixed" } else { "plain" }
 }

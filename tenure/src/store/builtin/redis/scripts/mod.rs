@@ -37,6 +37,7 @@ impl Script {
     /// An `EVALSHA` as `EVAL`, after which the server has the script.
     fn with_text(&self, command: &Cmd) -> Cmd {
         let mut eval = redis::cmd("EVAL").arg(self.source).take();
+        // The first two words are `EVALSHA` and the hash.
         for arg in command.args_iter().skip(2) {
             if let Arg::Simple(arg) = arg {
                 eval.arg(arg);
@@ -81,62 +82,90 @@ pub static RESOLVE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!
 /// How often a script is loaded for one command. Somebody may call `SCRIPT FLUSH` at any time.
 const FLUSHES: usize = 3;
 
-/// Sends commands that run `script`, in one write, and then `last`. If the server lacks the script, it has not run the command.
-/// Then this loads the script, or sends its text, with that command again.
+/// Commands that run a script, and that are sent in one write.
+#[derive(Clone, Copy)]
+pub(super) struct ScriptCalls<'a> {
+    pub(super) script: &'a Script,
+    pub(super) commands: &'a [Cmd],
+    /// A `WAIT` that follows the commands. Its reply is the last one.
+    pub(super) wait: Option<&'a Cmd>,
+}
+
+impl<'a> ScriptCalls<'a> {
+    /// Calls that do not wait for replicas.
+    pub(super) fn new(script: &'a Script, commands: &'a [Cmd]) -> Self {
+        Self { script, commands, wait: None }
+    }
+}
+
+/// Sends the calls. If the server lacks the script, it has not run the call. Then this loads the script, or sends its text, and
+/// sends that call again.
 ///
 /// # Errors
 ///
 /// As [`Transport::send`].
-pub(super) async fn run(
-    transport: &impl Transport,
-    script: &Script,
-    commands: &[Cmd],
-    last: Option<&Cmd>,
-) -> Result<Vec<Value>> {
-    let commands_and_last = last.map(|last| [commands, std::slice::from_ref(last)].concat());
-    let all = commands_and_last.as_deref().unwrap_or(commands);
-    let mut values = transport.write(all).await?;
-    if values.iter().any(is_missing) {
-        // In a box, so that the futures of all operations are small.
-        let repeated = Box::pin(repeat(transport, script, all, commands.len(), &mut values)).await;
-        let has_run_some = !values[..commands.len()].iter().all(is_missing);
-        repeated.map_err(|error| if has_run_some { error.with_kind(ErrorKind::NoReply) } else { error })?;
+pub(super) async fn run(transport: &impl Transport, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
+    let commands_and_wait = calls.wait.map(|wait| [calls.commands, std::slice::from_ref(wait)].concat());
+    let mut replies = transport.write(commands_and_wait.as_deref().unwrap_or(calls.commands)).await?;
+    if !replies.iter().any(is_missing) {
+        return Ok(replies);
     }
-    Ok(values)
+    // The box keeps the futures of all operations small.
+    let repeated = Box::pin(load_and_repeat(transport, calls, &mut replies)).await;
+    let has_run_some = replies[..calls.commands.len()].iter().any(|reply| !is_missing(reply));
+    match repeated {
+        Ok(()) => Ok(replies),
+        // Any other kind would tell the caller that the server has run nothing.
+        Err(error) if has_run_some => Err(error.with_kind(ErrorKind::NoReply)),
+        Err(error) => Err(error),
+    }
 }
 
-/// Sends the commands again whose script was missing, and those after the first `scripts`.
-async fn repeat(
-    transport: &impl Transport,
-    script: &Script,
-    all: &[Cmd],
-    scripts: usize,
-    values: &mut [Value],
-) -> Result<()> {
+/// Loads the script, and repeats the calls that lacked it, and then the `WAIT`. Their new replies replace those in `replies`.
+async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, replies: &mut [Value]) -> Result<()> {
+    let ScriptCalls { script, commands, wait } = calls;
     for attempt in 1..=FLUSHES {
-        let loaded = transport.one(&script.load()).await.map_err(errors::of_reading)?;
-        let is_refused = matches!(loaded, Value::ServerError(_));
-        // A proxy may have loaded it into another shard.
-        let sends_text = is_refused || attempt == FLUSHES;
-        let again: Vec<usize> = (0..all.len()).filter(|&n| n >= scripts || is_missing(&values[n])).collect();
-        let command = |&n: &usize| if sends_text && n < scripts { script.with_text(&all[n]) } else { all[n].clone() };
-        let commands: Vec<Cmd> = again.iter().map(command).collect();
-        for (n, value) in again.into_iter().zip(transport.write(&commands).await?) {
-            // Users need no right to call EVAL. The reason why we tried it says more.
-            let lacks_eval = matches!(&value, Value::ServerError(error) if error.details().is_some_and(|why| why.contains("'eval'")));
-            match (lacks_eval, is_refused) {
-                (false, _) => values[n] = value,
-                (true, true) => values[n] = loaded.clone(),
-                (true, false) => {}
+        let reply_to_load = transport.send_one(&script.load()).await.map_err(errors::of_reading)?;
+        let is_load_refused = matches!(reply_to_load, Value::ServerError(_));
+        // The last attempt always sends the text, because a proxy may have loaded the script into another shard.
+        let sends_text = is_load_refused || attempt == FLUSHES;
+
+        let mut positions = Vec::new();
+        let mut repeated = Vec::new();
+        for (position, command) in commands.iter().enumerate() {
+            if is_missing(&replies[position]) {
+                positions.push(position);
+                repeated.push(if sends_text { script.with_text(command) } else { command.clone() });
             }
         }
-        if !values.iter().any(is_missing) {
+        if let Some(wait) = wait {
+            positions.push(commands.len());
+            repeated.push(wait.clone());
+        }
+
+        let new_replies = transport.write(&repeated).await?;
+        for (position, new_reply) in positions.into_iter().zip(new_replies) {
+            // Users need no right to call `EVAL`. So if that is refused, the reason why we tried it says more: either the refusal
+            // to load the script, or the old reply that the script is missing.
+            if !is_refusal_of_eval(&new_reply) {
+                replies[position] = new_reply;
+            } else if is_load_refused {
+                replies[position] = reply_to_load.clone();
+            }
+        }
+        if !replies.iter().any(is_missing) {
             break;
         }
     }
     Ok(())
 }
 
+fn is_refusal_of_eval(reply: &Value) -> bool {
+    let Value::ServerError(error) = reply else { return false };
+    error.details().is_some_and(|detail| detail.contains("'eval'"))
+}
+
+/// Whether the reply says that the server lacks the script.
 fn is_missing(value: &Value) -> bool {
     matches!(value, Value::ServerError(error) if error.kind() == Some(ServerErrorKind::NoScript))
 }

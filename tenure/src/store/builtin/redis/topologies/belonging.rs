@@ -11,9 +11,9 @@ use redis::Value;
 
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::dial;
-use crate::store::builtin::redis::connection::socket::Socket;
+use crate::store::builtin::redis::connection::socket::{Socket, ignore_events};
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::url::Config;
 
@@ -25,65 +25,84 @@ pub(crate) struct KnownCluster {
     /// The ids in the last map. `None` before the first map.
     ids: Mutex<Option<BTreeSet<String>>>,
     /// Reads the map again. It is set when the first map has been read.
-    pub(super) refresh: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    pub(super) refresh_map: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl KnownCluster {
     pub(super) fn new(env: Env, seeds: Vec<Config>) -> Self {
-        Self { env, seeds, ids: Mutex::default(), refresh: OnceLock::new() }
+        Self { env, seeds, ids: Mutex::default(), refresh_map: OnceLock::new() }
     }
 
     /// Reads the map again, because a replica may have replaced a master that is silent.
     pub(super) fn node_is_silent(&self) {
-        if let Some(refresh) = self.refresh.get() {
-            refresh();
+        if let Some(refresh_map) = self.refresh_map.get() {
+            refresh_map();
         }
     }
 
-    pub(super) fn ids(&self) -> MutexGuard<'_, Option<BTreeSet<String>>> {
-        self.ids.lock()
+    /// Remembers the ids of the nodes in a new map.
+    pub(super) fn set_ids(&self, ids: BTreeSet<String>) {
+        *self.ids.lock() = Some(ids);
     }
 
     /// Checks the node behind a new connection.
     pub(super) async fn check(&self, node: &Config, socket: &Socket) -> Result<()> {
         // A proxy may leave the ids out of its map, and the servers in that map need not know of a cluster.
-        if self.ids().as_ref().is_some_and(BTreeSet::is_empty) {
+        let is_map_without_ids = self.ids.lock().as_ref().is_some_and(BTreeSet::is_empty);
+        if is_map_without_ids {
             return Ok(());
         }
-        let theirs = ids_at(node, socket).await;
-        let Some(ours) = self.ids().clone() else { return theirs.map(drop) };
-        let found = match theirs {
-            Err(error) if error.kind() == ErrorKind::Unsupported => "is no longer in cluster mode",
-            Err(error) => return Err(error),
-            Ok(theirs) if ours.is_empty() || !theirs.is_disjoint(&ours) || self.url_leads_to(&theirs).await => {
-                return Ok(());
-            }
-            Ok(_) => "belongs to a separate cluster",
+        let answer = ids_at(node, socket).await;
+        let Some(our_ids) = self.ids.lock().clone() else {
+            // The client has no map yet, so any node with slots will do.
+            return answer.map(drop);
         };
-        // Waiting helps, because a replica may take over its slots.
-        let message = format!(
-            "Redis at {} is not used: it {found}, and would grant the same locks. Stop it, or add it to the cluster again",
-            node.server
-        );
-        Err(Error::new(ErrorKind::Unavailable, message))
+        let its_ids = match answer {
+            Ok(ids) => ids,
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                return Err(not_used(node, "is no longer in cluster mode"));
+            }
+            Err(error) => return Err(error),
+        };
+        let has_common_node = !its_ids.is_disjoint(&our_ids);
+        if has_common_node || our_ids.is_empty() {
+            return Ok(());
+        }
+        let was_created_again = self.url_leads_to(&its_ids).await;
+        if was_created_again { Ok(()) } else { Err(not_used(node, "belongs to a separate cluster")) }
     }
 
+    /// Whether most addresses of the URL answer, and each of those has one of these ids in its map.
     async fn url_leads_to(&self, ids: &BTreeSet<String>) -> bool {
-        let ask = async |seed| {
-            let (socket, _) = dial::connect(seed, &self.env, Box::new(|_| {})).await?;
+        let ask_for_ids = async |seed| {
+            let (socket, _) = dial::connect(seed, &self.env, ignore_events()).await?;
             ids_at(seed, &socket).await
         };
-        let maps: Vec<_> = join_all(self.seeds.iter().map(ask)).await.into_iter().flatten().collect();
-        2 * maps.len() > self.seeds.len() && maps.iter().all(|map| !map.is_disjoint(ids))
+        let answers = join_all(self.seeds.iter().map(ask_for_ids)).await;
+        let ids_of_seeds: Vec<BTreeSet<String>> = answers.into_iter().filter_map(Result::ok).collect();
+        let have_most_answered = ids_of_seeds.len() > self.seeds.len() / 2;
+        let does_one_contradict = ids_of_seeds.iter().any(|its_ids| its_ids.is_disjoint(ids));
+        have_most_answered && !does_one_contradict
     }
+}
+
+/// The error for a node that has left the cluster. Waiting helps, because a replica may take over the node's slots.
+fn not_used(node: &Config, problem: &str) -> Error {
+    let message = format!(
+        "Redis at {} is not used: it {problem}, and would grant the same locks. Stop it, or add it to the cluster again",
+        node.server
+    );
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 /// The ids in a node's map. A node without slots is refused, because somebody may yet make it a part of another cluster.
 async fn ids_at(node: &Config, socket: &Socket) -> Result<BTreeSet<String>> {
-    let answers = socket.send(&[redis::cmd("CLUSTER").arg("SLOTS").take()]).await;
-    let slots = answers.map_err(|error| errors::unreachable(node, error))?.pop().unwrap_or_default();
-    let slots = errors::check(&node.server, || "reading the cluster's map".into(), slots)?;
-    if slots.as_sequence().is_none_or(<[Value]>::is_empty) {
+    let question = redis::cmd("CLUSTER").arg("SLOTS").take();
+    let mut answers = socket.send(&[question]).await.map_err(|error| errors::unreachable(node, error))?;
+    let answer = answers.pop().unwrap_or_default();
+    let slots = errors::check(&node.server, || "reading the cluster's map".into(), answer)?;
+    let ranges = slots.as_sequence().unwrap_or_default();
+    if ranges.is_empty() {
         return Err(without_slots(&node.server));
     }
     Ok(node_ids(&slots))
@@ -96,6 +115,16 @@ pub(super) fn without_slots(server: &str) -> Error {
 
 /// The ids of all masters and replicas in the answer to `CLUSTER SLOTS`.
 pub(super) fn node_ids(answer: &Value) -> BTreeSet<String> {
-    let nodes = answer.as_sequence().into_iter().flatten().filter_map(|range| range.as_sequence()?.get(2..)).flatten();
-    nodes.filter_map(|node| redis::from_redis_value_ref(node.as_sequence()?.get(2)?).ok()).collect()
+    let mut ids = BTreeSet::new();
+    for range in answer.as_sequence().unwrap_or_default() {
+        let Some([_first_slot, _last_slot, nodes @ ..]) = range.as_sequence() else { continue };
+        for node in nodes {
+            if let Some([_host, _port, id, ..]) = node.as_sequence()
+                && let Ok(id) = redis::from_redis_value_ref(id)
+            {
+                ids.insert(id);
+            }
+        }
+    }
+    ids
 }

@@ -28,16 +28,16 @@ use crate::base::env;
 use crate::base::env::Env;
 use crate::base::env::Executor;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::keys::{SLOTS, slot_of};
 use crate::store::builtin::redis::scripts;
-use crate::store::builtin::redis::scripts::{LOCK, Script};
+use crate::store::builtin::redis::scripts::{LOCK, ScriptCalls};
 use crate::store::builtin::redis::url::{Address, Config};
 
 /// The pause after the map was read, because that asks all masters.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
-/// How long to wait for another map after the last one.
+/// After a node has sent its map, how long to wait for the map of the next node.
 const MORE_MAPS: Duration = Duration::from_millis(100);
 /// How many nodes are asked for one command.
 const HOPS: usize = 5;
@@ -60,6 +60,7 @@ struct Map {
     masters: BTreeMap<Address, Arc<Master>>,
     /// The master of each slot.
     owners: Vec<Option<Arc<Master>>>,
+    /// The task that reads the map again.
     refresh: Option<JoinHandle<()>>,
 }
 
@@ -70,9 +71,18 @@ pub(crate) struct Master {
     replicas: Mutex<Vec<ServerConnection>>,
 }
 
+/// The next node that gets the commands about a key.
+enum Hop {
+    /// It has the key's slot.
+    Owner(Arc<Master>),
+    /// It is receiving the slot from another node.
+    Receiver(Arc<Master>),
+}
+
 /// The cluster as one node knows it.
 struct NodeMap<'a> {
     address: &'a Address,
+    /// It rises with each change of the cluster, so the newest map has the highest one.
     epoch: u64,
     ranges: Vec<Range>,
     /// The ids of the nodes in those ranges.
@@ -91,45 +101,53 @@ struct Range {
 impl Cluster {
     /// Reads the map of the cluster. One node that answers is enough.
     pub(crate) async fn open(config: Config, seeds: Vec<Address>, env: Env, connect: Connect) -> Result<Arc<Self>> {
-        let known = KnownCluster::new(env.clone(), seeds.iter().map(|seed| config.at(seed)).collect()).into();
+        let seed_configs = seeds.iter().map(|seed| config.at(seed)).collect();
+        let known = Arc::new(KnownCluster::new(env.clone(), seed_configs));
         let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
+        // The connection to a silent node calls this. The cluster owns that connection, so the reference is weak.
         let weak = Arc::downgrade(&cluster);
-        let refresh = move || {
+        let refresh_map = move || {
             if let Some(cluster) = weak.upgrade() {
-                cluster.refresh();
+                cluster.refresh_map();
             }
         };
-        cluster.known.refresh.get_or_init(|| Box::new(refresh));
+        cluster.known.refresh_map.get_or_init(|| Box::new(refresh_map));
         Ok(cluster)
     }
 
     pub(crate) fn masters(&self) -> Vec<Arc<Master>> {
-        self.map().masters.values().cloned().collect()
+        self.map.lock().masters.values().cloned().collect()
     }
 
     pub(super) fn disconnect(&self) {
         for master in self.masters() {
             let replicas = master.replicas.lock();
-            replicas.iter().chain([&master.connection]).for_each(ServerConnection::disconnect);
+            for replica in replicas.iter() {
+                replica.disconnect();
+            }
+            master.connection.disconnect();
         }
     }
 
-    /// Each master that has slots, and one of them.
+    /// Each master that has slots, with its first slot.
     pub(crate) fn shards(&self) -> Vec<(ServerConnection, u16)> {
-        let map = self.map();
-        let shard = |master: &Arc<Master>| {
-            let slot =
-                map.owners.iter().position(|owner| owner.as_ref().is_some_and(|owner| Arc::ptr_eq(owner, master)))?;
-            Some((master.connection.clone(), slot as u16))
-        };
-        map.masters.values().filter_map(shard).collect()
+        let map = self.map.lock();
+        let mut shards = Vec::new();
+        for master in map.masters.values() {
+            let is_this_master = |owner: &Arc<Master>| Arc::ptr_eq(owner, master);
+            let first_slot = map.owners.iter().position(|owner| owner.as_ref().is_some_and(is_this_master));
+            if let Some(slot) = first_slot {
+                shards.push((master.connection.clone(), slot as u16));
+            }
+        }
+        shards
     }
 
     /// The master that has the slot of a key, if that is known.
     pub(crate) fn owner(&self, key: &str) -> Option<Arc<Master>> {
-        self.map().owners.get(usize::from(slot_of(key.as_bytes())))?.clone()
+        self.map.lock().owners.get(usize::from(slot_of(key.as_bytes())))?.clone()
     }
 
     /// Runs commands about one key at the master that has it. The first answer shows whether that was the right one.
@@ -137,182 +155,206 @@ impl Cluster {
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(crate) async fn run(
-        self: &Arc<Self>,
-        key: &str,
-        script: &Script,
-        commands: &[Cmd],
-        last: Option<&Cmd>,
-    ) -> Result<Vec<Value>> {
-        let mut next = self.owner(key).map(|owner| (owner, false));
+    pub(crate) async fn run(self: &Arc<Self>, key: &str, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
+        let mut next = self.owner(key).map(Hop::Owner);
         for _ in 0..HOPS {
-            let Some((master, is_asking)) = next else { break };
-            let answers = match is_asking {
-                true => scripts::run(&Asking(&master.connection), script, commands, last).await,
-                false => scripts::run(&master.connection, script, commands, last).await,
+            let Some(hop) = next else { break };
+            let (Hop::Owner(master) | Hop::Receiver(master)) = &hop;
+            let answers = match hop {
+                Hop::Owner(_) => scripts::run(&master.connection, calls).await,
+                Hop::Receiver(_) => scripts::run(&Asking(&master.connection), calls).await,
             };
-            let answers = answers.inspect_err(|_| self.refresh())?;
+            if answers.is_err() {
+                self.refresh_map();
+            }
+            let answers = answers?;
             let Some(Value::ServerError(error)) = answers.first() else { return Ok(answers) };
-            next = match (error.code(), redirect(error, &master.address.host)) {
+            let redirection = redirect(error, &master.address.host);
+            match (error.code(), redirection) {
                 ("MOVED", Some(address)) => {
-                    let owner = self.master(&address);
-                    self.map().owners[usize::from(slot_of(key.as_bytes()))] = Some(owner.clone());
-                    self.refresh();
-                    Some((owner, false))
+                    let owner = self.master_at(&address);
+                    let slot = usize::from(slot_of(key.as_bytes()));
+                    self.map.lock().owners[slot] = Some(owner.clone());
+                    self.refresh_map();
+                    next = Some(Hop::Owner(owner));
                 }
-                ("ASK", Some(address)) => Some((self.master(&address), true)),
-                (code, _) => {
-                    if matches!(code, "CLUSTERDOWN" | "LOADING" | "READONLY" | "MASTERDOWN") {
-                        self.refresh();
-                    }
+                ("ASK", Some(address)) => next = Some(Hop::Receiver(self.master_at(&address))),
+                // Another node may have taken over.
+                ("CLUSTERDOWN" | "LOADING" | "READONLY" | "MASTERDOWN", _) => {
+                    self.refresh_map();
                     return Ok(answers);
                 }
-            };
+                _ => return Ok(answers),
+            }
         }
-        self.refresh();
+        self.refresh_map();
         let message = format!("no node of the cluster has the slot of {key:?} now. Try again, and see CLUSTER INFO");
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// The same for commands that only read. A replica answers them, if there is one that does.
+    /// Sends commands that only read one key. A replica answers them, if there is one that does.
     pub(crate) async fn read(self: &Arc<Self>, key: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
-        if let Some(replica) = self.owner(key).and_then(|owner| self.replica(&owner)) {
+        if let Some(owner) = self.owner(key)
+            && let Some(replica) = self.choose_replica(&owner)
+        {
+            // Without `READONLY`, a replica redirects reads to its master.
             let commands = [&[redis::cmd("READONLY")], commands].concat();
             if let Some(mut answers) = replica.read(&commands).await {
-                return Ok(answers.split_off(1));
+                let _answer_to_readonly = answers.remove(0);
+                return Ok(answers);
             }
         }
-        self.run(key, &LOCK, commands, None).await
+        // The commands call no script, so `LOCK` is never loaded for them. They only need `run` to follow redirections.
+        self.run(key, ScriptCalls::new(&LOCK, commands)).await
     }
 
     /// All keys that match a pattern.
     pub(crate) async fn scan(self: &Arc<Self>, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
         let masters = self.masters();
         let scans = masters.iter().map(async |master| {
-            if let Some(replica) = self.replica(master)
-                && let Ok(found) = replica.scan(what, pattern).await
+            if let Some(replica) = self.choose_replica(master)
+                && let Ok(keys) = replica.scan(what, pattern).await
             {
-                return Ok(found);
+                return Ok(keys);
             }
             master.connection.scan(what, pattern).await
         });
-        let found: Result<Vec<_>> = join_all(scans).await.into_iter().collect();
-        Ok(found?.into_iter().flatten().collect())
+        let mut all_keys = BTreeSet::new();
+        for keys in join_all(scans).await {
+            all_keys.extend(keys?);
+        }
+        Ok(all_keys)
     }
 
     /// Reads the map again in the background, unless that is under way.
-    pub(crate) fn refresh(self: &Arc<Self>) {
-        let mut map = self.map();
-        if map.refresh.as_ref().is_none_or(JoinHandle::is_finished) {
-            let cluster = self.clone();
-            map.refresh = Executor::Thread.spawn(async move {
-                if let Err(error) = cluster.read_map().await {
-                    env::log(Level::WARN, move || tracing::warn!(%error, "the map of the cluster could not be read"));
-                }
-                cluster.env.sleep(cluster.env.jitter(REFRESH_PAUSE)).await;
-            });
+    pub(crate) fn refresh_map(self: &Arc<Self>) {
+        let mut map = self.map.lock();
+        let is_under_way = map.refresh.as_ref().is_some_and(|task| !task.is_finished());
+        if is_under_way {
+            return;
         }
+        let cluster = self.clone();
+        map.refresh = Executor::Thread.spawn(async move {
+            if let Err(error) = cluster.read_map().await {
+                env::log(Level::WARN, move || tracing::warn!(%error, "the map of the cluster could not be read"));
+            }
+            // No other refresh begins while this task sleeps.
+            cluster.env.sleep(cluster.env.jitter(REFRESH_PAUSE)).await;
+        });
     }
 
     /// Reads the map from the masters, or from the nodes in the URL if no master answers.
     async fn read_map(&self) -> Result<()> {
-        let masters: Vec<Address> = self.map().masters.keys().cloned().collect();
+        let masters: Vec<Address> = self.map.lock().masters.keys().cloned().collect();
         let NodeMap { ranges, ids, .. } = match self.newest_map(&masters).await {
             Ok(map) => map,
             Err(_) => self.newest_map(&self.seeds).await?,
         };
-        *self.known.ids() = Some(ids);
+        self.known.set_ids(ids);
         self.adopt(&ranges);
         Ok(())
     }
 
+    /// Asks all these nodes for their maps, and returns the newest one. Once a node has answered, slow nodes are left out.
     async fn newest_map<'a>(&self, nodes: &'a [Address]) -> Result<NodeMap<'a>> {
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|address| self.map_of(address)).collect();
         let mut maps: Vec<NodeMap<'_>> = Vec::new();
         let mut failure = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
-        while let Some(answer) = match maps.is_empty() {
-            true => pending.next().await,
-            false => self.env.timeout(MORE_MAPS, pending.next()).await.flatten(),
-        } {
+        loop {
+            let answer = if maps.is_empty() {
+                pending.next().await
+            } else {
+                self.env.timeout(MORE_MAPS, pending.next()).await.flatten()
+            };
+            let Some(answer) = answer else { break };
             match answer {
                 Ok(map) => maps.push(map),
-                // A refused login explains more than a node that cannot be reached.
-                Err(error) if failure.is_transient() => failure = error,
-                Err(_) => {}
+                Err(error) => {
+                    // A lasting failure is kept, because a refused login explains more than a node that cannot be reached.
+                    if failure.is_transient() {
+                        failure = error;
+                    }
+                }
             }
         }
         check_one_cluster(&maps)?;
-        // Of equal maps, the first that arrived.
-        maps.into_iter().rev().max_by_key(|map| map.epoch).ok_or(failure)
+        // Of several maps with the highest epoch, the first that arrived counts.
+        let newest = maps.into_iter().reduce(|newest, map| if map.epoch > newest.epoch { map } else { newest });
+        newest.ok_or(failure)
     }
 
+    /// Asks one node for its map.
     async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
-        let node = self.master(address);
-        let ask =
-            async |what: &str| node.connection.ask("reading the cluster's map", redis::cmd("CLUSTER").arg(what)).await;
-        let info: String = redis::from_redis_value(ask("INFO").await?).unwrap_or_default();
-        let epoch = info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:")?.trim().parse().ok());
-        let slots = ask("SLOTS").await?;
-        let ranges = ranges(&slots, &address.host).filter(|ranges| !ranges.is_empty());
-        let ranges = ranges.ok_or_else(|| without_slots(&address.to_string()))?;
-        Ok(NodeMap { address, epoch: epoch.unwrap_or(0), ranges, ids: node_ids(&slots) })
+        let node = self.master_at(address);
+        let what = "reading the cluster's map";
+        let info = node.connection.ask(what, redis::cmd("CLUSTER").arg("INFO")).await?;
+        let epoch = epoch_in(info).unwrap_or(0);
+        let slots = node.connection.ask(what, redis::cmd("CLUSTER").arg("SLOTS")).await?;
+        let ranges = ranges(&slots, &address.host).unwrap_or_default();
+        if ranges.is_empty() {
+            return Err(without_slots(&address.to_string()));
+        }
+        Ok(NodeMap { address, epoch, ranges, ids: node_ids(&slots) })
     }
 
+    /// Replaces the client's map by these ranges. The connections to masters that remain are kept.
     fn adopt(&self, ranges: &[Range]) {
-        let masters: Vec<_> = ranges.iter().map(|range| self.master(&range.master)).collect();
-        let connect = |address| {
+        let masters: Vec<_> = ranges.iter().map(|range| self.master_at(&range.master)).collect();
+        let connect_to_replica = |address| {
             ServerConnection::new(self.config.at(address), Target::Node(self.known.clone()), self.env.clone())
         };
-        let mut map = self.map();
-        map.owners = vec![None; SLOTS.into()];
+        let mut map = self.map.lock();
+        map.owners = vec![None; usize::from(SLOTS)];
         for (range, master) in ranges.iter().zip(&masters) {
-            map.owners[usize::from(range.first)..=usize::from(range.last)].fill(Some(master.clone()));
+            let slots = usize::from(range.first)..=usize::from(range.last);
+            map.owners[slots].fill(Some(master.clone()));
             if self.config.read_replica {
-                *master.replicas() = range.replicas.iter().map(connect).collect();
+                *master.replicas.lock() = range.replicas.iter().map(connect_to_replica).collect();
             }
         }
-        // A new master has to tell the holders, too, who wants their locks.
-        if map.masters.values().any(|master| master.connection.is_subscribed()) {
-            masters.iter().for_each(|master| master.connection.subscribe());
+        // A new master has to notify this client's holders too, when somebody wants their locks.
+        let wants_notifications = map.masters.values().any(|master| master.connection.is_subscribed());
+        if wants_notifications {
+            for master in &masters {
+                master.connection.subscribe();
+            }
         }
         map.masters = masters.into_iter().map(|master| (master.address.clone(), master)).collect();
     }
 
-    /// The master at an address, which may be new.
-    fn master(&self, address: &Address) -> Arc<Master> {
-        let new = || {
+    /// The master at an address. It is added to the map if it is new.
+    fn master_at(&self, address: &Address) -> Arc<Master> {
+        let new_master = || {
             let connection = (self.connect)(self.config.at(address), Target::Node(self.known.clone()));
             Arc::new(Master { address: address.clone(), connection, replicas: Mutex::default() })
         };
-        self.map().masters.entry(address.clone()).or_insert_with(new).clone()
+        self.map.lock().masters.entry(address.clone()).or_insert_with(new_master).clone()
     }
 
-    /// Any replica of a master, if replicas answer reads.
-    fn replica(self: &Arc<Self>, master: &Master) -> Option<ServerConnection> {
+    /// A random replica of a master, if replicas answer reads.
+    fn choose_replica(self: &Arc<Self>, master: &Master) -> Option<ServerConnection> {
         if !self.config.read_replica {
             return None;
         }
-        let replicas = master.replicas().clone();
-        let Some(any) = (self.env.bits() as usize).checked_rem(replicas.len()) else {
-            // A new replica appears in the map only after it has copied the data.
-            self.refresh();
+        let replicas = master.replicas.lock().clone();
+        let random = self.env.bits() as usize;
+        if replicas.is_empty() {
+            // A new replica appears in the map only after it has copied the data, so a later map may have one.
+            self.refresh_map();
             return None;
-        };
-        Some(replicas[any].clone())
-    }
-
-    fn map(&self) -> MutexGuard<'_, Map> {
-        self.map.lock()
+        }
+        Some(replicas[random % replicas.len()].clone())
     }
 }
 
-impl Master {
-    fn replicas(&self) -> MutexGuard<'_, Vec<ServerConnection>> {
-        self.replicas.lock()
+impl NodeMap<'_> {
+    fn has_all_slots(&self) -> bool {
+        let slots: usize = self.ranges.iter().map(|range| usize::from(range.last - range.first) + 1).sum();
+        slots == usize::from(SLOTS)
     }
 }
 
-/// A node that is receiving the slot of the commands.
+/// A node that is receiving the slot of the commands. It only carries out a command that follows `ASKING`.
 struct Asking<'a>(&'a ServerConnection);
 
 impl Transport for Asking<'_> {
@@ -321,26 +363,28 @@ impl Transport for Asking<'_> {
     }
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        let all: Vec<Cmd> = commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
-        Ok(self.0.send(&all).await?.into_iter().skip(1).step_by(2).collect())
+        let pairs: Vec<Cmd> = commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
+        let replies = self.0.send(&pairs).await?;
+        // The first reply of each pair is that of `ASKING`.
+        Ok(replies.into_iter().skip(1).step_by(2).collect())
     }
 }
 
 /// The address in `MOVED 3999 host:port`. A node that does not know its own host is reached at the host that was asked.
-fn redirect(error: &ServerError, asked: &str) -> Option<Address> {
-    let (host, port) = error.details()?.split_whitespace().nth(1)?.rsplit_once(':')?;
-    let host = if matches!(host, "" | "?") { asked } else { host };
+fn redirect(error: &ServerError, asked_host: &str) -> Option<Address> {
+    let address = error.details()?.split_whitespace().nth(1)?;
+    let (host, port) = address.rsplit_once(':')?;
+    let host = if matches!(host, "" | "?") { asked_host } else { host };
     Some(Address { host: host.to_owned(), port: port.parse().ok()? })
 }
 
 /// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
 fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
-    // While a cluster is being created, each node knows only itself and its own slots. A proxy may leave the ids out.
-    let slots =
-        |map: &NodeMap<'_>| -> usize { map.ranges.iter().map(|range| usize::from(range.last - range.first) + 1).sum() };
-    let mut maps = maps.iter().filter(|map| usize::from(SLOTS) == slots(map) && !map.ids.is_empty());
-    let Some(first) = maps.next() else { return Ok(()) };
-    let Some(other) = maps.find(|map| map.ids.is_disjoint(&first.ids)) else { return Ok(()) };
+    // Only whole maps with ids can be compared. While a cluster is being created, each node knows only itself and its own slots.
+    // And a proxy may leave the ids out.
+    let mut comparable = maps.iter().filter(|map| map.has_all_slots() && !map.ids.is_empty());
+    let Some(first) = comparable.next() else { return Ok(()) };
+    let Some(other) = comparable.find(|map| map.ids.is_disjoint(&first.ids)) else { return Ok(()) };
     let message = format!(
         "Redis at {} and at {} belong to separate clusters, each of which would grant the same lock. Name the nodes of \
          only one cluster",
@@ -349,22 +393,44 @@ fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
     Err(Error::new(ErrorKind::Invalid, message))
 }
 
-/// Parses the answer to `CLUSTER SLOTS`. A node that does not know its own host gets the one at which it was asked.
-fn ranges(answer: &Value, asked: &str) -> Option<Vec<Range>> {
-    let range = |range: &Value| {
-        let [Value::Int(first), Value::Int(last), nodes @ ..] = range.as_sequence()? else { return None };
-        let (first, last) = (u16::try_from(*first).ok()?, u16::try_from(*last).ok().filter(|&last| last < SLOTS)?);
-        let mut nodes = nodes.iter().map(|node| {
-            let [host, Value::Int(port), ..] = node.as_sequence()? else { return None };
-            let host: Option<String> = redis::from_redis_value_ref(host).ok()?;
-            let host = host.filter(|host| !host.is_empty()).unwrap_or_else(|| asked.to_owned());
-            // A node that is reached by a name which this one does not know.
-            (host != "?").then_some(Address { host, port: u16::try_from(*port).ok()? })
-        });
-        let master = nodes.next()??;
-        (first <= last).then(|| Range { first, last, master, replicas: nodes.flatten().collect() })
+/// The epoch in the answer to `CLUSTER INFO`.
+fn epoch_in(info: Value) -> Option<u64> {
+    let info: String = redis::from_redis_value(info).ok()?;
+    info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:")?.trim().parse().ok())
+}
+
+/// Parses the answer to `CLUSTER SLOTS`, which the node at `asked_host` gave.
+fn ranges(answer: &Value, asked_host: &str) -> Option<Vec<Range>> {
+    answer.as_sequence()?.iter().map(|range| parse_range(range, asked_host)).collect()
+}
+
+/// Parses one range of that answer. Replicas without a usable address are left out.
+fn parse_range(range: &Value, asked_host: &str) -> Option<Range> {
+    let [Value::Int(first), Value::Int(last), master, replicas @ ..] = range.as_sequence()? else { return None };
+    let first = u16::try_from(*first).ok()?;
+    let last = u16::try_from(*last).ok()?;
+    if first > last || last >= SLOTS {
+        return None;
+    }
+    let master = parse_node(master, asked_host)?;
+    let replicas = replicas.iter().filter_map(|replica| parse_node(replica, asked_host)).collect();
+    Some(Range { first, last, master, replicas })
+}
+
+/// The address of one node of a range.
+fn parse_node(node: &Value, asked_host: &str) -> Option<Address> {
+    let [host, Value::Int(port), ..] = node.as_sequence()? else { return None };
+    let host: Option<String> = redis::from_redis_value_ref(host).ok()?;
+    let host = match host {
+        Some(host) if !host.is_empty() => host,
+        // A node that does not know its own host is reached at the host that was asked.
+        _ => asked_host.to_owned(),
     };
-    answer.as_sequence()?.iter().map(range).collect()
+    // The node is reached by a name that the asked node does not know.
+    if host == "?" {
+        return None;
+    }
+    Some(Address { host, port: u16::try_from(*port).ok()? })
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use self::sentinel::Sentinels;
 use self::server::ServerConnection;
 use self::target::Target;
 use super::connection::transport::Transport;
-use super::scripts::Script;
+use super::scripts::ScriptCalls;
 use super::url::{Config, Place};
 use super::{errors, scripts};
 use crate::base::env::Env;
@@ -53,11 +53,18 @@ impl Servers {
             return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, connect).await?));
         }
         let sentinels = Sentinels::new(config, env.clone());
-        let master = connect(config.clone(), sentinels.clone().map_or(Target::Server, Target::Master));
+        let target = match &sentinels {
+            Some(sentinels) => Target::Master(sentinels.clone()),
+            None => Target::Server,
+        };
+        let master = connect(config.clone(), target);
         master.open().await?;
-        let replica = sentinels
-            .filter(|_| config.read_replica)
-            .map(|sentinels| ServerConnection::new(config.clone(), Target::Replica(sentinels), env));
+        let replica = match sentinels {
+            Some(sentinels) if config.read_replica => {
+                Some(ServerConnection::new(config.clone(), Target::Replica(sentinels), env))
+            }
+            _ => None,
+        };
         Ok(Self::One { master, replica })
     }
 
@@ -86,7 +93,7 @@ impl Servers {
         }
     }
 
-    /// A number for the master that has a lock.
+    /// A number that is the same for all locks of one master. In a cluster it is the master's address in memory.
     pub(super) fn node_of(&self, lock: &str) -> usize {
         match self {
             Self::One { .. } => 0,
@@ -94,21 +101,15 @@ impl Servers {
         }
     }
 
-    /// Runs a script on a lock, and then `last`. With a single server, also on several locks.
+    /// Runs a script at the master that has `lock`. A single server has all locks, so there the calls may be about any locks.
     ///
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(super) async fn run(
-        &self,
-        lock: &str,
-        script: &Script,
-        commands: &[Cmd],
-        last: Option<&Cmd>,
-    ) -> Result<Vec<Value>> {
+    pub(super) async fn run(&self, lock: &str, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
         match self {
-            Self::One { master, .. } => scripts::run(master, script, commands, last).await,
-            Self::Cluster(cluster) => cluster.run(lock, script, commands, last).await,
+            Self::One { master, .. } => scripts::run(master, calls).await,
+            Self::Cluster(cluster) => cluster.run(lock, calls).await,
         }
     }
 
@@ -134,15 +135,20 @@ impl Servers {
 
     pub(super) fn disconnect(&self) {
         match self {
-            Self::One { master, replica } => replica.iter().chain([master]).for_each(ServerConnection::disconnect),
+            Self::One { master, replica } => {
+                if let Some(replica) = replica {
+                    replica.disconnect();
+                }
+                master.disconnect();
+            }
             Self::Cluster(cluster) => cluster.disconnect(),
         }
     }
 
-    /// Looks for a new master, because one has failed.
-    pub(super) fn refresh(&self) {
+    /// Makes a cluster read its map again in the background, because a master has failed.
+    pub(super) fn look_for_new_master(&self) {
         if let Self::Cluster(cluster) = self {
-            cluster.refresh();
+            cluster.refresh_map();
         }
     }
 

@@ -5,9 +5,9 @@
 //!   +switch-master                  ◀── any Sentinel                        ──▶ leave the old master at once
 //! ```
 //!
-//! One Sentinel alone is not trusted, as the `redis` crate's `SentinelClient` does. It may be cut off from the others, or
-//! lead a failover: for about a second it then reports the new epoch with the old address. Any two majorities share a
-//! member, so as soon as one agrees on the new master, none agrees on the old one.
+//! Unlike the `redis` crate's `SentinelClient`, this does not trust one Sentinel alone. That Sentinel may be cut off from the
+//! others. Or it may lead a failover: for about a second it then reports the new epoch with the old address. Any two majorities
+//! share a member, so as soon as a majority agrees on the new master, no majority agrees on the old one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use redis::{Cmd, PushKind, Value};
+use redis::{Cmd, Value};
 use tokio::sync::watch;
 
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::dial;
-use crate::store::builtin::redis::connection::socket::{Push, Socket};
+use crate::store::builtin::redis::connection::socket::{Event, OnEvent, Socket};
 use crate::store::builtin::redis::errors;
-use crate::store::builtin::redis::url::{Address, Config, Place};
+use crate::store::builtin::redis::url::{Address, Config, Login, Place};
 
 /// How often to ask where the master is, in case the Sentinels' message was lost.
 const POLL: Duration = Duration::from_secs(2);
@@ -34,8 +34,9 @@ const POLL: Duration = Duration::from_secs(2);
 pub(crate) struct Sentinels {
     config: Config,
     env: Env,
-    master: String,
-    each: Vec<Sentinel>,
+    /// The master's name in `sentinel.conf`.
+    master_name: String,
+    all: Vec<Sentinel>,
     /// The new address in the last `+switch-master`.
     switched: watch::Sender<Option<Address>>,
 }
@@ -46,19 +47,36 @@ struct Sentinel {
     socket: Mutex<Option<Arc<Socket>>>,
 }
 
-/// The master's address and the epoch of the failover that made it master, according to one Sentinel.
-type Vote = Result<(Address, u64)>;
+/// The master according to one Sentinel.
+#[derive(Debug, PartialEq, Eq)]
+struct Vote {
+    address: Address,
+    /// The epoch of the failover that made it master.
+    epoch: u64,
+}
+
+/// The result of asking one Sentinel for the master.
+struct Answer<'a> {
+    sentinel: &'a Address,
+    vote: Result<Vote>,
+}
 
 impl Sentinels {
     /// The Sentinels in the URL, if it names any. They are not connected yet.
     pub(crate) fn new(config: &Config, env: Env) -> Option<Arc<Self>> {
         let Place::Sentinel { sentinels, login, master } = &config.place else { return None };
-        let each = sentinels.iter().map(|address| {
-            let config = Config { login: (**login).clone(), ..config.at(address) };
-            Sentinel { address: address.clone(), config, socket: Mutex::default() }
-        });
-        let (each, master, switched) = (each.collect(), master.clone(), watch::Sender::new(None));
-        Some(Arc::new(Self { config: config.clone(), env, master, each, switched }))
+        let sentinel_at = |address: &Address| Sentinel {
+            address: address.clone(),
+            config: Config { login: Login::clone(login), ..config.at(address) },
+            socket: Mutex::default(),
+        };
+        Some(Arc::new(Self {
+            config: config.clone(),
+            env,
+            master_name: master.clone(),
+            all: sentinels.iter().map(sentinel_at).collect(),
+            switched: watch::Sender::new(None),
+        }))
     }
 
     /// The address that a majority of the Sentinels agrees on. Does not wait for the others.
@@ -68,32 +86,38 @@ impl Sentinels {
     /// If no majority agrees: [`ErrorKind::Invalid`] if most Sentinels do not know the master's name, [`ErrorKind::Denied`]
     /// if most refuse the login, else [`ErrorKind::Unavailable`]. The message has the answer of each.
     pub(crate) async fn master(&self) -> Result<Address> {
-        let votes = self.each.iter().map(async |sentinel| (&sentinel.address, self.vote(sentinel).await));
-        let mut pending: FuturesUnordered<_> = votes.collect();
-        let mut votes = Vec::with_capacity(self.each.len());
-        while let Some((sentinel, vote)) = pending.next().await {
-            votes.push((sentinel, vote));
-            if let Some(address) = agreed(self.each.len(), votes.iter().map(|(_, vote)| vote)) {
+        let questions = self.all.iter().map(async |sentinel| {
+            let vote = self.ask_for_vote(sentinel).await;
+            Answer { sentinel: &sentinel.address, vote }
+        });
+        let mut pending: FuturesUnordered<_> = questions.collect();
+        let mut answers = Vec::with_capacity(self.all.len());
+        while let Some(answer) = pending.next().await {
+            answers.push(answer);
+            let votes = answers.iter().map(|answer| &answer.vote);
+            if let Some(address) = agreed(self.all.len(), votes) {
                 return Ok(address.clone());
             }
         }
-        let (all, majority) = (self.each.len(), self.each.len() / 2 + 1);
-        let failed = |kind| votes.iter().filter(|(_, vote)| vote.as_ref().is_err_and(|e| e.kind() == kind)).count();
-        let (kind, problem) = if failed(ErrorKind::Invalid) >= majority {
+        Err(self.without_majority(&answers))
+    }
+
+    /// The error if all Sentinels were asked, and no majority agrees.
+    fn without_majority(&self, answers: &[Answer<'_>]) -> Error {
+        let count = self.all.len();
+        let majority = count / 2 + 1;
+        let errors: Vec<&Error> = answers.iter().filter_map(|answer| answer.vote.as_ref().err()).collect();
+        let most_failed_as = |kind| errors.iter().filter(|error| error.kind() == kind).count() >= majority;
+        let (kind, problem) = if most_failed_as(ErrorKind::Invalid) {
             (ErrorKind::Invalid, "the Sentinels know no master of that name. Use the name in sentinel.conf".to_owned())
-        } else if failed(ErrorKind::Denied) >= majority {
+        } else if most_failed_as(ErrorKind::Denied) {
             (ErrorKind::Denied, "the Sentinels refuse this login".to_owned())
         } else {
-            (ErrorKind::Unavailable, format!("the Sentinels do not agree on the master: {majority} of {all} have to"))
+            (ErrorKind::Unavailable, format!("the Sentinels do not agree on the master: {majority} of {count} have to"))
         };
-        let answers = votes.iter().map(|(sentinel, vote)| match vote {
-            Ok((address, epoch)) => format!("{sentinel}: {address} since epoch {epoch}"),
-            Err(error) => format!("{sentinel}: {error}"),
-        });
-        let answers = answers.collect::<Vec<_>>().join("; ");
-        let errors = votes.iter().filter_map(|(_, vote)| vote.as_ref().err());
-        let cause = Cause::of_all(errors.filter(|error| error.kind() == kind));
-        Err(Error::new(kind, format!("Redis at {}: {problem} ({answers})", self.config.server)).because(cause))
+        let details = answers.iter().map(Answer::describe).collect::<Vec<_>>().join("; ");
+        let cause = Cause::of_all(errors.into_iter().filter(|error| error.kind() == kind));
+        Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).because(cause)
     }
 
     /// Any server to read from.
@@ -103,16 +127,18 @@ impl Sentinels {
     /// As [`master`](Self::master), if no replica is fit.
     pub(crate) async fn reader(&self) -> Result<Address> {
         let mut readers = self.readers().await?;
-        let any = self.env.bits() as usize % readers.len();
-        Ok(readers.swap_remove(any))
+        let random_index = self.env.bits() as usize % readers.len();
+        Ok(readers.swap_remove(random_index))
     }
 
     /// The replicas that are fit to read from, or else the master. One Sentinel is enough to name a replica, as reads may be stale.
     async fn readers(&self) -> Result<Vec<Address>> {
-        let command = [redis::cmd("SENTINEL").arg("REPLICAS").arg(&self.master).take()];
-        let mut pending: FuturesUnordered<_> = self.each.iter().map(|one| self.ask(one, &command)).collect();
+        let command = [redis::cmd("SENTINEL").arg("REPLICAS").arg(&self.master_name).take()];
+        let mut pending: FuturesUnordered<_> = self.all.iter().map(|sentinel| self.ask(sentinel, &command)).collect();
         while let Some(answer) = pending.next().await {
-            let replicas = answer.ok().and_then(|mut values| values.pop()).map(fit_replicas).unwrap_or_default();
+            let Ok(mut replies) = answer else { continue };
+            let Some(reply) = replies.pop() else { continue };
+            let replicas = fit_replicas(reply);
             if !replicas.is_empty() {
                 return Ok(replicas);
             }
@@ -124,147 +150,172 @@ impl Sentinels {
     pub(super) async fn master_moved(&self, from: &Address) {
         let mut switched = self.switched.subscribe();
         loop {
-            // Waits for all answers, so that each Sentinel stays connected, also after a restart.
-            let votes = async {
+            // The poll waits for all answers, so that each Sentinel stays connected, also after a restart.
+            let next_poll = async {
                 self.env.sleep(self.env.jitter(POLL)).await;
-                join_all(self.each.iter().map(|sentinel| self.vote(sentinel))).await
+                join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await
             };
-            tokio::select! {
+            let master = tokio::select! {
                 biased;
-                _ = switched.changed() => {
-                    if switched.borrow_and_update().as_ref().is_some_and(|to| to != from) {
-                        return;
-                    }
-                }
-                votes = votes => {
-                    if agreed(self.each.len(), votes.iter()).is_some_and(|master| master != from) {
-                        return;
-                    }
-                }
+                _ = switched.changed() => switched.borrow_and_update().clone(),
+                votes = next_poll => agreed(self.all.len(), votes.iter()).cloned(),
+            };
+            if master.is_some_and(|master| master != *from) {
+                return;
             }
         }
     }
 
-    /// Completes when others are to be read instead of this server.
+    /// Completes when this server is no longer one of those to read from.
     pub(super) async fn reader_moved(&self, from: &Address) {
         loop {
             self.env.sleep(self.env.jitter(POLL)).await;
-            if self.readers().await.is_ok_and(|readers| !readers.contains(from)) {
+            let Ok(readers) = self.readers().await else { continue };
+            if !readers.contains(from) {
                 return;
             }
         }
     }
 
     pub(super) fn disconnect(&self) {
-        self.each.iter().for_each(|sentinel| sentinel.keep(None));
+        for sentinel in &self.all {
+            sentinel.forget_socket();
+        }
     }
 
-    async fn vote(&self, sentinel: &Sentinel) -> Vote {
-        let command = |name: &str| redis::cmd("SENTINEL").arg(name).arg(&self.master).take();
+    async fn ask_for_vote(&self, sentinel: &Sentinel) -> Result<Vote> {
+        let command = |name: &str| redis::cmd("SENTINEL").arg(name).arg(&self.master_name).take();
         let commands = [command("GET-MASTER-ADDR-BY-NAME"), command("MASTER")];
-        vote(self.ask(sentinel, &commands).await?)
+        read_vote(self.ask(sentinel, &commands).await?)
     }
 
+    /// Sends commands to one Sentinel, which has to answer within `connect_timeout`.
     async fn ask(&self, sentinel: &Sentinel, commands: &[Cmd]) -> Result<Vec<Value>> {
         let limit = self.config.connect_timeout;
-        self.env.timeout(limit, self.exchange(sentinel, commands)).await.unwrap_or_else(|| {
-            sentinel.keep(None);
-            Err(unavailable(format!("no answer within {limit:?}")).because(Cause::Silent))
-        })
+        let Some(replies) = self.env.timeout(limit, self.exchange(sentinel, commands)).await else {
+            sentinel.forget_socket();
+            return Err(unavailable(format!("no answer within {limit:?}")).because(Cause::Silent));
+        };
+        replies
     }
 
+    /// Sends commands on the last connection to a Sentinel, or else on a new one.
     async fn exchange(&self, sentinel: &Sentinel, commands: &[Cmd]) -> Result<Vec<Value>> {
-        let kept = sentinel.socket.lock().clone();
-        if let Some(socket) = kept {
+        let last_socket = sentinel.socket.lock().clone();
+        if let Some(socket) = last_socket {
             match socket.send(commands).await {
-                Ok(values) => return Ok(values),
-                // The connection may have ended long ago. A question can be asked twice.
-                Err(_) => sentinel.keep(None),
+                Ok(replies) => return Ok(replies),
+                // The connection may have ended long ago. The commands only read, so they may be sent again.
+                Err(_) => sentinel.forget_socket(),
             }
         }
-        let (master, switched) = (self.master.clone(), self.switched.clone());
-        let on_push = move |push: Option<Push>| {
-            if let Some((PushKind::Message, data)) = push
-                && let [_channel, Value::BulkString(text)] = &data[..]
-                && let Some(address) = new_master(&master, text)
+        let connected = dial::connect(&sentinel.config, &self.env, self.report_switches()).await;
+        let (socket, _) = connected.map_err(explain_refused_login)?;
+        let socket = Arc::new(socket);
+        if socket.has_pushes {
+            // If the user lacks the right to subscribe, polling finds the new master.
+            let _ = socket.subscribe(redis::cmd("SUBSCRIBE").arg("+switch-master")).await;
+        }
+        *sentinel.socket.lock() = Some(socket.clone());
+        socket.send(commands).await.map_err(|error| errors::unreachable(&sentinel.config, error))
+    }
+
+    /// The function by which the socket of a Sentinel reports each `+switch-master` of our master.
+    fn report_switches(&self) -> OnEvent {
+        let master_name = self.master_name.clone();
+        let switched = self.switched.clone();
+        Box::new(move |event| {
+            if let Event::Pushed(push) = event
+                && let Some(text) = push.published_text()
+                && let Some(address) = new_master(&master_name, text)
             {
                 switched.send_replace(Some(address));
             }
-        };
-        let connected = dial::connect(&sentinel.config, &self.env, Box::new(on_push)).await;
-        let socket = Arc::new(connected.map_err(explain)?.0);
-        // If the user lacks the right, polling finds the new master.
-        if socket.has_pushes {
-            let _ = socket.subscribe(redis::cmd("SUBSCRIBE").arg("+switch-master")).await;
-        }
-        sentinel.keep(Some(socket.clone()));
-        socket.send(commands).await.map_err(|error| errors::unreachable(&sentinel.config, error))
+        })
     }
 }
 
 impl Sentinel {
-    fn keep(&self, socket: Option<Arc<Socket>>) {
-        *self.socket.lock() = socket;
+    fn forget_socket(&self) {
+        *self.socket.lock() = None;
     }
 }
 
-/// A Sentinel has a login of its own.
-fn explain(error: Error) -> Error {
-    if error.kind() != ErrorKind::Denied || matches!(error.cause(), Cause::NotTrusted | Cause::Refused) {
+impl Answer<'_> {
+    fn describe(&self) -> String {
+        let sentinel = self.sentinel;
+        match &self.vote {
+            Ok(Vote { address, epoch }) => format!("{sentinel}: {address} since epoch {epoch}"),
+            Err(error) => format!("{sentinel}: {error}"),
+        }
+    }
+}
+
+/// If a Sentinel refuses the login, this names the options for it, because Sentinels have a login of their own.
+fn explain_refused_login(error: Error) -> Error {
+    let has_other_cause = matches!(error.cause(), Cause::NotTrusted | Cause::Refused);
+    if error.kind() != ErrorKind::Denied || has_other_cause {
         return error;
     }
     let message = "it refuses the login. Add sentinel_user and sentinel_password to the URL";
     Error::with_source(ErrorKind::Denied, message, error)
 }
 
-/// The address that a majority of `all` Sentinels reports with the same epoch.
-fn agreed<'a>(all: usize, votes: impl Iterator<Item = &'a Vote> + Clone) -> Option<&'a Address> {
-    let votes = votes.flatten();
-    let is_majority = |vote: &&(Address, u64)| votes.clone().filter(|other| other == vote).count() > all / 2;
-    votes.clone().find(is_majority).map(|(address, _)| address)
+/// The address that a majority of all Sentinels reports with the same epoch.
+fn agreed<'a>(sentinel_count: usize, votes: impl Iterator<Item = &'a Result<Vote>> + Clone) -> Option<&'a Address> {
+    let valid_votes = votes.filter_map(|vote| vote.as_ref().ok());
+    for vote in valid_votes.clone() {
+        let equal_votes = valid_votes.clone().filter(|other| *other == vote).count();
+        if equal_votes > sentinel_count / 2 {
+            return Some(&vote.address);
+        }
+    }
+    None
 }
 
 /// A vote from the answers to `SENTINEL GET-MASTER-ADDR-BY-NAME` and `SENTINEL MASTER`. It counts only if both name the same
 /// address: a Sentinel that leads a failover reports the new address in the first one earlier.
-fn vote(answers: Vec<Value>) -> Vote {
+fn read_vote(answers: Vec<Value>) -> Result<Vote> {
     let unexpected = || unavailable("unexpected answer, not that of a Sentinel");
-    let [by_name, master] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected())?;
-    match (&by_name, &master) {
-        (Value::Nil, _) => return Err(Error::new(ErrorKind::Invalid, "unknown master")),
-        (Value::ServerError(error), _) | (_, Value::ServerError(error)) => {
+    let [by_name, details] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected())?;
+    if by_name == Value::Nil {
+        return Err(Error::new(ErrorKind::Invalid, "unknown master"));
+    }
+    for answer in [&by_name, &details] {
+        if let Value::ServerError(error) = answer {
             return Err(unavailable(format!("{} {}", error.code(), error.details().unwrap_or_default())));
         }
-        _ => {}
     }
-    let master: Fields = redis::from_redis_value(master).unwrap_or_default();
-    let epoch = master.get("config-epoch").and_then(|epoch| epoch.parse().ok());
-    let by_name = redis::from_redis_value(by_name).ok().map(|(host, port): (String, u16)| Address { host, port });
-    match (by_name, address(&master), epoch) {
-        (Some(to), Some(from), Some(_)) if to != from => {
-            Err(unavailable(format!("it leads a failover from {from} to {to}")))
-        }
-        (Some(address), Some(_), Some(epoch)) => Ok((address, epoch)),
-        _ => Err(unexpected()),
+    let (host, port) = redis::from_redis_value(by_name).map_err(|_| unexpected())?;
+    let address_by_name = Address { host, port };
+    let details: Fields = redis::from_redis_value(details).unwrap_or_default();
+    let address_in_details = address(&details).ok_or_else(unexpected)?;
+    let epoch = details.get("config-epoch").and_then(|epoch| epoch.parse().ok()).ok_or_else(unexpected)?;
+    if address_by_name != address_in_details {
+        return Err(unavailable(format!("it leads a failover from {address_in_details} to {address_by_name}")));
     }
+    Ok(Vote { address: address_by_name, epoch })
 }
 
 /// The replicas in the answer to `SENTINEL REPLICAS` that are up and connected to their master.
 fn fit_replicas(answer: Value) -> Vec<Address> {
     let replicas: Vec<Fields> = redis::from_redis_value(answer).unwrap_or_default();
-    let is_fit = |replica: &&Fields| {
-        let is_down = |flag: &str| flag.ends_with("_down") || flag == "disconnected";
-        replica.get("flags").is_some_and(|flags| !flags.split(',').any(is_down))
-            && replica.get("master-link-status").is_some_and(|status| status == "ok")
-    };
-    replicas.iter().filter(is_fit).filter_map(address).collect()
+    replicas.iter().filter(|replica| is_fit(replica)).filter_map(address).collect()
 }
 
-/// The new address in a `+switch-master` message of this master: its name, the old host and port, the new ones.
-fn new_master(master: &str, message: &[u8]) -> Option<Address> {
+fn is_fit(replica: &Fields) -> bool {
+    let Some(flags) = replica.get("flags") else { return false };
+    let is_down = flags.split(',').any(|flag| flag.ends_with("_down") || flag == "disconnected");
+    let reaches_master = replica.get("master-link-status").is_some_and(|status| status == "ok");
+    reaches_master && !is_down
+}
+
+/// The new address in a `+switch-master` message, if that begins with the name of this master.
+fn new_master(master_name: &str, message: &[u8]) -> Option<Address> {
     let message = std::str::from_utf8(message).ok()?;
-    let words: Vec<&str> = message.strip_prefix(master)?.strip_prefix(' ')?.split(' ').collect();
-    let [_, _, host, port] = words[..] else { return None };
-    Some(Address { host: host.into(), port: port.parse().ok()? })
+    let words: Vec<&str> = message.strip_prefix(master_name)?.strip_prefix(' ')?.split(' ').collect();
+    let [_old_host, _old_port, host, port] = words[..] else { return None };
+    Some(Address { host: host.to_owned(), port: port.parse().ok()? })
 }
 
 /// What a Sentinel reports about one server.
@@ -282,11 +333,11 @@ fn unavailable(message: impl Into<String>) -> Error {
 mod tests {
     use super::*;
 
-    fn at(port: u16, epoch: u64) -> Vote {
-        Ok((Address { host: "a".into(), port }, epoch))
+    fn at(port: u16, epoch: u64) -> Result<Vote> {
+        Ok(Vote { address: Address { host: "a".into(), port }, epoch })
     }
 
-    fn majority(all: usize, votes: &[Vote]) -> Option<u16> {
+    fn majority(all: usize, votes: &[Result<Vote>]) -> Option<u16> {
         agreed(all, votes.iter()).map(|address| address.port)
     }
 
@@ -294,10 +345,10 @@ mod tests {
         Value::BulkString(text.into())
     }
 
-    fn voted(by_name: (&str, &str), of_master: (&str, &str), epoch: &str) -> Vote {
+    fn voted(by_name: (&str, &str), of_master: (&str, &str), epoch: &str) -> Result<Vote> {
         let master = [("ip", of_master.0), ("port", of_master.1), ("config-epoch", epoch)];
         let master = master.map(|(name, value)| (text(name), text(value)));
-        vote(vec![Value::Array(vec![text(by_name.0), text(by_name.1)]), Value::Map(master.into())])
+        read_vote(vec![Value::Array(vec![text(by_name.0), text(by_name.1)]), Value::Map(master.into())])
     }
 
     #[test]
@@ -313,12 +364,12 @@ mod tests {
 
     #[test]
     fn a_sentinel_that_contradicts_itself_has_no_vote() {
-        assert_eq!(voted(("a", "1"), ("a", "1"), "7").unwrap().1, 7);
+        assert_eq!(voted(("a", "1"), ("a", "1"), "7").unwrap().epoch, 7);
         let error = voted(("a", "2"), ("a", "1"), "8").unwrap_err();
         assert!(error.to_string().contains("from a:1 to a:2"), "{error}");
         assert!(voted(("a", "1"), ("a", "1"), "x").is_err());
-        assert_eq!(vote(vec![Value::Nil, text("x")]).unwrap_err().kind(), ErrorKind::Invalid);
-        assert!(vote(vec![]).is_err());
+        assert_eq!(read_vote(vec![Value::Nil, text("x")]).unwrap_err().kind(), ErrorKind::Invalid);
+        assert!(read_vote(vec![]).is_err());
     }
 
     #[test]

@@ -18,8 +18,11 @@ use crate::store::builtin::redis::connection::silence::Standing;
 const LATE_REPLIES: Duration = Duration::from_secs(20);
 /// How many replaced sessions stay open.
 const MOST_REPLACED: usize = 2;
-/// If that many are open, the server has probably paused its writes. The younger one then only makes room after this time.
+/// If that many are open, the server has probably paused its writes. The younger replaced session is then only closed after this
+/// time, to make room for the next one.
 const MAKE_ROOM_AFTER: Duration = Duration::from_secs(5);
+/// How many attempts to connect are under way at a time.
+const MOST_ATTEMPTS: usize = 2;
 /// An attempt to connect may hang, however long its limit is. After this time, another one begins beside it.
 const HEAD_START: Duration = Duration::from_secs(2);
 /// The delays between attempts that fail.
@@ -43,9 +46,11 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) struct Sessions {
     present: Option<Begun>,
+    /// The standing of the present session.
     standing: Standing,
-    /// The oldest comes first, also in `attempts`.
+    /// The oldest comes first.
     replaced: Vec<Begun>,
+    /// The oldest comes first.
     attempts: Vec<Begun>,
     search: Search,
     backoff: Backoff,
@@ -124,20 +129,24 @@ impl Sessions {
 
     /// The attempt has a session now. It becomes the present one, unless the attempt was ended before.
     pub(super) fn connected(&mut self, id: Id, now: Moment) {
-        if !self.take_attempt(id) {
-            return self.actions.push(Action::End(id));
+        let was_under_way = self.remove_attempt(id);
+        if !was_under_way {
+            self.actions.push(Action::End(id));
+            return;
         }
         self.end_search();
         self.standing = Standing::Answering;
-        if let Some(silent) = self.present.replace(Begun { id, at: now }) {
+        let previous = self.present.replace(Begun { id, at: now });
+        if let Some(silent) = previous {
             self.replaced.push(Begun { id: silent.id, at: now });
             self.actions.push(Action::Retire(silent.id));
         }
     }
 
-    /// `env` only draws the random part of the delay.
+    /// The attempt has failed, so the next one is delayed. `env` only draws the random part of the delay.
     pub(super) fn failed(&mut self, id: Id, env: &Env, now: Moment) {
-        if self.take_attempt(id) {
+        let was_under_way = self.remove_attempt(id);
+        if was_under_way {
             self.actions.push(Action::End(id));
             self.next_attempt_at = now + self.backoff.failed(env);
         }
@@ -145,7 +154,7 @@ impl Sessions {
 
     /// The session has answered its first write. A server may greet at once and still be slow for locks, so only this shows that the
     /// sessions before it are dead.
-    pub(super) fn has_written(&mut self, id: Id) {
+    pub(super) fn write_was_answered(&mut self, id: Id) {
         if self.present() == Some(id) {
             self.end_replaced(|_| true);
         }
@@ -154,7 +163,8 @@ impl Sessions {
     /// The session has ended, or its server is the wrong one now.
     pub(super) fn lost(&mut self, id: Id, env: &Env, now: Moment) {
         self.end_replaced(|session| session.id == id);
-        let Some(session) = self.present.take_if(|session| session.id == id) else { return };
+        let Some(session) = self.present.filter(|session| session.id == id) else { return };
+        self.present = None;
         self.actions.push(Action::End(id));
         if now - session.at < SHORT_LIFE {
             self.next_attempt_at = now + self.backoff.failed(env);
@@ -173,10 +183,11 @@ impl Sessions {
     /// needs the server.
     pub(super) fn actions(&mut self, is_awaited: bool, now: Moment) -> Vec<Action> {
         self.end_replaced(|session| now >= session.at + LATE_REPLIES);
-        if self.attempt_is_due_at().is_some_and(|at| now >= at) {
-            // Commands do not wait while the session is only silent: they are sent on it.
-            let is_in_use = self.present.is_some() && self.standing == Standing::Silent;
-            if self.search == Search::Due || is_awaited || is_in_use {
+        let is_attempt_due = self.attempt_is_due_at().is_some_and(|at| now >= at);
+        if is_attempt_due {
+            // Commands are still sent on a session that is only silent. So they may need the server although `is_awaited` is false.
+            let may_be_in_use = self.present.is_some() && self.standing == Standing::Silent;
+            if self.search == Search::Due || is_awaited || may_be_in_use {
                 self.connect(now);
             } else {
                 self.search = Search::Off;
@@ -185,34 +196,45 @@ impl Sessions {
         std::mem::take(&mut self.actions)
     }
 
+    /// When the next action is due, if no event comes before.
     pub(super) fn wakes_at(&self) -> Option<Moment> {
         let replies_end_at = self.replaced.first().map(|session| session.at + LATE_REPLIES);
-        replies_end_at.into_iter().chain(self.attempt_is_due_at()).min()
+        match (replies_end_at, self.attempt_is_due_at()) {
+            (Some(replies_end_at), Some(attempt_at)) => Some(replies_end_at.min(attempt_at)),
+            (Some(at), None) | (None, Some(at)) => Some(at),
+            (None, None) => None,
+        }
     }
 
     /// The replaced session that has to end before the present one can be replaced. If the server is only slow, the oldest one gets
     /// its replies first, so that one stays.
     fn in_the_way(&self) -> Option<Begun> {
-        self.present?;
-        self.replaced.get(MOST_REPLACED - 1).copied()
+        let youngest_allowed = self.replaced.get(MOST_REPLACED - 1).copied();
+        if self.present.is_some() { youngest_allowed } else { None }
     }
 
     fn attempt_is_due_at(&self) -> Option<Moment> {
         if self.search == Search::Off {
             return None;
         }
-        let after_head_start = self.attempts.last().map(|attempt| attempt.at + HEAD_START);
-        let has_room_at = self.in_the_way().map(|session| session.at + MAKE_ROOM_AFTER);
-        [Some(self.next_attempt_at), after_head_start, has_room_at].into_iter().flatten().max()
+        let mut due_at = self.next_attempt_at;
+        if let Some(last_attempt) = self.attempts.last() {
+            due_at = due_at.max(last_attempt.at + HEAD_START);
+        }
+        if let Some(session) = self.in_the_way() {
+            due_at = due_at.max(session.at + MAKE_ROOM_AFTER);
+        }
+        Some(due_at)
     }
 
+    /// Begins an attempt, and makes room for it.
     fn connect(&mut self, now: Moment) {
         if let Some(younger) = self.in_the_way() {
             self.end_replaced(|session| session.id == younger.id);
         }
-        // If the server is only slow, the oldest attempt succeeds first.
-        if self.attempts.len() == 2 {
-            let younger = self.attempts.remove(1);
+        // If the server is only slow, the oldest attempt succeeds first. So the younger one makes room.
+        if self.attempts.len() == MOST_ATTEMPTS {
+            let younger = self.attempts.remove(MOST_ATTEMPTS - 1);
             self.actions.push(Action::End(younger.id));
         }
         let id = self.begin_attempt(now);
@@ -220,7 +242,8 @@ impl Sessions {
         self.search = Search::WhileNeeded;
     }
 
-    fn take_attempt(&mut self, id: Id) -> bool {
+    /// Returns whether the attempt was still under way.
+    fn remove_attempt(&mut self, id: Id) -> bool {
         let before = self.attempts.len();
         self.attempts.retain(|attempt| attempt.id != id);
         self.attempts.len() < before

@@ -22,8 +22,8 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// The address of the server to connect to now, if the Sentinels name it.
-    pub(super) async fn address(&self) -> Result<Option<Address>> {
+    /// The address that the Sentinels name now. `None` if the target has no Sentinels.
+    pub(super) async fn address_from_sentinels(&self) -> Result<Option<Address>> {
         match self {
             Self::Server | Self::Node(_) => Ok(None),
             Self::Master(sentinels) => sentinels.master().await.map(Some),
@@ -31,9 +31,11 @@ impl Target {
         }
     }
 
-    /// Checks that a master considers itself one. During a failover the Sentinels may know of it earlier or later.
+    /// Checks that the master which the Sentinels name considers itself a master. During a failover, the server and the Sentinels
+    /// learn of the change at different times.
     pub(super) fn check_role(&self, config: &Config, address: &Address, identity: &Identity) -> Result<()> {
-        if matches!(self, Self::Replica(_)) || !identity.is_replica {
+        let may_be_replica = matches!(self, Self::Replica(_));
+        if may_be_replica || !identity.is_replica {
             return Ok(());
         }
         let message =
@@ -41,7 +43,7 @@ impl Target {
         Err(errors::unavailable(config, &message))
     }
 
-    /// Lets a cluster read its map again. The Sentinels are asked anyway.
+    /// Makes a cluster read its map again. Sentinels need no such hint, because each attempt to connect asks them.
     pub(super) fn may_have_moved(&self) {
         if let Self::Node(cluster) = self {
             cluster.node_is_silent();

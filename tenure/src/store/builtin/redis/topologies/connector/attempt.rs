@@ -1,5 +1,6 @@
 //! One attempt to connect. It finds the server, greets it, and checks that it is the right one.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::future::BoxFuture;
@@ -15,105 +16,136 @@ use crate::store::builtin::redis::connection::data_loss::Run;
 use crate::store::builtin::redis::connection::delete::Delete;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
-use crate::store::builtin::redis::connection::socket::Push;
+use crate::store::builtin::redis::connection::socket::{Event, OnEvent};
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::topologies::sessions::Id;
 use crate::store::builtin::redis::topologies::target::Target;
 use crate::store::builtin::redis::url::{Address, Config};
 
-/// One attempt to connect. It does not keep the connection alive, whose attempts would otherwise never end on a server that hangs.
-pub(crate) struct Attempt {
-    pub(super) id: Id,
-    pub(super) connection: Weak<Connector>,
-    pub(super) env: Env,
-    pub(super) config: Config,
-    pub(super) target: Arc<Target>,
-    pub(super) marker: Option<String>,
-    pub(super) first: Arc<OnceLock<Identity>>,
+pub(super) struct Attempt {
+    id: Id,
+    /// An attempt must not keep the connector alive. On a server that hangs, the attempts would otherwise never end.
+    connector: Weak<Connector>,
+    env: Env,
+    config: Config,
+    target: Arc<Target>,
+    marker_key: Option<String>,
+    /// What the server of the connector's first session said about itself.
+    first_identity: Arc<OnceLock<Identity>>,
+    /// The connector still has a session, but that one does not answer.
     pub(super) is_beside_silent_session: bool,
 }
 
 impl Attempt {
-    /// Connects, and reports the result to the connection.
+    pub(super) fn new(connector: &Arc<Connector>, id: Id) -> Self {
+        Self {
+            id,
+            connector: Arc::downgrade(connector),
+            env: connector.env.clone(),
+            config: connector.config.clone(),
+            target: connector.target.clone(),
+            marker_key: connector.marker_key.clone(),
+            first_identity: connector.first_identity.clone(),
+            is_beside_silent_session: false,
+        }
+    }
+
+    /// Connects, and reports the result to the connector.
     pub(super) fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // A failover takes longer than one attempt, and commands on a silent session get no error that would show it.
+            // Commands on a silent session get no error that would show a failover. So the attempt makes a cluster read its map
+            // again. Each attempt does that, because a failover takes longer than one attempt.
             if self.is_beside_silent_session {
                 self.target.may_have_moved();
             }
             let result = self.connect().await;
-            let Some(connection) = self.connection.upgrade() else { return };
+            let Some(connector) = self.connector.upgrade() else { return };
             match result {
-                Ok(session) => connection.connected(session),
-                Err(error) => connection.update(|state, now| {
-                    state.error = error;
-                    state.attempts += 1;
-                    state.sessions.failed(self.id, &self.env, now);
-                }),
+                Ok(session) => connector.connected(session),
+                Err(error) => connector.failed(self.id, error),
             }
         })
     }
 
-    pub(crate) async fn connect(&self) -> Result<Session> {
-        let id = self.id;
-        let ended = Arc::new(watch::Sender::new(false));
-        let (inner, its_end) = (self.connection.clone(), ended.clone());
-        let on_push = move |push: Option<Push>| match (inner.upgrade(), push) {
-            (Some(inner), Some(push)) => inner.received(&push),
-            (Some(inner), None) => {
-                its_end.send_replace(true);
-                inner.lost(id);
-            }
-            (None, _) => {}
+    /// Opens a session, and checks that it leads to the right server.
+    pub(super) async fn connect(&self) -> Result<Session> {
+        let has_ended = Arc::new(watch::Sender::new(false));
+        let on_event = self.report_events(has_ended.clone());
+        let address_from_sentinels = self.target.address_from_sentinels().await?;
+        let config = match &address_from_sentinels {
+            Some(address) => self.config.at(address),
+            None => self.config.clone(),
         };
-        let address = self.target.address().await?;
-        let config = address.as_ref().map_or_else(|| self.config.clone(), |address| self.config.at(address));
-        let asked = self.env.now();
-        let (socket, identity) = dial::connect(&config, &self.env, Box::new(on_push)).await?;
+        let asked_at = self.env.now();
+        let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
         identity.check(&config.server)?;
-        let questions = [vec![Role::setting()], Run::questions(self.marker.as_deref())].concat();
+
+        let mut questions = vec![Role::read_only_question()];
+        questions.extend(Run::questions(self.marker_key.as_deref()));
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
+        let read_only_setting = &answers[0];
         let run = Run::of(&config.server, &answers[1..])?;
-        match &*self.target {
-            Target::Node(cluster) => Box::pin(cluster.check(&config, &socket)).await?,
-            _ => identity.check_against(self.first.get_or_init(|| identity.clone()), &config.server)?,
+
+        if let Target::Node(cluster) = &*self.target {
+            Box::pin(cluster.check(&config, &socket)).await?;
+        } else {
+            let first_identity = self.first_identity.get_or_init(|| identity.clone());
+            identity.check_has_joined_no_cluster(first_identity, &config.server)?;
         }
-        let role = Mutex::new(Role::new(&identity, &answers[0], asked));
-        if let Some(address) = address {
+        let role = Mutex::new(Role::new(&identity, read_only_setting, asked_at));
+        if let Some(address) = address_from_sentinels {
             self.target.check_role(&self.config, &address, &identity)?;
-            self.watch_for_failover(address, &ended);
+            self.watch_for_failover(address, &has_ended);
         }
         let delete = Delete::of(&identity);
         Ok(Session {
-            id,
+            id: self.id,
             socket,
             identity,
             role,
             run,
             delete,
-            has_written: false.into(),
-            has_refused: false.into(),
+            has_written: AtomicBool::new(false),
+            has_refused: AtomicBool::new(false),
             is_replaced: watch::Sender::new(false),
-            ended,
+            has_ended,
         })
     }
 
-    /// Ends the session when the Sentinels name another server.
-    fn watch_for_failover(&self, address: Address, ended: &Arc<watch::Sender<bool>>) {
+    /// The function by which the socket reports its pushes and its end to the connector.
+    fn report_events(&self, has_ended: Arc<watch::Sender<bool>>) -> OnEvent {
         let id = self.id;
-        let (target, mut has_ended) = (self.target.clone(), ended.subscribe());
-        let (inner, ended) = (self.connection.clone(), Arc::downgrade(ended));
+        let connector = self.connector.clone();
+        Box::new(move |event| {
+            let Some(connector) = connector.upgrade() else { return };
+            match event {
+                Event::Pushed(push) => connector.received(&push),
+                Event::Ended => {
+                    has_ended.send_replace(true);
+                    connector.lost(id);
+                }
+            }
+        })
+    }
+
+    /// Starts a task that ends the session when the Sentinels name another server than `address`.
+    fn watch_for_failover(&self, address: Address, has_ended: &Arc<watch::Sender<bool>>) {
+        let id = self.id;
+        let target = self.target.clone();
+        let mut end_of_session = has_ended.subscribe();
+        let connector = self.connector.clone();
+        let has_ended = Arc::downgrade(has_ended);
         Executor::Thread.spawn(async move {
             tokio::select! {
                 () = target.moved(&address) => {}
-                _ = has_ended.wait_for(|ended| *ended) => return,
+                _ = end_of_session.wait_for(|has_ended| *has_ended) => return,
             }
-            if let Some((inner, ended)) = inner.upgrade().zip(ended.upgrade()) {
-                let server = inner.config.server.clone();
-                env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
-                ended.send_replace(true);
-                inner.lost(id);
-            }
+            let Some(connector) = connector.upgrade() else { return };
+            let Some(has_ended) = has_ended.upgrade() else { return };
+            let server = connector.config.server.clone();
+            env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
+            has_ended.send_replace(true);
+            connector.lost(id);
         });
     }
 }

@@ -1,12 +1,14 @@
 //! Keeps a session to one server open. It reports each event to `sessions.rs`, and carries out what that file decides.
 //!
 //! `attempt.rs` opens a `session.rs`, and `subscription.rs` subscribes that session to the store's notifications.
+//!
+//! A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use redis::{PushKind, Value};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -15,71 +17,82 @@ use self::session::Session;
 use super::sessions::{Action, Id, Sessions};
 use super::target::Target;
 use crate::base::env::{Env, Executor, Moment};
-use crate::base::error::{Cause, Error};
+use crate::base::error::{Cause, Error, Result};
 use crate::base::process::Process;
 use crate::base::sync::Mutex;
-use crate::record::{Inbox, Notification, NotificationKind};
+use crate::record::{Inbox, Micros, Notification, NotificationKind};
 use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::silence::Standing;
 use crate::store::builtin::redis::connection::socket::Push;
 use crate::store::builtin::redis::connection::user_connection::RedisConnection;
 use crate::store::builtin::redis::errors;
+use crate::store::builtin::redis::keys::Keys;
 use crate::store::builtin::redis::url::Config;
 use crate::store::shared::Hub;
+use crate::store::shared::net::server::KnownServer;
 
 mod attempt;
 pub(super) mod session;
-pub(super) mod subscription;
+mod subscription;
+
+/// How long a command waits for a session that is not the first one, unless half of `response_timeout` is longer.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) struct Connector {
     pub(super) env: Env,
     pub(super) process: Process,
     pub(super) config: Config,
-    pub(super) target: Arc<Target>,
-    /// The program's connection, which then gets all commands. Ours is only for notifications.
-    pub(super) user: Option<Arc<dyn RedisConnection>>,
-    pub(super) role_of_user: Mutex<Role>,
+    target: Arc<Target>,
+    /// The program's connection, which then gets all commands. Our sessions are then only for notifications.
+    pub(super) user_connection: Option<Arc<dyn RedisConnection>>,
+    pub(super) role_behind_user_connection: Mutex<Role>,
     /// What the server of the first session said about itself.
-    pub(super) first: Arc<OnceLock<Identity>>,
-    pub(super) hub: Hub,
+    first_identity: Arc<OnceLock<Identity>>,
+    hub: Hub,
     /// Where this store's notifications are published.
-    pub(super) channel: Arc<str>,
+    channel: Arc<str>,
     /// Whether each session subscribes to `channel`.
-    pub(super) subscribes: AtomicBool,
+    subscribes: AtomicBool,
     /// The key of a quorum node's marker; see `connection/data_loss.rs`.
-    pub(super) marker: Option<String>,
-    pub(super) kept_since: AtomicU64,
-    pub(super) state: watch::Sender<State>,
+    pub(super) marker_key: Option<String>,
+    /// Since when the server has lost nothing that it acknowledged, by its own clock.
+    kept_since: AtomicU64,
+    /// Each command that waits for a session has a receiver of this.
+    state: watch::Sender<State>,
 }
 
-pub(super) struct State {
-    pub(super) sessions: Sessions,
+struct State {
+    sessions: Sessions,
     /// The present session, and those that were replaced.
-    pub(super) open: BTreeMap<Id, Arc<Session>>,
+    open: BTreeMap<Id, Arc<Session>>,
     /// The tasks of the attempts to connect.
-    pub(super) connecting: BTreeMap<Id, JoinHandle<()>>,
+    connecting: BTreeMap<Id, JoinHandle<()>>,
     /// The task that wakes `sessions`.
     timer: Option<JoinHandle<()>>,
-    /// The server's run at the last session.
-    pub(super) run: Run,
+    /// The run of the server's process that the last session reached.
+    run: Run,
     /// Why there is no session.
-    pub(super) error: Error,
-    /// The number of finished attempts to connect.
-    pub(super) attempts: u64,
+    error: Error,
+    /// How many attempts to connect have succeeded or failed.
+    finished_attempts: u64,
 }
 
 impl State {
-    pub(super) fn present(&self) -> Option<&Arc<Session>> {
-        self.open.get(&self.sessions.present()?)
+    fn present(&self) -> Option<&Arc<Session>> {
+        let id = self.sessions.present()?;
+        self.open.get(&id)
     }
 
-    pub(super) fn usable(&self) -> Option<&Arc<Session>> {
+    /// The present session, if it takes commands.
+    fn usable(&self) -> Option<&Arc<Session>> {
         self.present().filter(|session| session.socket.standing() != Standing::Overdue)
     }
 }
 
 impl Connector {
+    /// A connector without notifications. It has not connected yet.
     pub(super) fn new(config: Config, target: Target, env: Env) -> Self {
         let state = State {
             sessions: Sessions::new(),
@@ -88,93 +101,315 @@ impl Connector {
             timer: None,
             run: Run::default(),
             error: errors::unavailable(&config, "not connected yet"),
-            attempts: 0,
+            finished_attempts: 0,
         };
         Self {
             env,
             process: Process::default(),
             config,
-            target: target.into(),
-            user: None,
-            role_of_user: Mutex::new(Role::Unchecked),
-            first: Arc::default(),
+            target: Arc::new(target),
+            user_connection: None,
+            role_behind_user_connection: Mutex::new(Role::Unchecked),
+            first_identity: Arc::default(),
             hub: Hub::new(),
-            channel: "".into(),
+            channel: Arc::from(""),
             subscribes: AtomicBool::new(false),
-            marker: None,
+            marker_key: None,
             kept_since: AtomicU64::new(0),
             state: watch::Sender::new(state),
         }
     }
 
-    pub(super) fn attempt(self: &Arc<Self>, id: Id) -> Attempt {
-        Attempt {
-            id,
-            connection: Arc::downgrade(self),
-            env: self.env.clone(),
-            config: self.config.clone(),
-            target: self.target.clone(),
-            marker: self.marker.clone(),
-            first: self.first.clone(),
-            is_beside_silent_session: false,
+    /// The connector of a store, whose notifications go from `channel` to `hub`.
+    pub(super) fn with_inbox(
+        config: Config,
+        target: Target,
+        env: Env,
+        hub: Hub,
+        channel: Arc<str>,
+        user_connection: Option<Arc<dyn RedisConnection>>,
+    ) -> Self {
+        let mut connector = Self { user_connection, hub, channel, ..Self::new(config, target, env) };
+        if connector.user_connection.is_some() {
+            // We cannot notice when the program's connection reaches a server that has restarted. So the server never counts as
+            // one that has kept its data.
+            connector.kept_since = AtomicU64::new(Micros::MAX);
+        } else {
+            connector.marker_key = Some(Keys::new(&connector.config.prefix).marker());
+        }
+        connector
+    }
+
+    /// Makes one attempt to connect, unless commands go to the program's connection.
+    pub(super) async fn open(self: &Arc<Self>) -> Result<()> {
+        if self.user_connection.is_some() {
+            return Ok(());
+        }
+        let id = self.update(|state, now| state.sessions.begin_attempt(now));
+        match Attempt::new(self, id).connect().await {
+            Ok(session) => {
+                self.connected(session);
+                Ok(())
+            }
+            Err(error) if matches!(*self.target, Target::Server) => {
+                Err(dial::explain(&self.config, &self.env, error).await)
+            }
+            Err(error) => Err(error),
         }
     }
 
-    fn received(&self, push: &Push) {
-        if let (PushKind::Message, [_channel, Value::BulkString(text)]) = (&push.0, &push.1[..])
-            && let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from(""))
+    /// Closes the connections when their commands have been answered. The next command connects again.
+    pub(super) fn disconnect(self: &Arc<Self>) {
+        self.subscribes.store(false, Ordering::Release);
+        let has_waiting_commands = self.has_waiting_commands();
+        self.update(|state, _| {
+            state.sessions.clear();
+            for session in std::mem::take(&mut state.open).into_values() {
+                session.has_ended.send_replace(true);
+            }
+            for attempt in std::mem::take(&mut state.connecting).into_values() {
+                attempt.abort();
+            }
+            if has_waiting_commands {
+                state.sessions.wanted();
+            }
+        });
+        // An attempt that has passed its time limit may still be running.
+        KnownServer::named(&self.config.server).straggler.give_up();
+        if let Target::Master(sentinels) = &*self.target {
+            sentinels.disconnect();
+        }
+    }
+
+    /// The present session, if it takes commands.
+    pub(super) fn usable_session(&self) -> Option<Arc<Session>> {
+        self.state.borrow().usable().cloned()
+    }
+
+    /// The present session, or the next one if it comes soon.
+    pub(super) async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
+        match self.usable_session() {
+            Some(session) => Ok(session),
+            // The box keeps the futures of all operations small.
+            None => Box::pin(self.next_session()).await,
+        }
+    }
+
+    /// The next session, if it comes soon.
+    async fn next_session(self: &Arc<Self>) -> Result<Arc<Session>> {
+        let mut changes = self.state.subscribe();
+        let attempts_before = changes.borrow_and_update().finished_attempts;
+        self.reconnect();
+        let session_or_failure =
+            changes.wait_for(|state| state.usable().is_some() || state.finished_attempts > attempts_before);
+        let Config { connect_timeout, response_timeout, .. } = self.config;
+        let is_first_session = attempts_before == 0;
+        let limit =
+            if is_first_session { connect_timeout + response_timeout } else { CONNECT_WAIT.max(response_timeout / 2) };
+        // However the wait ends, the state then has either a session or the reason why there is none.
+        let _ = self.env.timeout(limit, session_or_failure).await;
+        let state = self.state.borrow();
+        state.usable().cloned().ok_or_else(|| state.error.clone())
+    }
+
+    /// Connects in the background, unless that is under way or not needed.
+    fn reconnect(self: &Arc<Self>) {
+        // An update wakes all waiting commands. So only the first of many commands may cause one.
+        let is_searching = self.state.borrow().sessions.is_searching();
+        if !is_searching {
+            self.update(|state, _| state.sessions.wanted());
+        }
+    }
+
+    /// Subscribes the present session and all later ones to the store's channel.
+    pub(super) fn subscribe(self: &Arc<Self>) {
+        // Most calls end here, without a write to memory that the threads share.
+        if self.is_subscribed() {
+            return;
+        }
+        let was_subscribed = self.subscribes.swap(true, Ordering::AcqRel);
+        if was_subscribed {
+            return;
+        }
+        let session = self.state.borrow().present().cloned();
+        match session {
+            Some(session) => subscription::start(self, &session),
+            None => self.reconnect(),
+        }
+    }
+
+    pub(super) fn is_subscribed(&self) -> bool {
+        self.subscribes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn kept_since(&self) -> Micros {
+        self.kept_since.load(Ordering::Acquire)
+    }
+
+    /// Adds to `run` whether there was a failover since the last session.
+    pub(super) fn compare_with_last_run(&self, run: Run) -> Run {
+        run.after(&self.state.borrow().run)
+    }
+
+    /// Takes the time in the marker as the one since which the server has kept its data, if the server is still in that run.
+    pub(super) fn adopt_marker_of(&self, run: &Run) {
+        // The state stays locked until the time is stored. Otherwise a new session could reach another run meanwhile, and the
+        // time of the old run would overwrite that of the new one.
+        let state = self.state.borrow();
+        if let Some(since) = run.marked_since()
+            && state.run.is_same_as(run)
         {
-            if let Some(session) = self.state.borrow().present() {
-                session.delete.forget(notification.id);
-            }
-            match notification.kind {
-                // The replicas may not have the grant yet. The waiter asks again, and that reply waits for them.
-                NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
-                _ => self.hub.deliver(&notification),
-            }
+            self.kept_since.store(since, Ordering::Release);
         }
     }
 
-    /// Reports an event to the state, and carries out what `sessions.rs` then decides. Commands that wait for a session look again.
-    pub(super) fn update<T>(self: &Arc<Self>, event: impl FnOnce(&mut State, Moment) -> T) -> T {
+    /// The server has answered a write of this session. Only the first such answer matters to `sessions.rs`.
+    pub(super) fn write_was_answered(self: &Arc<Self>, session: &Session) {
+        if !session.has_written.load(Ordering::Relaxed) {
+            session.has_written.store(true, Ordering::Relaxed);
+            self.update(|state, _| state.sessions.write_was_answered(session.id));
+        }
+    }
+
+    /// Ends a session. If it is the present one, this starts to connect again.
+    pub(super) fn lost(self: &Arc<Self>, id: Id) {
+        self.update(|state, now| {
+            if state.sessions.present() == Some(id) {
+                state.error = errors::unavailable(&self.config, "the connection was lost");
+            }
+            state.sessions.lost(id, &self.env, now);
+        });
+    }
+
+    /// An attempt has failed.
+    fn failed(self: &Arc<Self>, id: Id, error: Error) {
+        self.update(|state, now| {
+            state.error = error;
+            state.finished_attempts += 1;
+            state.sessions.failed(id, &self.env, now);
+        });
+    }
+
+    /// An attempt has opened a session. It becomes the present one, unless the attempt was ended before.
+    fn connected(self: &Arc<Self>, session: Session) {
+        let session = Arc::new(session);
+        let id = session.id;
+        let is_present = self.update(|state, now| {
+            state.connecting.remove(&id);
+            state.open.insert(id, session.clone());
+            state.sessions.connected(id, now);
+            let is_present = state.sessions.present() == Some(id);
+            if is_present {
+                // The comparison with the last run shows whether there was a failover, which may have lost writes.
+                state.run = session.run.clone().after(&state.run);
+                self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
+                state.finished_attempts += 1;
+            }
+            is_present
+        });
+        if !is_present {
+            return;
+        }
+        self.watch_standing(&session);
+        if self.subscribes.load(Ordering::Acquire) {
+            subscription::start(self, &session);
+        }
+        // If the session ended before it became the present one, the report of its end had no effect.
+        if *session.has_ended.borrow() {
+            self.lost(id);
+        }
+    }
+
+    /// Starts a task that reports each time when the session falls silent, or answers again.
+    fn watch_standing(self: &Arc<Self>, session: &Session) {
+        let connector = Arc::downgrade(self);
+        let id = session.id;
+        let mut standings = session.socket.standings();
+        // The standing may have changed before this call, so the task also reports the present one.
+        standings.mark_changed();
+        Executor::Thread.spawn(async move {
+            while standings.changed().await.is_ok() {
+                let Some(connector) = connector.upgrade() else { return };
+                let standing = *standings.borrow_and_update();
+                connector.standing_changed(id, standing);
+            }
+        });
+    }
+
+    fn standing_changed(self: &Arc<Self>, id: Id, standing: Standing) {
+        self.update(|state, _| {
+            if standing == Standing::Overdue && state.sessions.present() == Some(id) {
+                state.error = errors::unavailable(&self.config, "it sent no reply in time").because(Cause::Silent);
+            }
+            state.sessions.standing_changed(id, standing);
+        });
+    }
+
+    /// Delivers a message that the server has pushed, if it is a notification.
+    fn received(&self, push: &Push) {
+        let Some(text) = push.published_text() else { return };
+        let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from("")) else { return };
+        // The lock's value has probably changed, and then a conditional delete with the remembered value would fail.
+        if let Some(session) = self.state.borrow().present() {
+            session.delete.forget(notification.id);
+        }
+        match notification.kind {
+            // The replicas may not have the grant yet. So the waiter asks again, and that reply waits for them.
+            NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
+            _ => self.hub.deliver(&notification),
+        }
+    }
+
+    /// Lets `report` tell the state of an event, and carries out what `sessions.rs` then decides. This wakes all commands that
+    /// wait for a session.
+    fn update<T>(self: &Arc<Self>, report: impl FnOnce(&mut State, Moment) -> T) -> T {
         let mut result = None;
         self.state.send_modify(|state| {
             let now = self.env.now();
-            result = Some(event(state, now));
+            result = Some(report(state, now));
             for action in state.sessions.actions(self.is_awaited(), now) {
                 self.carry_out(action, state);
             }
             if let Some(timer) = state.timer.take() {
                 timer.abort();
             }
-            state.timer = state.sessions.wakes_at().and_then(|moment| self.update_at(moment));
+            if let Some(moment) = state.sessions.wakes_at() {
+                state.timer = self.start_timer(moment);
+            }
         });
         result.expect("`send_modify` calls its function")
     }
 
-    fn update_at(self: &Arc<Self>, moment: Moment) -> Option<JoinHandle<()>> {
+    /// Starts a task that carries out the actions which are due at that moment.
+    fn start_timer(self: &Arc<Self>, moment: Moment) -> Option<JoinHandle<()>> {
         let env = self.env.clone();
-        let inner = Arc::downgrade(self);
+        let connector = Arc::downgrade(self);
         Executor::Thread.spawn(async move {
             env.sleep_until(moment).await;
-            if let Some(inner) = inner.upgrade() {
-                inner.update(|_, _| {});
+            if let Some(connector) = connector.upgrade() {
+                // Only time has passed, so there is no event to report.
+                connector.update(|_, _| {});
             }
         })
+    }
+
+    fn has_waiting_commands(&self) -> bool {
+        self.state.receiver_count() > 0
     }
 
     /// Whether a command or a waiter needs a session.
     fn is_awaited(&self) -> bool {
         // If commands go to the program's connection, no later command would connect again for the notifications.
-        let is_for_notifications = self.user.is_some() && self.subscribes.load(Ordering::Relaxed);
-        // Each waiting command has a receiver of the state.
-        self.state.receiver_count() > 0 || !self.hub.is_empty() || is_for_notifications
+        let is_for_notifications = self.user_connection.is_some() && self.is_subscribed();
+        self.has_waiting_commands() || !self.hub.is_empty() || is_for_notifications
     }
 
     fn carry_out(self: &Arc<Self>, action: Action, state: &mut State) {
         match action {
             Action::Connect(id) => {
-                let attempt = Attempt { is_beside_silent_session: state.present().is_some(), ..self.attempt(id) };
+                let mut attempt = Attempt::new(self, id);
+                // While there is a session, an attempt only begins because that session is silent.
+                attempt.is_beside_silent_session = state.present().is_some();
                 if let Some(task) = Executor::Thread.spawn(attempt.run()) {
                     state.connecting.insert(id, task);
                 }
@@ -190,83 +425,10 @@ impl Connector {
                     task.abort();
                 }
                 if let Some(session) = state.open.remove(&id) {
-                    session.ended.send_replace(true);
+                    session.has_ended.send_replace(true);
                     session.socket.close();
                 }
             }
-        }
-    }
-
-    pub(super) fn connected(self: &Arc<Self>, session: Session) {
-        let session = Arc::new(session);
-        let id = session.id;
-        let is_present = self.update(|state, now| {
-            state.connecting.remove(&id);
-            state.open.insert(id, session.clone());
-            state.sessions.connected(id, now);
-            let is_present = state.sessions.present() == Some(id);
-            if is_present {
-                state.run = session.run.clone().after(&state.run);
-                self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
-                state.attempts += 1;
-            }
-            is_present
-        });
-        if !is_present {
-            return;
-        }
-        self.watch_standing(&session);
-        if self.subscribes.load(Ordering::Acquire) {
-            subscription::subscribe(self, &session);
-        }
-        // It may have ended before it was the present one.
-        if *session.ended.borrow() {
-            self.lost(id);
-        }
-    }
-
-    fn watch_standing(self: &Arc<Self>, session: &Session) {
-        let inner = Arc::downgrade(self);
-        let id = session.id;
-        let mut standings = session.socket.standings();
-        standings.mark_changed();
-        Executor::Thread.spawn(async move {
-            while let (Ok(()), Some(inner)) = (standings.changed().await, inner.upgrade()) {
-                let standing = *standings.borrow_and_update();
-                inner.update(|state, _| {
-                    if standing == Standing::Overdue && state.sessions.present() == Some(id) {
-                        state.error =
-                            errors::unavailable(&inner.config, "it sent no reply in time").because(Cause::Silent);
-                    }
-                    state.sessions.standing_changed(id, standing);
-                });
-            }
-        });
-    }
-
-    /// The server has answered a write of that session.
-    pub(super) fn has_written(self: &Arc<Self>, session: &Session) {
-        if !session.has_written.load(Ordering::Relaxed) {
-            session.has_written.store(true, Ordering::Relaxed);
-            self.update(|state, _| state.sessions.has_written(session.id));
-        }
-    }
-
-    /// Ends a session. If it is the present one, this starts to connect again.
-    pub(super) fn lost(self: &Arc<Self>, id: Id) {
-        self.update(|state, now| {
-            if state.sessions.present() == Some(id) {
-                state.error = errors::unavailable(&self.config, "the connection was lost");
-            }
-            state.sessions.lost(id, &self.env, now);
-        });
-    }
-
-    /// Connects in the background, unless that is under way or not needed.
-    pub(super) fn reconnect(self: &Arc<Self>) {
-        // An update wakes all waiting commands, so a crowd of them must not cause one each.
-        if !self.state.borrow().sessions.is_searching() {
-            self.update(|state, _| state.sessions.wanted());
         }
     }
 }

@@ -23,16 +23,22 @@ pub(crate) struct Session {
     pub(crate) delete: Delete,
     /// The server has answered a write.
     pub(super) has_written: AtomicBool,
-    /// The user lacked a right.
-    pub(crate) has_refused: AtomicBool,
+    /// The server has refused a command, because the user lacks a right.
+    pub(super) has_refused: AtomicBool,
+    /// Another session takes the commands, and this one only waits for its late replies.
     pub(crate) is_replaced: watch::Sender<bool>,
-    pub(crate) ended: Arc<watch::Sender<bool>>,
+    pub(super) has_ended: Arc<watch::Sender<bool>>,
 }
 
 impl Session {
+    /// Remembers if one of the replies says that the user lacks a right.
     pub(crate) fn notice_refusal(&self, replies: &[Value]) {
         if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
             self.has_refused.store(true, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn has_refused(&self) -> bool {
+        self.has_refused.load(Ordering::Relaxed)
     }
 }

@@ -1,56 +1,83 @@
 //! Subscribes a session to the channel on which the store gets its notifications.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use redis::Value;
 use tracing::Level;
 
 use super::Connector;
 use super::session::Session;
 use crate::base::env::{self, Executor};
+use crate::base::error::Result;
+use crate::store::builtin::redis::connection::socket::Subscribed;
 use crate::store::builtin::redis::errors;
-use crate::store::shared::net::listener::keep_listening;
+use crate::store::shared::net::listener::{Listener, keep_listening};
 
-/// Subscribes a session to the store's channel. If the server refuses, waiters poll, and the subscription is tried again
-/// while the session lasts, as somebody may grant the right.
-pub(crate) fn subscribe(connector: &Connector, session: &Arc<Session>) {
+/// Subscribes a session to the store's channel. If the server refuses, waiters poll. The subscription is then tried again while
+/// the session lasts, because somebody may grant the right.
+pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
     if !session.socket.has_pushes {
         return;
     }
-    let (mut ended, session) = (session.ended.subscribe(), Arc::downgrade(session));
-    let (server, channel, mut is_first) = (connector.config.server.clone(), connector.channel.clone(), true);
+    let mut end_of_session = session.has_ended.subscribe();
+    let mut subscription = Subscription {
+        session: Arc::downgrade(session),
+        server: connector.config.server.clone(),
+        channel: connector.channel.clone(),
+        is_first_try: true,
+    };
     let listening = keep_listening(connector.env.clone(), connector.hub.clone(), move |listener| {
-        let (session, server, is_first) = (session.upgrade(), server.clone(), std::mem::take(&mut is_first));
-        let command = redis::cmd("SUBSCRIBE").arg(&*channel).take();
-        async move {
-            let Some(session) = session else { return Ok(()) };
-            let refusal =
-                session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&server, &error))?;
-            // The session has to end with the store.
-            drop(session);
-            if refusal.is_none() || is_first {
-                listener.began();
-            }
-            let Some(Value::ServerError(error)) = refusal else { return std::future::pending().await };
-            let error = errors::refused(&server, "subscribing", &error);
-            if is_first {
-                let error = error.clone();
-                env::log(
-                    Level::WARN,
-                    move || tracing::warn!(%error, "no notifications of grants: waiters poll instead"),
-                );
-            }
-            Err(error)
-        }
+        let this_try = subscription.clone();
+        subscription.is_first_try = false;
+        this_try.listen(listener)
     });
-    // It is sent at once, so that the server has it before this client's next command.
+    // The task belongs to tenure's thread, but `env::start` takes its first step here. So the server gets `SUBSCRIBE` before this
+    // client's next command.
     let Some(runtime) = Executor::Thread.runtime() else { return };
     let _entered = runtime.enter();
     env::start(async move {
         tokio::select! {
             biased;
-            _ = ended.wait_for(|ended| *ended) => {}
+            _ = end_of_session.wait_for(|has_ended| *has_ended) => {}
             () = listening => {}
         }
     });
+}
+
+#[derive(Clone)]
+struct Subscription {
+    session: Weak<Session>,
+    server: String,
+    channel: Arc<str>,
+    is_first_try: bool,
+}
+
+impl Subscription {
+    /// Sends `SUBSCRIBE`. If the server accepts it, this never completes: the session itself delivers the notifications.
+    async fn listen(self, listener: Listener) -> Result<()> {
+        let Some(session) = self.session.upgrade() else { return Ok(()) };
+        let command = redis::cmd("SUBSCRIBE").arg(&*self.channel).take();
+        let answer =
+            session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&self.server, &error))?;
+        // This task must not keep the session open after the store is dropped.
+        drop(session);
+        match answer {
+            Subscribed::Yes => {
+                listener.began();
+                std::future::pending().await
+            }
+            Subscribed::Refused(refusal) => {
+                let error = errors::refused(&self.server, "subscribing", &refusal);
+                if self.is_first_try {
+                    // This wakes all waiters, which may have missed a notification.
+                    listener.began();
+                    let error = error.clone();
+                    env::log(
+                        Level::WARN,
+                        move || tracing::warn!(%error, "no notifications of grants: waiters poll instead"),
+                    );
+                }
+                Err(error)
+            }
+        }
+    }
 }

@@ -120,7 +120,7 @@ impl World {
             }
             (1, _) => self.is_awaited = !self.is_awaited,
             (2, Some(id)) => self.report(|sessions, env, now| sessions.lost(id, env, now)),
-            (3, Some(id)) => self.report(|sessions, _, _| sessions.has_written(id)),
+            (3, Some(id)) => self.report(|sessions, _, _| sessions.write_was_answered(id)),
             (4, _) => self.report(|sessions, _, _| sessions.wanted()),
             _ => self.set_standing(self.draw(&[Standing::Answering, Standing::Silent, Standing::Overdue])),
         }
@@ -141,10 +141,11 @@ async fn after_any_faults_a_silent_session_is_replaced_in_time() {
         world.set_standing(Standing::Silent);
         world.is_awaited = true;
         world.report(|sessions, _, _| sessions.wanted());
-        world.pass(if has_room { HEAD_START } else { MAKE_ROOM_AFTER } + 2 * TICK);
+        let longest_delay = if has_room { HEAD_START } else { MAKE_ROOM_AFTER };
+        world.pass(longest_delay + 2 * TICK);
         let present = world.sessions.present().filter(|id| Some(*id) != silent);
         let present = present.unwrap_or_else(|| panic!("seed {seed}: {:?}", world.sessions));
-        world.report(|sessions, _, _| sessions.has_written(present));
+        world.report(|sessions, _, _| sessions.write_was_answered(present));
         assert_eq!(world.connections.len(), 1, "seed {seed}: the others have ended");
     }
 }

@@ -1,0 +1,98 @@
+//! Finds the replies in the bytes from a server, which speaks RESP2 or RESP3.
+//!
+//! Each value begins with a line. Its first byte gives the type, and for strings and collections a length follows.
+
+use std::io;
+
+use redis::Value;
+
+const LINE_END: &[u8] = b"\r\n";
+
+/// The first value in `bytes` and its length; `None` if it is incomplete.
+pub(super) fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
+    let Some(lengths) = measure(bytes) else { return Ok(None) };
+    // The most frequent types are read here, because the parser of the `redis` crate takes several times as long for them.
+    let value = match (bytes[0], number(&bytes[..lengths.first_line])) {
+        (b'$', Some(count)) if count >= 0 => {
+            let end_of_string = lengths.whole - LINE_END.len();
+            Value::BulkString(bytes[lengths.first_line..end_of_string].to_vec())
+        }
+        (b':', Some(number)) => Value::Int(number),
+        (b'+', _) if bytes.starts_with(b"+OK\r\n") => Value::Okay,
+        _ => redis::parse_redis_value(&bytes[..lengths.whole])
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
+    };
+    Ok(Some((value, lengths.whole)))
+}
+
+/// How many bytes a value has, with the ends of its lines.
+struct Lengths {
+    first_line: usize,
+    whole: usize,
+}
+
+/// The lengths of the first value in `bytes`; `None` if it is incomplete.
+fn measure(bytes: &[u8]) -> Option<Lengths> {
+    let first_line = bytes.iter().position(|byte| *byte == b'\n')? + 1;
+    // RESP2 gives a missing string or array the count -1. Then nothing follows the line.
+    let count = number(&bytes[..first_line]).and_then(|count| usize::try_from(count).ok());
+    let items = match (bytes[0], count) {
+        // A string, an error, or a text with a format: the count is that of its bytes.
+        (b'$' | b'!' | b'=', Some(count)) => {
+            let whole = first_line + count + LINE_END.len();
+            return if bytes.len() >= whole { Some(Lengths { first_line, whole }) } else { None };
+        }
+        // An array, a set, or a push.
+        (b'*' | b'~' | b'>', Some(count)) => count,
+        // A map has a key and a value for each entry.
+        (b'%', Some(count)) => 2 * count,
+        // Attributes are a map, which is followed by the value that they are about.
+        (b'|', count) => 2 * count.unwrap_or(0) + 1,
+        _ => 0,
+    };
+    let mut whole = first_line;
+    for _ in 0..items {
+        whole += measure(bytes.get(whole..)?)?.whole;
+    }
+    Some(Lengths { first_line, whole })
+}
+
+/// The number in a line such as `:42`.
+fn number(line: &[u8]) -> Option<i64> {
+    let digits = line.get(1..)?.strip_suffix(LINE_END)?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_are_complete_at_their_last_byte() {
+        for reply in [
+            "+OK\r\n",
+            ":-7\r\n",
+            "$-1\r\n",
+            "$0\r\n\r\n",
+            "$3\r\na\r\n\r\n",
+            "*0\r\n",
+            "_\r\n",
+            "#t\r\n",
+            ",1.5\r\n",
+            "-NOPERM no\r\n",
+            "!5\r\nERR x\r\n",
+            "=5\r\ntxt:a\r\n",
+            "*2\r\n:1\r\n*1\r\n$1\r\na\r\n",
+            "%1\r\n+a\r\n~1\r\n:1\r\n",
+            ">3\r\n+message\r\n+a\r\n+b\r\n",
+        ] {
+            let bytes = reply.as_bytes();
+            for end in 0..bytes.len() {
+                assert_eq!(parse(&bytes[..end]).unwrap(), None, "{reply:?} until {end}");
+            }
+            let more = [bytes, b":1\r\n"].concat();
+            let (value, length) = parse(&more).unwrap().expect(reply);
+            assert_eq!((value, length), (redis::parse_redis_value(bytes).unwrap(), bytes.len()));
+        }
+    }
+}
