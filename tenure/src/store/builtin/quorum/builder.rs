@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::ready;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::store::shared::{Hub, Store};
 #[derive(Clone)]
 #[must_use = "nothing is made before `build`"]
 pub struct QuorumBuilder {
-    /// A node without a store is opened by the opener.
+    /// The name and the store of each node. A node without a store is opened by the opener.
     pub(super) nodes: Vec<(String, Option<Arc<dyn Store>>)>,
     pub(super) weights: BTreeMap<String, u32>,
     pub(super) place_of: Option<PlaceOf>,
@@ -40,14 +41,14 @@ pub struct QuorumBuilder {
 }
 
 impl QuorumBuilder {
-    pub(super) fn new(is_ring: bool) -> Self {
+    pub(super) fn for_quorum() -> Self {
         Self {
             nodes: Vec::new(),
             weights: BTreeMap::new(),
             place_of: None,
             find_replica: None,
             votes: None,
-            is_ring,
+            is_ring: false,
             node_timeout: super::NODE_TIMEOUT,
             longest_ttl: Duration::from_secs(60),
             retention: Duration::from_secs(60),
@@ -55,6 +56,10 @@ impl QuorumBuilder {
             opener: None,
             env: Env::system(),
         }
+    }
+
+    pub(super) fn for_ring() -> Self {
+        Self { is_ring: true, ..Self::for_quorum() }
     }
 
     /// Adds a node. No two nodes may share their data. The store must not read from a replica, because the quorum reads its
@@ -73,10 +78,17 @@ impl QuorumBuilder {
 
     /// A store that answers `info` and `list` for the node of that name, and may lag behind it. If it fails, the node answers.
     pub fn replica(mut self, node: impl Into<String>, store: Arc<dyn Store>) -> Self {
-        let (node, others) = (node.into(), self.find_replica.take());
-        self.find_replica = Some(Arc::new(move |name| match &others {
-            Some(others) if name != node => others(name),
-            _ => Box::pin(std::future::ready((name == node).then(|| store.clone()))),
+        let node = node.into();
+        // The new finder knows this replica, and passes other names on to the finder of the earlier calls.
+        let earlier_finder = self.find_replica.take();
+        self.find_replica = Some(Arc::new(move |name| {
+            if name == node {
+                return Box::pin(ready(Some(store.clone())));
+            }
+            match &earlier_finder {
+                Some(find) => find(name),
+                None => Box::pin(ready(None)),
+            }
         }));
         self
     }
@@ -142,44 +154,29 @@ impl QuorumBuilder {
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) without a node, with two nodes of one name, or for an option out of its
     /// range.
     pub fn build(self) -> Result<Quorum> {
-        let count = self.nodes.len();
-        if count == 0 {
-            return Err(invalid("a quorum needs nodes. Give three or five"));
-        }
-        for (i, (name, store)) in self.nodes.iter().enumerate() {
-            store.as_ref().map_or(Ok(()), |store| check_node(name, store))?;
-            if self.nodes[..i].iter().any(|(other, _)| other == name) {
-                return Err(invalid(format!(
-                    "two nodes of the quorum have the name {name:?}. One node must not vote twice"
-                )));
-            }
-        }
-        self.check_votes_and_weights()?;
-        let (millisecond, day) = (Duration::from_millis(1), Duration::from_secs(24 * 3600));
-        within("node_timeout", self.node_timeout, (millisecond, Duration::from_secs(600)))?;
-        within("longest_ttl", self.longest_ttl, (millisecond, day))?;
-        within("retention", self.retention, (millisecond, day))?;
-        within("members_ttl", self.members_ttl, (millisecond, Duration::from_secs(3600)))?;
+        self.check_nodes()?;
+        self.check_votes()?;
+        self.check_weights()?;
+        self.check_times()?;
 
-        let uses_thread = |store: &Arc<dyn Store>| store.properties().is_some_and(|of| of.executor == Executor::Thread);
-        let all_use_thread = self.nodes.iter().filter_map(|(_, store)| store.as_ref()).all(uses_thread);
-        let executor = if all_use_thread && !self.env.is_simulated() { Executor::Thread } else { Executor::Caller };
-        let members = self.nodes.iter().map(|(name, _)| name.clone()).collect();
-        let membership = Membership::new(0, vec![members], self.weights);
-        let view = View { is_new: true, ..View::new(membership, vec![(0..count).collect()]) };
+        let executor = self.executor();
+        let names = self.nodes.iter().map(|(name, _)| name.clone()).collect();
+        let numbers = (0..self.nodes.len()).collect();
+        let membership = Membership::new(Membership::FIRST_EPOCH, vec![names], self.weights);
+        let view = View { is_new: true, ..View::new(membership, vec![numbers]) };
         let listeners = Hub::new();
-        let node = |(name, store): (String, _)| {
-            Arc::new(Node::new(&name, store, self.opener.clone(), listeners.clone(), executor))
-        };
-        let nodes = self.nodes.into_iter().map(node);
+        let mut nodes = Vec::new();
+        for (name, store) in self.nodes {
+            nodes.push(Arc::new(Node::new(&name, store, self.opener.clone(), listeners.clone(), executor)));
+        }
         Ok(Quorum(Arc::new(Inner {
-            nodes: RwLock::new(nodes.collect()),
+            nodes: RwLock::new(nodes),
             view: RwLock::new(Arc::new(view)),
             reading: tokio::sync::Mutex::new(()),
             opener: self.opener,
             place_of: self.place_of,
             replicas: Replicas::new(self.find_replica),
-            votes: self.votes.unwrap_or(0),
+            least_votes: self.votes.unwrap_or(0),
             is_ring: self.is_ring,
             node_timeout: self.node_timeout,
             members_ttl: self.members_ttl,
@@ -194,25 +191,73 @@ impl QuorumBuilder {
         })))
     }
 
-    fn check_votes_and_weights(&self) -> Result<()> {
-        let (count, majority) = (self.nodes.len(), self.nodes.len() / 2 + 1);
-        let wrong_weight = self.weights.values().find(|weight| !(1..=1_000).contains(*weight));
-        Err(invalid(match (self.votes, wrong_weight) {
-            (Some(_), _) if self.is_ring => {
-                "a ring has no votes, because each lock has one node. Use a quorum".to_owned()
+    /// Chooses tenure's thread for the background tasks, if all stores run there and this is no simulation.
+    fn executor(&self) -> Executor {
+        let uses_thread = |store: &Arc<dyn Store>| {
+            store.properties().is_some_and(|properties| properties.executor == Executor::Thread)
+        };
+        let all_use_thread = self.nodes.iter().filter_map(|(_, store)| store.as_ref()).all(uses_thread);
+        if all_use_thread && !self.env.is_simulated() { Executor::Thread } else { Executor::Caller }
+    }
+
+    fn check_nodes(&self) -> Result<()> {
+        if self.nodes.is_empty() {
+            return Err(invalid("a quorum needs nodes. Give three or five"));
+        }
+        for (index, (name, store)) in self.nodes.iter().enumerate() {
+            if let Some(store) = store {
+                check_node(name, store)?;
             }
-            (Some(votes), _) if votes < majority => format!(
+            let earlier_nodes = &self.nodes[..index];
+            if earlier_nodes.iter().any(|(earlier_name, _)| earlier_name == name) {
+                return Err(invalid(format!(
+                    "two nodes of the quorum have the name {name:?}. One node must not vote twice"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_votes(&self) -> Result<()> {
+        let Some(votes) = self.votes else { return Ok(()) };
+        if self.is_ring {
+            return Err(invalid("a ring has no votes, because each lock has one node. Use a quorum"));
+        }
+        let count = self.nodes.len();
+        let majority = count / 2 + 1;
+        if votes < majority {
+            return Err(invalid(format!(
                 "{votes} votes of {count} nodes are no majority, so two clients could hold a lock. Give {majority} to {count}"
-            ),
-            (Some(votes), _) if votes > count => {
-                format!("{count} nodes cannot give {votes} votes. Give {majority} to {count}")
+            )));
+        }
+        if votes > count {
+            return Err(invalid(format!("{count} nodes cannot give {votes} votes. Give {majority} to {count}")));
+        }
+        Ok(())
+    }
+
+    fn check_weights(&self) -> Result<()> {
+        let has_weights = !self.weights.is_empty();
+        if has_weights && !self.is_ring {
+            return Err(invalid("a quorum has no weights, because each node has one vote. Use a ring"));
+        }
+        for weight in self.weights.values() {
+            if !(1..=1_000).contains(weight) {
+                return Err(invalid(format!("a weight of {weight} is out of range: give 1 to 1000")));
             }
-            _ if !self.is_ring && !self.weights.is_empty() => {
-                "a quorum has no weights, because each node has one vote. Use a ring".to_owned()
-            }
-            (_, Some(weight)) => format!("a weight of {weight} is out of range: give 1 to 1000"),
-            _ => return Ok(()),
-        }))
+        }
+        Ok(())
+    }
+
+    fn check_times(&self) -> Result<()> {
+        let millisecond = Duration::from_millis(1);
+        let ten_minutes = Duration::from_secs(600);
+        let hour = Duration::from_secs(3600);
+        let day = 24 * hour;
+        within("node_timeout", self.node_timeout, (millisecond, ten_minutes))?;
+        within("longest_ttl", self.longest_ttl, (millisecond, day))?;
+        within("retention", self.retention, (millisecond, day))?;
+        within("members_ttl", self.members_ttl, (millisecond, hour))
     }
 }
 

@@ -58,7 +58,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
 #[cfg(feature = "redis")]
 const CODE: Result<Code, &str> = Ok(Code {
     open: |url| Box::pin(async { Ok(std::sync::Arc::new(super::Quorum::connect(url).await?) as _) }),
-    check: |url| super::url::quorum_nodes(url)?.0.iter().try_for_each(|(_, url)| crate::store::builtin::check(url)),
+    check,
     #[cfg(feature = "internals")]
     layout,
 });
@@ -68,11 +68,21 @@ const CODE: Result<Code, &str> = Err("redis");
 const INSTEAD_OF_COMMITS: &str =
     "Take the lock in the Redis that has the data, or check the fence there (see tenure-fence)";
 
+/// Checks the URL of the quorum, and the URL of each node.
+#[cfg(feature = "redis")]
+fn check(url: &str) -> crate::base::error::Result<()> {
+    let (nodes, _longest_ttl) = super::url::quorum_nodes(url)?;
+    for node in nodes {
+        crate::store::builtin::check(&node.url)?;
+    }
+    Ok(())
+}
+
 #[cfg(all(feature = "redis", feature = "internals"))]
 fn layout(url: &str) -> crate::base::error::Result<Layout> {
     use crate::store::builtin::layout::Node;
     let (nodes, longest_ttl) = super::url::quorum_nodes(url)?;
-    let nodes = nodes.into_iter().map(|(name, url)| Node::of(name, url)).collect::<Result<_, _>>()?;
+    let nodes = nodes.into_iter().map(|node| Node::of(node.name, node.url)).collect::<Result<_, _>>()?;
     let is_ring = crate::store::builtin::find(url)?.0.kind == RING.kind;
     Ok(if is_ring { Layout::Ring(nodes) } else { Layout::Quorum { nodes, longest_ttl } })
 }

@@ -12,7 +12,7 @@
 //! * **One common queue.** All clients prefer the same node for a lock, its *home*, and wait in the queue there. A request that is
 //!   granted at its home asks the others. So waiters do not compete. The order is the home's, the decision the majority's.
 //! * **Late operations do no harm.** After a failed attempt, the client releases the request at each node until the node confirms it.
-//! * **Only a majority vouches for a lease.** A node that still has one that has ended cannot bring it back.
+//! * **Only a majority vouches for a lease.** A node that still has an ended lease cannot bring it back.
 //! * **A node that lost its data has no vote** for the longest ttl, because somebody may hold a lock that it forgot.
 //!
 //! A ring is a quorum of one node for each key: the node that the key prefers. While the members change, a key that moves needs
@@ -22,13 +22,15 @@
 //! | --- | --- |
 //! | `locks/` | acquiring, renewing, releasing and reading locks |
 //! | `members/` | which nodes are members, how they change, and the options that all clients share |
+//! | `notes.rs` | reading and writing notes, and copying them to new members |
+//! | `builder.rs`, `url.rs` | making a quorum from stores, or from a URL |
 //! | `node.rs`, `replica.rs` | one node and its health, and the replicas of the nodes |
 //! | `voters.rs` | which nodes decide about a lock; pure functions |
 
 use std::cmp::Reverse;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -39,15 +41,15 @@ use self::locks::requests::Requests;
 use self::members::View;
 use self::members::options::PlaceOf;
 use self::members::stored::is_reserved;
-use self::node::{Node, Opener, Trust};
+use self::node::{Node, Opener};
 use self::replica::Replicas;
 use self::voters::{Group, Voters, preference, votes_needed, weighted};
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
-use crate::record::{Notification, Op, Permits, Reply, RequestId};
+use crate::base::sync::Mutex;
+use crate::record::{Micros, Notification, Op, Permits, Reply, RequestId};
 use crate::store::shared::notifications::Watches;
 use crate::store::shared::{Capabilities, HoldListener, Hub, Load, NoteStore, Properties, Snapshot, Store, Watch};
 
@@ -131,17 +133,17 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 pub struct Quorum(Arc<Inner>);
 
 struct Inner {
-    /// All nodes that were ever a member. They keep their numbers.
+    /// All nodes that were ever a member. The rest of the code names a node by its index here, its *number*, which never changes.
     nodes: RwLock<Vec<Arc<Node>>>,
     /// The members, as far as this client knows.
     view: RwLock<Arc<View>>,
-    /// Held while the members are read, so that they are read once for all.
+    /// A task holds this mutex while it reads the members, so that the other tasks can use its result.
     reading: tokio::sync::Mutex<()>,
     opener: Option<Opener>,
     place_of: Option<PlaceOf>,
     replicas: Replicas,
-    /// How many nodes have to grant and renew a lock at least. Zero: as many as the lock needs.
-    votes: usize,
+    /// The option `votes`: how many nodes have to grant and renew a lock at least. It is zero if the option is not set.
+    least_votes: usize,
     /// Whether each key has one node, instead of a majority of them.
     is_ring: bool,
     node_timeout: Duration,
@@ -155,31 +157,35 @@ struct Inner {
     /// The number of rounds of voting.
     rounds: AtomicU64,
     env: Env,
-    /// The thread, if all nodes can use it.
+    /// Runs the background tasks: on tenure's thread, if the stores of all nodes can run there.
     executor: Executor,
 }
 
 impl Quorum {
     /// A quorum: a majority of the nodes decides about each lock.
     pub fn builder() -> QuorumBuilder {
-        QuorumBuilder::new(false)
+        QuorumBuilder::for_quorum()
     }
 
     /// A ring: each key has one of the nodes.
     pub fn ring() -> QuorumBuilder {
-        QuorumBuilder::new(true)
+        QuorumBuilder::for_ring()
     }
 
     /// The names of the nodes that decide about a key. In a ring it is one, or two while the key moves.
     pub fn nodes_of(&self, key: &Key) -> Vec<String> {
-        let nodes = self.0.voters(&self.0.view(), key, Permits::ALL).nodes();
+        let nodes = self.0.nodes_of(key);
         nodes.into_iter().map(|node| self.0.node(node).name.to_string()).collect()
     }
 
     /// How many nodes have to agree on a mutex: one in a ring.
     pub fn votes(&self) -> usize {
-        let members = self.0.view().groups[0].len();
-        if self.0.is_ring { 1 } else { self.0.votes.clamp(members / 2 + 1, members) }
+        if self.0.is_ring {
+            return 1;
+        }
+        let members = self.0.view().old_members().len();
+        let majority = members / 2 + 1;
+        self.0.least_votes.clamp(majority, members)
     }
 
     /// How many rounds of voting this client took part in.
@@ -191,120 +197,155 @@ impl Quorum {
 
 impl Inner {
     fn node(&self, node: usize) -> Arc<Node> {
-        self.nodes.read().unwrap_or_else(PoisonError::into_inner)[node].clone()
+        read_lock(&self.nodes)[node].clone()
     }
 
     /// One more than the highest number of a node.
     fn node_count(&self) -> usize {
-        self.nodes.read().unwrap_or_else(PoisonError::into_inner).len()
+        read_lock(&self.nodes).len()
     }
 
     fn view(&self) -> Arc<View> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
+        read_lock(&self.view).clone()
     }
 
-    fn requests(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock()
-    }
-
-    /// The clock, for fences and epochs. A double holds it exactly, until the year 2112.
-    fn now(&self) -> u64 {
+    /// The wall clock, for fences and epochs. It stops in the year 2112, so that a double always holds it exactly.
+    fn fence_clock(&self) -> Micros {
         self.env.wall().min(1 << 52)
     }
 
     /// The time that the nodes agree on: the median of their clocks. Of two in the middle, the one nearer to this machine's clock.
     /// So one wrong clock does not count, even if only one other node has answered.
-    fn agreed_clock(&self, times: impl Iterator<Item = u64>) -> u64 {
-        let (mut times, own): (Vec<u64>, _) = (times.collect(), self.env.wall());
+    fn agreed_clock(&self, times: impl Iterator<Item = Micros>) -> Micros {
+        let mut times: Vec<Micros> = times.collect();
+        let own_clock = self.env.wall();
+        if times.is_empty() {
+            return own_clock;
+        }
         times.sort_unstable();
-        let middle = times.iter().skip(times.len().saturating_sub(1) / 2).take(2 - times.len() % 2);
-        middle.copied().min_by_key(|time| time.abs_diff(own)).unwrap_or(own)
+        // With an odd number of times, these two are the same.
+        let lower_middle = times[(times.len() - 1) / 2];
+        let upper_middle = times[times.len() / 2];
+        if lower_middle.abs_diff(own_clock) <= upper_middle.abs_diff(own_clock) { lower_middle } else { upper_middle }
     }
 
-    /// Asks one node, and waits for its answer no longer than [its limit](Self::limit_at).
+    /// Asks one node, and waits for its answer no longer than [its time limit](Self::time_limit).
     async fn query<T, F: Future<Output = Result<T>>>(
         &self,
         node: usize,
         query: impl FnOnce(Arc<dyn Store>) -> F,
     ) -> Result<T> {
-        self.node(node).query(&self.env, self.limit_at(node, || Permits::ALL), query).await
+        self.node(node).query(&self.env, self.time_limit(node), query).await
     }
 
-    /// How long a node may take: `node_timeout`, unless it has answered late, and the quick nodes are too few for a lock with so
-    /// many `permits`.
-    fn limit_at(&self, node: usize, permits: impl Fn() -> u32) -> Duration {
-        let (usual, now) = (self.node_timeout, self.env.now());
-        let limit = self.node(node).health.limit(usual, now);
-        let votes = |members: usize| {
-            if self.is_ring { members } else { votes_needed(members, permits()).max(self.votes.min(members)) }
-        };
+    /// How long a node may take to answer, if a majority of the nodes is enough.
+    fn time_limit(&self, node: usize) -> Duration {
+        self.time_limit_for_lock(node, || Permits::ALL)
+    }
+
+    /// How long a node may take to answer about a lock. `permits` returns how many permits that lock has.
+    ///
+    /// The limit is `node_timeout`. A node that has been slow gets more time, but only if the quick nodes are too few without it.
+    fn time_limit_for_lock(&self, node: usize, permits: impl Fn() -> u32) -> Duration {
+        let usual = self.node_timeout;
+        let now = self.env.now();
+        let extended = self.node(node).health.limit(usual, now);
+        if extended == usual {
+            return usual;
+        }
+        let voters = self.view().voters(|members| {
+            if self.is_ring { members } else { self.with_least_votes(votes_needed(members, permits()), members) }
+        });
         let is_quick = |node| self.node(node).is_well() && self.node(node).health.slowest(now) <= usual;
-        if limit == usual || self.view().voters(votes).agree(is_quick) { usual } else { limit }
+        if voters.agree(is_quick) { usual } else { extended }
     }
 
-    /// How far an answer is to be trusted that a node gave at `now`. `retention` is the one of the lock.
-    fn trust(&self, node: usize, now: u64, retention: Duration) -> Trust {
-        self.node(node).trust(now, self.longest_ttl, retention)
+    /// Raises the `votes` of a group of so many `members` to the option `votes`, as far as the group is large enough.
+    fn with_least_votes(&self, votes: usize, members: usize) -> usize {
+        let least = self.least_votes.min(members);
+        votes.max(least)
     }
 
-    /// The error of a node whose answer does not count.
-    fn has_no_vote(&self, node: usize) -> Error {
+    /// Whether the node has a vote at `now` by its own clock: it has kept its data for so long that it knows all holds.
+    fn has_vote(&self, node: usize, now: Micros) -> bool {
+        self.node(node).has_kept_data_for(self.longest_ttl, now)
+    }
+
+    /// The error of a node that has no vote.
+    fn no_vote_error(&self, node: usize) -> Error {
         let ttl = self.longest_ttl;
         self.node(node).objection(format!("has no vote until {ttl:?} after it was started or lost its data"))
     }
 
-    /// The nodes that decide about a request for that lock.
-    fn voters(&self, view: &View, key: &Key, limit: u32) -> Voters {
-        // A majority decides about the members of a ring, too.
+    /// The nodes that decide about a lock that has so many `permits`.
+    fn voters(&self, view: &View, key: &Key, permits: u32) -> Voters {
+        // A majority decides about the quorum's own records, such as the members, also in a ring.
         if !self.is_ring || is_reserved(key) {
-            return view.voters(|members| votes_needed(members, limit));
+            return view.voters(|members| votes_needed(members, permits));
         }
-        let first = |members: &Vec<usize>| {
-            let members = self.by_preference(view, key, members.clone()).into_iter().take(1).collect();
+        let preferred_node_alone = |group: &Vec<usize>| {
+            let members = self.by_preference(view, key, group.clone()).into_iter().take(1).collect();
             Group { members, votes: 1 }
         };
-        Voters(view.groups.iter().map(first).collect())
+        Voters(view.groups.iter().map(preferred_node_alone).collect())
     }
 
-    /// The same with the option `votes`. It only concerns what this client is granted: others may need no more than a majority.
-    fn granting(&self, view: &View, key: &Key, limit: u32) -> Voters {
-        let mut voters = self.voters(view, key, limit);
-        // A majority can replace a dead member.
+    /// The nodes that decide about a mutex or a note with that key.
+    fn mutex_voters(&self, view: &View, key: &Key) -> Voters {
+        self.voters(view, key, Permits::ALL)
+    }
+
+    /// The nodes that must agree before this client gets or renews a lock: the [voters](Self::voters), with the option `votes`.
+    /// The option only binds this client. Other clients may need no more than a majority.
+    fn voters_for_grant(&self, view: &View, key: &Key, permits: u32) -> Voters {
+        let Voters(mut groups) = self.voters(view, key, permits);
+        // The option does not apply to the quorum's own records, so that a majority can replace a dead member.
         if !is_reserved(key) {
-            voters.0.iter_mut().for_each(|group| group.votes = group.votes.max(self.votes.min(group.members.len())));
+            for group in &mut groups {
+                group.votes = self.with_least_votes(group.votes, group.members.len());
+            }
         }
-        voters
+        Voters(groups)
     }
 
-    /// Asks nodes that failed a moment ago again, if the others are too few. A holder cannot wait until they have rested.
-    fn insist(&self, voters: &Voters) {
-        if !voters.agree(|node| self.node(node).is_well()) {
-            voters.nodes().into_iter().for_each(|node| self.node(node).end_rest());
-        }
-    }
-
-    /// Whose answers are enough to know all keys.
+    /// The nodes whose answers are enough to know all keys.
     fn voters_for_all_keys(&self) -> Voters {
-        if self.is_ring { self.view().voters(|members| members) } else { self.view().majority() }
+        if self.is_ring { self.view().all_members() } else { self.view().majority() }
     }
 
-    /// Nodes in the order in which the key prefers them: the same for all clients.
+    /// The numbers of the nodes that decide about a key, by the members that this client knows.
+    fn nodes_of(&self, key: &Key) -> Vec<usize> {
+        self.mutex_voters(&self.view(), key).nodes()
+    }
+
+    /// Allows requests to the voters that failed a moment ago, if the others are too few. A holder cannot wait until those nodes
+    /// have rested.
+    fn end_rests_if_needed(&self, voters: &Voters) {
+        let enough_are_well = voters.agree(|node| self.node(node).is_well());
+        if !enough_are_well {
+            for node in voters.nodes() {
+                self.node(node).end_rest();
+            }
+        }
+    }
+
+    /// Sorts nodes so that the one that the key prefers comes first. All clients get the same order.
     fn by_preference(&self, view: &View, key: &Key, mut nodes: Vec<usize>) -> Vec<usize> {
         let weights = &view.membership.weights;
-        nodes.sort_by_cached_key(|node| {
-            let name = &*self.node(*node).name;
-            let plain = preference(key.as_str(), name);
-            Reverse(if weights.is_empty() { plain } else { weighted(plain, weights.get(name).copied().unwrap_or(1)) })
-        });
+        let score = |name: &str| {
+            let unweighted = preference(key.as_str(), name);
+            if weights.is_empty() {
+                return unweighted;
+            }
+            let weight = weights.get(name).copied().unwrap_or(1);
+            weighted(unweighted, weight)
+        };
+        nodes.sort_by_cached_key(|node| Reverse(score(&self.node(*node).name)));
         nodes
     }
 
-    /// The stores of the nodes that decide about a key, as far as they were reached.
-    fn stores_of(&self, key: &Key) -> Vec<Arc<dyn Store>> {
-        self.opened(self.voters(&self.view(), key, Permits::ALL).nodes())
-    }
-
-    fn opened(&self, nodes: Vec<usize>) -> Vec<Arc<dyn Store>> {
+    /// The stores of those nodes. A node that was never reached has none.
+    fn opened_stores(&self, nodes: Vec<usize>) -> Vec<Arc<dyn Store>> {
         nodes.into_iter().filter_map(|node| self.node(node).store().cloned()).collect()
     }
 }
@@ -325,17 +366,25 @@ impl Store for Quorum {
             Op::Renew(op) => self.0.renew(key, op).await,
             Op::Release(op) => self.0.release(key, op).await,
         };
-        let has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
-        reply.map_err(|error| if error.is_transient() && has_hung_up() { error.because(Cause::HungUp) } else { error })
+        let a_node_has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
+        match reply {
+            // With this cause, the caller sends the operation again at once.
+            Err(error) if error.is_transient() && a_node_has_hung_up() => Err(error.because(Cause::HungUp)),
+            reply => reply,
+        }
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
-        let (view, watches) = (self.0.view(), Arc::new(Watches::default()));
-        for node in self.0.voters(&view, key, Permits::ALL).nodes() {
-            self.0.node(node).store().into_iter().for_each(|store| watches.add(node, || store.watch(key, id)));
+        let watches = Arc::new(Watches::default());
+        for node in self.0.nodes_of(key) {
+            if let Some(store) = self.0.node(node).store() {
+                watches.add(node, || store.watch(key, id));
+            }
         }
-        let mut requests = self.0.requests();
-        let request = requests.entry(id, self.0.env.now(), Duration::ZERO);
+        // The request remembers its watchers, so that nodes which are reached later can be added to them.
+        let mut requests = self.0.requests.lock();
+        let keep_for = Duration::ZERO;
+        let request = requests.entry(id, self.0.env.now(), keep_for);
         request.watchers.retain(|watcher| watcher.strong_count() > 0);
         request.watchers.push(Arc::downgrade(&watches));
         Watch::at_all(watches, request.notified.clone())
@@ -346,6 +395,7 @@ impl Store for Quorum {
     }
 
     async fn flush(&self) {
+        // Once all clients are closed, nobody needs a late answer, and waiting for it would keep its connection open.
         if self.0.listeners.is_done() {
             for node in 0..self.0.node_count() {
                 self.0.node(node).straggler.give_up();
@@ -357,17 +407,25 @@ impl Store for Quorum {
     fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
         self.0.listeners.listen(holders.clone());
         // A former member gets the listener too, because it may become a member again and is not opened a second time.
-        let listens = |node: &usize| self.0.node(*node).store().is_some_and(|store| store.listen(holders.clone()));
-        let notifying: Vec<usize> = (0..self.0.node_count()).filter(listens).collect();
-        self.0.view().nodes().iter().any(|member| notifying.contains(member))
+        let mut notifying_nodes = Vec::new();
+        for node in 0..self.0.node_count() {
+            if let Some(store) = self.0.node(node).store() {
+                let has_notifications = store.listen(holders.clone());
+                if has_notifications {
+                    notifying_nodes.push(node);
+                }
+            }
+        }
+        self.0.view().nodes().iter().any(|member| notifying_nodes.contains(member))
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
-        // One of the nodes knows the inbox.
+        // The inbox in the notification belongs to one of the lock's nodes, so all of them get it.
         let notify = async |store: Arc<dyn Store>| {
             self.0.env.timeout(self.0.node_timeout, store.notify(key, notification.clone())).await;
         };
-        join_all(self.0.stores_of(key).into_iter().map(notify)).await;
+        let stores = self.0.opened_stores(self.0.nodes_of(key));
+        join_all(stores.into_iter().map(notify)).await;
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
@@ -382,7 +440,9 @@ impl Store for Quorum {
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {
-        self.0.opened(self.0.view().nodes()).iter().all(|store| store.note_store().is_some()).then_some(self)
+        let stores = self.0.opened_stores(self.0.view().nodes());
+        let all_have_notes = stores.iter().all(|store| store.note_store().is_some());
+        if all_have_notes { Some(self) } else { None }
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
@@ -398,12 +458,15 @@ impl Store for Quorum {
         if !self.0.is_ring {
             return 0;
         }
-        // To a breaker, node 0 is the whole store.
-        self.0.voters(&self.0.view(), key, Permits::ALL).nodes().first().map_or(0, |node| node + 1)
+        match self.0.nodes_of(key).first() {
+            // The numbers begin at 1, because a circuit breaker takes 0 for the whole store.
+            Some(node) => node + 1,
+            None => 0,
+        }
     }
 
     fn nodes(&self) -> Vec<NodeHealth> {
-        let requests = self.0.requests();
+        let requests = self.0.requests.lock();
         let nodes = self.0.view().nodes().into_iter();
         nodes.map(|node| self.0.node(node).health(requests.holds_at(node))).collect()
     }
@@ -415,17 +478,27 @@ impl Store for Quorum {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let all: Vec<Capabilities> =
-            self.0.opened(self.0.view().nodes()).iter().map(|store| store.capabilities()).collect();
+        let stores = self.0.opened_stores(self.0.view().nodes());
+        let of_nodes: Vec<Capabilities> = stores.iter().map(|store| store.capabilities()).collect();
         Capabilities {
             queue: false,
-            notifications: all.iter().all(|one| one.notifications),
-            durable: all.iter().all(|one| one.durable),
-            stale_reads: self.0.replicas.are_used() || all.iter().any(|one| one.stale_reads),
+            notifications: of_nodes.iter().all(|node| node.notifications),
+            durable: of_nodes.iter().all(|node| node.durable),
+            stale_reads: self.0.replicas.are_used() || of_nodes.iter().any(|node| node.stale_reads),
             members: self.0.view().membership.epoch,
             ..Capabilities::new(if self.0.is_ring { "ring" } else { "redlock" })
         }
     }
+}
+
+/// Locks for reading, also after a panic: one task must not keep all others from renewing and releasing their locks.
+fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    lock.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Locks for writing, also after a panic.
+fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+    lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn unavailable(message: impl Into<String>) -> Error {

@@ -1,8 +1,8 @@
 //! One node of a quorum: its store, and whether it is worth asking.
 //!
-//! A node that failed is left alone for a while, which doubles with each further failure. Then one request tries it
-//! again. So a dead node costs its time limit once, and then nothing. A node that answers late gets more time, but only
-//! while the others are too few without it. Such an answer also ends its rest.
+//! A node that failed *rests*: it gets no requests for a while, which doubles with each further failure. Then one request
+//! tries it again. So a dead node costs its time limit once, and then nothing. A node that answers late gets more time, but
+//! only while the others are too few without it. Such an answer also ends its rest.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,19 +17,22 @@ use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::base::time_limit::{self, Straggler, Timed};
-use crate::record::micros;
+use crate::record::{Micros, micros};
 use crate::store::shared::{Hub, Store};
 
 /// Opens the store of a node by the node's name.
 pub(super) type Opener = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Arc<dyn Store>>> + Send + Sync>;
 
-/// For how long a node is left alone: after the first failure, and at most.
+/// For how long a node rests: after the first failure, and at most.
 const REST: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// For how long one request tries a node for the others.
+/// The first request after a rest tries the node alone. Other requests are refused meanwhile, for this long at most.
 const TRIAL: Duration = Duration::from_millis(500);
+
+/// The value of `rests_until` for a node that takes all requests.
+const NO_REST: u64 = 0;
 
 pub(super) struct Node {
     pub(super) name: Arc<str>,
@@ -38,24 +41,38 @@ pub(super) struct Node {
     opener: Option<Opener>,
     listeners: Hub,
     executor: Executor,
+    /// How often it has failed in a row.
     failures: AtomicU32,
-    /// Until when it is left alone.
+    /// The [`Moment`] at which its rest or its trial ends, or [`NO_REST`].
     rests_until: AtomicU64,
-    /// When it failed last, and why.
-    last_failure: Mutex<Option<(Moment, Error)>>,
+    last_failure: Mutex<Option<Failure>>,
     pub(super) health: Arc<Health>,
+    /// Goes on waiting for an answer that is overdue.
     pub(super) straggler: Straggler,
+}
+
+/// When a node failed, and why.
+#[derive(Clone)]
+struct Failure {
+    at: Moment,
+    error: Error,
 }
 
 /// How far an answer of a node is to be trusted, by how long the node has kept all its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Trust {
     /// It has no vote: it may have forgotten a hold.
-    None,
+    NoVote,
     /// It knows all holds, but may have forgotten a lock's last fence.
     Holds,
     /// It knows everything.
     Full,
+}
+
+impl Trust {
+    pub(super) fn has_vote(self) -> bool {
+        self != Self::NoVote
+    }
 }
 
 impl Node {
@@ -74,7 +91,7 @@ impl Node {
             listeners,
             executor,
             failures: AtomicU32::new(0),
-            rests_until: AtomicU64::new(0),
+            rests_until: AtomicU64::new(NO_REST),
             last_failure: Mutex::default(),
             health: Arc::new(Health::of_member()),
             straggler: Straggler::default(),
@@ -86,30 +103,34 @@ impl Node {
         self.store.get()
     }
 
-    /// Its store, which is opened if it was never reached. That goes on if the caller gives up: a distant node takes
-    /// longer to open than to answer.
+    /// Its store, which is opened if the node was never reached. A task of its own does that, and goes on if the caller gives up,
+    /// because a distant node takes longer to open than to answer.
     pub(super) async fn open(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store() {
             return Ok(store.clone());
         }
-        let (node, (result_to, result)) = (self.clone(), oneshot::channel());
-        self.executor.spawn(async move { _ = result_to.send(node.open_now().await) });
-        result.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the async runtime has ended")))
+        let node = self.clone();
+        let (sender, receiver) = oneshot::channel();
+        self.executor.spawn(async move {
+            let _ = sender.send(node.open_in_this_task().await);
+        });
+        receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the async runtime has ended")))
     }
 
-    async fn open_now(&self) -> Result<Arc<dyn Store>> {
-        let open = async || {
+    async fn open_in_this_task(&self) -> Result<Arc<dyn Store>> {
+        let open = async || -> Result<Arc<dyn Store>> {
             let opener = self.opener.as_ref().ok_or_else(|| no_opener(&self.name))?;
             let store = opener(self.name.to_string()).await?;
             check_node(&self.name, &store)?;
             store.listen(self.listeners.relay());
             Ok(store)
         };
-        self.store.get_or_try_init(open).await.cloned().map_err(|error: Error| match error.kind() {
-            // No operation was sent.
-            ErrorKind::NoReply => error.with_kind(ErrorKind::Unavailable),
-            _ => error,
-        })
+        match self.store.get_or_try_init(open).await {
+            Ok(store) => Ok(store.clone()),
+            // `NoReply` would say that an operation may have been carried out, but none was sent.
+            Err(error) if error.kind() == ErrorKind::NoReply => Err(error.with_kind(ErrorKind::Unavailable)),
+            Err(error) => Err(error),
+        }
     }
 
     /// Whether it has answered since it last failed.
@@ -119,10 +140,10 @@ impl Node {
 
     /// Whether it has closed the connection since then.
     pub(super) fn has_hung_up(&self, since: Moment) -> bool {
-        self.last_failure().as_ref().is_some_and(|(at, error)| *at >= since && error.is_hang_up())
+        self.last_failure.lock().as_ref().is_some_and(|failure| failure.at >= since && failure.error.is_hang_up())
     }
 
-    /// Asks it, and waits for the answer no longer than `limit`.
+    /// Asks the node, and waits for the answer no longer than `limit`.
     pub(super) async fn query<T, F: Future<Output = Result<T>>>(
         self: &Arc<Self>,
         env: &Env,
@@ -130,112 +151,144 @@ impl Node {
         query: impl FnOnce(Arc<dyn Store>) -> F,
     ) -> Result<T> {
         // This function is compiled for each caller, so it leaves the common steps to other functions.
-        let sent = self.admit(env, limit)?;
-        let answer = env.timeout(limit, async { query(self.open().await?).await }).await;
-        self.ended(env, sent, limit, answer)
+        let sent = self.begin_query(env, limit)?;
+        let open_and_ask = async {
+            let store = self.open().await?;
+            query(store).await
+        };
+        match env.timeout(limit, open_and_ask).await {
+            Some(answer) => self.end_query(env, sent, answer),
+            None => Err(self.record_failure(env, sent, no_answer(limit))),
+        }
     }
 
-    /// The same, but it also learns from an answer that comes too late.
+    /// Like [`query`](Self::query), but the limit may grow meanwhile, and an answer that comes too late still ends the node's rest.
     pub(super) async fn query_to_the_end<T: Send + 'static>(
         self: &Arc<Self>,
         env: &Env,
         limit: impl Fn() -> Duration,
         query: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>>,
     ) -> Result<T> {
-        let Some(store) = self.store() else { return Box::pin(self.query(env, limit(), query)).await };
-        let sent = self.admit(env, limit())?;
+        let Some(store) = self.store() else {
+            // The node must be opened first, which `query` does.
+            return Box::pin(self.query(env, limit(), query)).await;
+        };
+        let sent = self.begin_query(env, limit())?;
         let answer = self.executor.bind(query(store.clone()));
-        let answer = match time_limit::wait(env, Some(&self.health), || sent + limit(), answer).await {
+        let due = || sent + limit();
+        let answer = match time_limit::wait(env, Some(&self.health), due, answer).await {
             Timed::InTime(answer) => Some(answer),
-            Timed::Overdue(late) => {
-                let (node, clock) = (self.clone(), env.clone());
-                self.straggler.await_answer(env, self.executor, async move {
-                    if late.await.is_ok() {
-                        node.answered_late(clock.now());
-                    }
-                });
+            Timed::Overdue(late_answer) => {
+                self.await_late_answer(env, late_answer);
                 None
             }
         };
-        self.ended(env, sent, limit(), answer)
+        let last_limit = limit();
+        match answer {
+            Some(answer) => self.end_query(env, sent, answer),
+            None => Err(self.record_failure(env, sent, no_answer(last_limit))),
+        }
     }
 
-    fn ended<T>(&self, env: &Env, sent: Moment, limit: Duration, answer: Option<Result<T>>) -> Result<T> {
+    /// Waits in the background for an answer that its caller has given up.
+    fn await_late_answer<T>(self: &Arc<Self>, env: &Env, answer: impl Future<Output = Result<T>> + Send + 'static) {
+        let node = self.clone();
+        let clock = env.clone();
+        self.straggler.await_answer(env, self.executor, async move {
+            if answer.await.is_ok() {
+                node.record_late_answer(clock.now());
+            }
+        });
+    }
+
+    /// Returns the time at which the query is sent, or an error while the node rests.
+    fn begin_query(&self, env: &Env, limit: Duration) -> Result<Moment> {
+        let now = env.now();
+        let rests_until = self.rests_until.load(Relaxed);
+        if rests_until == NO_REST {
+            return Ok(now);
+        }
+        if now < Moment(rests_until) {
+            return Err(self.resting_error());
+        }
+        // The rest is over. The first query to get here tries the node, and keeps other queries away during that trial.
+        let Moment(trial_ends) = now + limit.min(TRIAL);
+        match self.rests_until.compare_exchange(rests_until, trial_ends, Relaxed, Relaxed) {
+            Ok(_) => Ok(now),
+            Err(_) => Err(self.resting_error()),
+        }
+    }
+
+    /// Records the result of a query that ended within its limit, and returns it.
+    fn end_query<T>(&self, env: &Env, sent: Moment, answer: Result<T>) -> Result<T> {
         match answer {
-            Some(Ok(answer)) => {
-                self.answered(env, sent);
+            Ok(answer) => {
+                self.record_answer(env, sent);
                 Ok(answer)
             }
-            failure => Err(self.failed(env, sent, limit, failure.and_then(Result::err))),
+            Err(error) => Err(self.record_failure(env, sent, error)),
         }
     }
 
-    /// Returns the present time, or an error while the node is left alone.
-    fn admit(&self, env: &Env, limit: Duration) -> Result<Moment> {
-        let sent = env.now();
-        let rests_until = self.rests_until.load(Relaxed);
-        if rests_until > sent.0 {
-            return Err(self.left_alone());
-        }
-        // After its rest the first request tries it for the others.
-        if rests_until > 0
-            && self.rests_until.compare_exchange(rests_until, (sent + limit.min(TRIAL)).0, Relaxed, Relaxed).is_err()
-        {
-            return Err(self.left_alone());
-        }
-        Ok(sent)
-    }
-
-    fn answered(&self, env: &Env, sent: Moment) {
+    fn record_answer(&self, env: &Env, sent: Moment) {
         self.health.answered(sent, env.now());
         self.failures.store(0, Relaxed);
-        self.rests_until.store(0, Relaxed);
+        self.end_rest();
     }
 
     /// The node is not dead, so the next request tries it, and its rests are short again. It is only well once it answers in time.
-    fn answered_late(&self, now: Moment) {
+    fn record_late_answer(&self, Moment(now): Moment) {
         self.failures.fetch_min(1, Relaxed);
-        self.rests_until.fetch_min(now.0, Relaxed);
+        self.rests_until.fetch_min(now, Relaxed);
     }
 
-    /// Records an error, or without one that no answer came within `limit`. Returns the error with the node's name.
-    fn failed(&self, env: &Env, sent: Moment, limit: Duration, error: Option<Error>) -> Error {
-        let silent = || Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")).because(Cause::Silent);
-        let error = error.unwrap_or_else(silent);
+    /// Records the error of a query, and returns it with the node's name.
+    fn record_failure(&self, env: &Env, sent: Moment, error: Error) -> Error {
         if error.is_transient() {
             self.health.failed(sent, env.now(), error.is_ambiguous());
-            self.rest(env, sent, &error);
+            self.begin_rest(env, sent, &error);
         } else {
+            // The node works, and has refused this query.
             self.health.answered(sent, env.now());
         }
         named(&self.name, error)
     }
 
-    /// Leaves it alone after a request failed that was sent at `sent`.
-    fn rest(&self, env: &Env, sent: Moment, error: &Error) {
-        let (mut last, now) = (self.last_failure(), env.now());
-        // Requests that were under way together are one failure.
-        if self.is_well() || last.as_ref().is_none_or(|(at, _)| sent >= *at) {
-            let earlier_failures = self.failures.fetch_add(1, Relaxed);
-            let rest = REST.after(earlier_failures).next_delay();
-            // It may only have closed an idle connection.
-            let may_work = error.is_hang_up() && earlier_failures == 0;
-            self.rests_until.store(if may_work { 0 } else { (now + env.jitter(rest)).0 }, Relaxed);
-            *last = Some((now, error.clone()));
+    /// Lets the node rest after a request failed that was sent at `sent`.
+    fn begin_rest(&self, env: &Env, sent: Moment, error: &Error) {
+        let mut last_failure = self.last_failure.lock();
+        let now = env.now();
+        // Requests that were under way together count as one failure.
+        let was_sent_before_last_failure = last_failure.as_ref().is_some_and(|failure| sent < failure.at);
+        if was_sent_before_last_failure && !self.is_well() {
+            return;
         }
+        let earlier_failures = self.failures.fetch_add(1, Relaxed);
+        if error.is_hang_up() && earlier_failures == 0 {
+            // The node may only have closed an idle connection.
+            self.end_rest();
+        } else {
+            let rest = REST.after(earlier_failures).next_delay();
+            let Moment(rest_ends) = now + env.jitter(rest);
+            self.rests_until.store(rest_ends, Relaxed);
+        }
+        *last_failure = Some(Failure { at: now, error: error.clone() });
     }
 
     pub(super) fn end_rest(&self) {
-        self.rests_until.store(0, Relaxed);
+        self.rests_until.store(NO_REST, Relaxed);
     }
 
-    /// The error for a request that is not sent. It may be the only one that the caller sees, so it has the cause.
-    fn left_alone(&self) -> Error {
-        let Some((_, last)) = self.last_failure().clone() else { return self.objection("failed a moment ago") };
-        // A hang-up would have the caller send the request again at once.
-        let cause = if last.is_hang_up() { Cause::Other } else { last.cause() };
-        let message = format!("{} (a moment ago)", without_address(&self.name, &last));
-        Error::with_source(ErrorKind::Unavailable, message, last).because(cause).at_node(&self.name)
+    /// The error for a request that is not sent because the node rests. The caller may see no other error, so this one repeats
+    /// why the node failed.
+    fn resting_error(&self) -> Error {
+        let Some(Failure { error, .. }) = self.last_failure.lock().clone() else {
+            return self.objection("failed a moment ago");
+        };
+        // After a hang-up the caller would send the request again at once, so that cause is left out.
+        let cause = if error.is_hang_up() { Cause::Other } else { error.cause() };
+        let message = format!("{} (a moment ago)", without_address(&self.name, &error));
+        Error::with_source(ErrorKind::Unavailable, message, error).because(cause).at_node(&self.name)
     }
 
     /// Why this node does not count, as a part of an error [with reasons](with_reasons).
@@ -243,23 +296,30 @@ impl Node {
         Error::new(ErrorKind::Unavailable, why).at_node(&self.name)
     }
 
-    fn last_failure(&self) -> MutexGuard<'_, Option<(Moment, Error)>> {
-        self.last_failure.lock()
-    }
-
     pub(super) fn health(&self, holds: usize) -> NodeHealth {
         self.health.health(self.name.to_string(), holds, None)
     }
 
     /// How far an answer is to be trusted that the node gave at `now` by its own clock.
-    pub(super) fn trust(&self, now: u64, longest_ttl: Duration, retention: Duration) -> Trust {
-        let kept_since = self.store().map_or(u64::MAX, |store| store.capabilities().kept_since);
-        let kept = now.saturating_sub(kept_since);
-        match () {
-            () if kept < micros(longest_ttl) => Trust::None,
-            () if kept < micros(longest_ttl) + micros(retention) => Trust::Holds,
-            () => Trust::Full,
+    pub(super) fn trust(&self, now: Micros, longest_ttl: Duration, retention: Duration) -> Trust {
+        let kept_for = self.data_kept_for(now);
+        if kept_for < micros(longest_ttl) {
+            Trust::NoVote
+        } else if kept_for < micros(longest_ttl) + micros(retention) {
+            Trust::Holds
+        } else {
+            Trust::Full
         }
+    }
+
+    /// Whether the node has certainly lost no data in the `time` before `now`, by its own clock.
+    pub(super) fn has_kept_data_for(&self, time: Duration, now: Micros) -> bool {
+        self.data_kept_for(now) >= micros(time)
+    }
+
+    fn data_kept_for(&self, now: Micros) -> Micros {
+        let Some(store) = self.store() else { return 0 };
+        now.saturating_sub(store.capabilities().kept_since)
     }
 }
 
@@ -271,7 +331,8 @@ impl fmt::Debug for Node {
 
 /// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
 pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
-    if store.capabilities().kept_since < u64::MAX {
+    let notices_lost_data = store.capabilities().kept_since < u64::MAX;
+    if notices_lost_data {
         return Ok(());
     }
     let kind = store.capabilities().kind;
@@ -289,6 +350,10 @@ pub(super) fn no_opener(name: &str) -> Error {
     Error::new(ErrorKind::Unsupported, message)
 }
 
+fn no_answer(limit: Duration) -> Error {
+    Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")).because(Cause::Silent)
+}
+
 /// The error as that of a node: `name: why`.
 pub(super) fn named(name: &Arc<str>, error: Error) -> Error {
     Error::with_source(error.kind(), without_address(name, &error), error).at_node(name)
@@ -296,40 +361,57 @@ pub(super) fn named(name: &Arc<str>, error: Error) -> Error {
 
 /// Shortens a message that would repeat the node's name. Equal failures of several nodes then have equal words.
 fn without_address(name: &str, error: &Error) -> String {
-    let (text, address) = (error.to_string(), format!("Redis at {name}"));
-    let why = text.strip_prefix(&address).map(|why| why.trim_start_matches([':', ' ']).to_owned());
-    why.unwrap_or_else(|| text.replace(&address, "it"))
+    let text = error.to_string();
+    let address = format!("Redis at {name}");
+    match text.strip_prefix(&address) {
+        Some(why) => why.trim_start_matches([':', ' ']).to_owned(),
+        None => text.replace(&address, "it"),
+    }
 }
 
-/// The error if too few nodes did something. If so many refuse for good that waiting cannot help, it has the kind and
-/// the cause of their errors.
+/// The error that says that too few nodes `did` something. If so many nodes have lasting errors that waiting cannot help, it
+/// has the kind and the cause of the first of those.
 pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
-    let lasting = || errors.iter().filter(|(_, error)| !error.is_transient());
-    let may_pass = voters.agree(|node| lasting().all(|(other, _)| *other != node));
-    let all = with_reasons(&format!("too few nodes of the quorum {did}"), errors.iter().map(|(_, error)| error));
-    match lasting().next() {
-        Some((_, error)) if !may_pass => all.with_kind(error.kind()).because(error.cause()),
-        _ => all,
+    let what = format!("too few nodes of the quorum {did}");
+    let summary = with_reasons(&what, errors.iter().map(|(_, error)| error));
+
+    let lasting_errors = || errors.iter().filter(|(_, error)| !error.is_transient());
+    let has_lasting_error = |node: usize| lasting_errors().any(|(failed_node, _)| *failed_node == node);
+    let may_succeed_later = voters.agree(|node| !has_lasting_error(node));
+    if may_succeed_later {
+        return summary;
+    }
+    match lasting_errors().next() {
+        Some((_, error)) => summary.with_kind(error.kind()).because(error.cause()),
+        None => summary,
     }
 }
 
 /// An error of kind `Unavailable` that says what failed, and why at each node: `what: a, b: why; c: why`.
 pub(super) fn with_reasons<'a>(what: &str, errors: impl IntoIterator<Item = &'a Error> + Clone) -> Error {
-    let mut reasons: Vec<(String, Vec<&str>)> = Vec::new();
+    let mut reasons: Vec<Reason<'_>> = Vec::new();
     for error in errors.clone() {
         let why = error.reason();
-        match reasons.iter_mut().find(|(other, _)| *other == why) {
-            Some((_, names)) => names.extend(error.node()),
-            None => reasons.push((why, error.node().into_iter().collect())),
+        match reasons.iter_mut().find(|reason| reason.why == why) {
+            Some(same_reason) => same_reason.nodes.extend(error.node()),
+            None => reasons.push(Reason { why, nodes: error.node().into_iter().collect() }),
         }
     }
-    let reasons = reasons.iter().map(|(why, names)| match names.join(", ").as_str() {
-        "" => why.clone(),
-        names => format!("{names}: {why}"),
-    });
-    let message = match reasons.collect::<Vec<_>>().join("; ").as_str() {
-        "" => what.to_owned(),
-        reasons => format!("{what}: {reasons}"),
-    };
+    let texts: Vec<String> = reasons.iter().map(Reason::text).collect();
+    let details = texts.join("; ");
+    let message = if details.is_empty() { what.to_owned() } else { format!("{what}: {details}") };
     Error::new(ErrorKind::Unavailable, message).because(Cause::of_all(errors))
+}
+
+/// A reason for a failure, and the names of the nodes that failed for it.
+struct Reason<'a> {
+    why: String,
+    nodes: Vec<&'a str>,
+}
+
+impl Reason<'_> {
+    fn text(&self) -> String {
+        let names = self.nodes.join(", ");
+        if names.is_empty() { self.why.clone() } else { format!("{names}: {}", self.why) }
+    }
 }

@@ -1,8 +1,8 @@
 //! Notes, at the nodes that decide about the lock of their name.
 //!
 //! A node never replaces a note by another one of the same version. So at most one value of a version is ever at a majority, and
-//! only its writer gets its own note back. A reader takes the highest note of a majority, and writes it back
-//! to the nodes that lack it. One that only displays the note writes nothing.
+//! only its writer gets its own note back. `get` takes the highest note of a majority, and writes it back
+//! to the nodes that lack it. `peek` is for readers that only display the note, and writes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,107 +22,145 @@ use crate::base::key::Key;
 use crate::record::Permits;
 use crate::store::shared::{Note, NoteStore, Store};
 
-/// How often a change of members tries to copy the notes, and its pause in between. That is longer than a node rests.
-const COPY: (u32, Duration) = (3, Duration::from_millis(2_100));
+/// How often a change of members tries to copy the notes.
+const COPY_ATTEMPTS: u32 = 3;
+/// The pause between those attempts. It is longer than a node rests.
+const COPY_PAUSE: Duration = Duration::from_millis(2_100);
+/// How many notes are copied at the same time.
+const COPIES_AT_ONCE: usize = 16;
 
 /// How often a write follows higher notes that others write meanwhile.
 const ROUNDS: u32 = 8;
 
+/// The note at each node, by the number of the node.
+type NotesByNode = BTreeMap<usize, Note>;
+
 #[async_trait]
 impl NoteStore for Quorum {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        let voters = self.0.voters(&*self.0.checked_view().await?, key, Permits::ALL);
-        let answers = self.0.ask_all(&voters, |store| async move { notes(&*store)?.get(key).await }).await?;
-        let found = answers.iter().filter_map(|(node, note)| Some((*node, note.clone()?))).collect();
-        let Some(note) = highest(&found, |_| true) else { return Ok(None) };
-        if answers.iter().all(|(_, other)| other.as_ref() == Some(note)) {
+        let inner = &self.0;
+        let voters = inner.voters_for_reading(key).await?;
+        let answers = inner.ask_all(&voters, |store| async move { notes(&*store)?.get(key).await }).await?;
+        let answered = answers.len();
+        let found = existing_notes(answers);
+        let Some(note) = highest(&found) else { return Ok(None) };
+        let all_have_it = count_copies(&found, note) == answered;
+        if all_have_it {
             return Ok(Some(note.clone()));
         }
-        // Otherwise a later reader might find an earlier note.
-        let stored = self.0.raise_at(&voters, key, note.clone()).await?;
-        Ok(highest(&stored, |_| true).cloned())
+        // The other nodes get the note too. Otherwise a later reader might find an earlier note.
+        let stored = inner.raise_at(&voters, key, note.clone()).await?;
+        Ok(highest(&stored).cloned())
     }
 
     async fn peek(&self, key: &Key) -> Result<Option<Note>> {
-        let voters = self.0.voters(&*self.0.checked_view().await?, key, Permits::ALL);
-        Ok(highest(&self.0.notes_at(&voters, key).await?, |_| true).cloned())
+        let voters = self.0.voters_for_reading(key).await?;
+        let found = self.0.notes_at(&voters, key).await?;
+        Ok(highest(&found).cloned())
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let inner = &self.0;
-        let voters = inner.voters_now(key, Permits::ALL).await?;
-        // All writers ask the same node first, and go on with its note. So rivals do not split the nodes among them.
-        let mut first = note.clone();
-        if voters.nodes().len() > 1
-            && let Some(home) = inner.home(inner.by_preference(&inner.view(), key, voters.0[0].members.clone()))
-            && let Ok(stored) = inner.query(home, |store| async move { notes(&*store)?.raise(key, note).await }).await
-        {
-            first = stored;
-        }
-        let stored = inner.raise_at(&voters, key, first).await?;
-        if voters.agree(|node| stored.get(&node) == Some(note)) && highest(&stored, |_| true) == Some(note) {
+        let voters = inner.checked_voters(key, Permits::ALL).await?;
+        // All writers ask the same node first, and go on with the note that it keeps. So rivals do not split the nodes among them.
+        let proposal = inner.raise_at_home(&voters, key, note).await.unwrap_or_else(|| note.clone());
+        let stored = inner.raise_at(&voters, key, proposal).await?;
+        let enough_have_it = voters.agree(|node| stored.get(&node) == Some(note));
+        if enough_have_it && highest(&stored) == Some(note) {
             return Ok(note.clone());
         }
-        highest(&stored, |other| other != note).cloned().ok_or_else(|| unsettled(key))
+        // The caller has not won, so it must not get its own note back.
+        highest_except(&stored, note).cloned().ok_or_else(|| unsettled(key))
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        let (inner, view) = (&self.0, self.0.checked_view().await?);
+        let inner = &self.0;
+        let view = inner.checked_view().await?;
         let list = |store: Arc<dyn Store>| async move { notes(&*store)?.list().await };
         let mut names = BTreeSet::new();
         for (node, keys) in inner.ask_all_within(SCAN_TIMEOUT, &inner.voters_for_all_keys(), list).await? {
-            // A node of a ring keeps its copies of the notes that have moved on.
-            names.extend(keys.into_iter().filter(|key| inner.voters(&view, key, Permits::ALL).nodes().contains(&node)));
+            // A node of a ring keeps its copies of the notes that have moved to another node. Those do not count.
+            let belongs_to_node = |key: &Key| inner.mutex_voters(&view, key).nodes().contains(&node);
+            names.extend(keys.into_iter().filter(belongs_to_node));
         }
         Ok(names.into_iter().collect())
     }
 
     /// It needs all members, because a single copy would bring the note back. While one is down, it removes nothing.
     async fn remove(&self, key: &Key) -> Result<()> {
-        let (inner, what) = (&self.0, "a note is only removed if all members answer");
-        let view = inner.read_members(Duration::ZERO).await?;
+        const WHAT: &str = "a note is only removed if all members answer";
+        let inner = &self.0;
+        let view = inner.read_members().await?;
         view.options.check()?;
-        let all = view.voters(|members| members);
-        inner.insist(&all);
-        let up = inner.ask_all(&all, |store| async move { store.ping().await }).await;
-        up.map_err(|error| Error::with_source(error.kind(), format!("{what}: {error}"), error))?;
-        let removed = inner.ask_all(&all, |store| async move { notes(&*store)?.remove(key).await }).await;
-        removed.map(drop).map_err(|error| partly(what, error))
+        let all = view.all_members();
+        inner.end_rests_if_needed(&all);
+        let pinged = inner.ask_all(&all, |store| async move { store.ping().await }).await;
+        if let Err(error) = pinged {
+            return Err(Error::with_source(error.kind(), format!("{WHAT}: {error}"), error));
+        }
+        match inner.ask_all(&all, |store| async move { notes(&*store)?.remove(key).await }).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(partly_written(WHAT, error)),
+        }
     }
 }
 
 impl Inner {
+    /// The members, if the nodes do not refuse the options of this client.
     async fn checked_view(self: &Arc<Self>) -> Result<Arc<View>> {
         let view = self.fresh_view().await?;
-        view.options.check().map(|()| view)
+        view.options.check()?;
+        Ok(view)
+    }
+
+    async fn voters_for_reading(self: &Arc<Self>, key: &Key) -> Result<Voters> {
+        let view = self.checked_view().await?;
+        Ok(self.mutex_voters(&view, key))
     }
 
     /// The note at each node that has one, if enough nodes answer.
-    async fn notes_at(&self, voters: &Voters, key: &Key) -> Result<BTreeMap<usize, Note>> {
-        let found = self.ask_all(voters, |store| async move { notes(&*store)?.get(key).await }).await?;
-        Ok(found.into_iter().filter_map(|(node, note)| Some((node, note?))).collect())
+    async fn notes_at(&self, voters: &Voters, key: &Key) -> Result<NotesByNode> {
+        let answers = self.ask_all(voters, |store| async move { notes(&*store)?.get(key).await }).await?;
+        Ok(existing_notes(answers))
+    }
+
+    /// Writes the note at the key's home, and returns the note that the home has afterwards. Returns `None` if the key has only
+    /// one node, or no home that answers.
+    async fn raise_at_home(&self, voters: &Voters, key: &Key, note: &Note) -> Option<Note> {
+        if voters.nodes().len() <= 1 {
+            return None;
+        }
+        let candidates = self.by_preference(&self.view(), key, voters.old_members().to_vec());
+        let home = self.choose_home(candidates)?;
+        self.query(home, |store| async move { notes(&*store)?.raise(key, note).await }).await.ok()
     }
 
     /// Writes the note, or a higher one that a node has, until enough nodes have the highest version. Returns what they have.
-    async fn raise_at(&self, voters: &Voters, key: &Key, mut note: Note) -> Result<BTreeMap<usize, Note>> {
+    async fn raise_at(&self, voters: &Voters, key: &Key, mut note: Note) -> Result<NotesByNode> {
         for _ in 0..ROUNDS {
             let written = &note;
-            let stored = self.ask_all(voters, |store| async move { notes(&*store)?.raise(key, written).await }).await;
-            let stored = BTreeMap::from_iter(stored.map_err(|error| partly("the note may not be stored", error))?);
-            note = highest(&stored, |_| true).cloned().unwrap_or(note);
-            if voters.agree(|node| stored.get(&node).is_some_and(|other| other.version == note.version)) {
+            let answers = self.ask_all(voters, |store| async move { notes(&*store)?.raise(key, written).await }).await;
+            let answers = answers.map_err(|error| partly_written("the note may not be stored", error))?;
+            let stored = NotesByNode::from_iter(answers);
+            if let Some(highest) = highest(&stored) {
+                note = highest.clone();
+            }
+            let has_highest_version = |node| stored.get(&node).is_some_and(|theirs| theirs.version == note.version);
+            if voters.agree(has_highest_version) {
                 return Ok(stored);
             }
         }
         Err(unsettled(key))
     }
 
-    /// Deletes the notes of a former member that joins again. They may have been removed since, and would come back.
+    /// Deletes the notes of a former member that joins again. The quorum may have removed them since, and they would come back.
+    /// Fails if the node has notes and was never a member of a quorum.
     pub(super) async fn clear_notes(self: &Arc<Self>, node: usize) -> Result<()> {
         let keys = self.node(node).query(&self.env, SCAN_TIMEOUT, list_if_any).await?;
         let Some(first) = keys.first() else { return Ok(()) };
-        if !self.record_at(node, &members_key()).await?.record.holders.iter().any(|one| Membership::read(one).is_some())
-        {
+        let members_record = self.record_at(node, &members_key()).await?.record;
+        let was_member = members_record.holders.iter().any(|entry| Membership::from_entry(entry).is_some());
+        if !was_member {
             let name = &self.node(node).name;
             return Err(invalid(format!(
                 "{name} cannot become a member, because it has the state of jobs such as {first:?}, which would mix with ours. Use \
@@ -130,8 +168,9 @@ impl Inner {
             )));
         }
         for key in &keys {
-            // This process may have been held up while another one added the node.
-            if self.fresh_view().await?.nodes().contains(&node) {
+            // This process may have been held up while another one added the node. Then the node's notes are in use.
+            let is_member = self.fresh_view().await?.nodes().contains(&node);
+            if is_member {
                 break;
             }
             self.query(node, |store| async move { notes(&*store)?.remove(key).await }).await?;
@@ -139,41 +178,59 @@ impl Inner {
         Ok(())
     }
 
-    /// Copies all notes to the nodes that have them after a change. Clients write to both groups meanwhile.
+    /// Copies all notes to the nodes that have them `after` a change. `both` has the members before and after the change, and
+    /// clients write to both groups meanwhile.
     pub(super) fn copy_notes<'a>(&'a self, both: &'a View, after: &'a View) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut sources = if self.is_ring { both.voters(|members| members) } else { both.majority() };
-            for _ in 1..COPY.0 {
+            let sources = if self.is_ring { both.all_members() } else { both.majority() };
+            // The last attempt comes after this loop, because a ring makes it without its dead nodes.
+            for _ in 0..COPY_ATTEMPTS - 1 {
                 match self.copy_from(&sources, after).await {
-                    Err(error) if error.is_transient() => self.env.sleep(COPY.1).await,
+                    Err(error) if error.is_transient() => self.env.sleep(COPY_PAUSE).await,
                     result => return result,
                 }
             }
-            if self.is_ring {
-                // A dead node must be able to leave. One that stays gives up keys only to nodes that join.
-                let staying = after.nodes();
-                let is_joined = both.groups.iter().any(|group| staying.iter().any(|node| !group.contains(node)));
-                let is_needed = |node: &usize| self.node(*node).is_well() || (is_joined && staying.contains(node));
-                let (needed, dead): (Vec<usize>, Vec<usize>) = both.nodes().into_iter().partition(is_needed);
-                for node in dead {
-                    let (node, line) =
-                        (self.node(node).name.clone(), "the notes of a node that does not answer were not copied");
-                    env::log(tracing::Level::WARN, move || tracing::warn!(%node, "{line}"));
-                }
-                sources = all_of(needed);
-            }
-            self.copy_from(&sources, after).await
+            let last_sources = if self.is_ring { self.ring_without_dead_nodes(both, after) } else { sources };
+            self.copy_from(&last_sources, after).await
         })
     }
 
-    async fn copy_from(&self, sources: &Voters, after: &View) -> Result<()> {
-        let mut found: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
-        for (node, keys) in self.ask_all_within(SCAN_TIMEOUT, sources, list_if_any).await? {
-            keys.into_iter().for_each(|key| found.entry(key).or_default().push(node));
+    /// The nodes of a ring whose notes a change cannot do without. It logs a warning for each other node.
+    ///
+    /// A dead node must be able to leave, so it is left out. A dead node that stays is needed if other nodes join, because only
+    /// then do some of its keys move.
+    fn ring_without_dead_nodes(&self, both: &View, after: &View) -> Voters {
+        let members_after = after.nodes();
+        let is_in_all_groups = |node: &usize| both.groups.iter().all(|group| group.contains(node));
+        let some_node_joins = !members_after.iter().all(is_in_all_groups);
+        let mut needed = Vec::new();
+        for node in both.nodes() {
+            let passes_keys_on = some_node_joins && members_after.contains(&node);
+            if self.node(node).is_well() || passes_keys_on {
+                needed.push(node);
+            } else {
+                let name = self.node(node).name.clone();
+                let line = "the notes of a node that does not answer were not copied";
+                env::log(tracing::Level::WARN, move || tracing::warn!(node = %name, "{line}"));
+            }
         }
-        while !found.is_empty() {
-            let some = std::iter::from_fn(|| found.pop_first()).take(16);
-            let copies: Vec<_> = some.map(|(key, nodes)| self.copy_note(key, nodes, after)).collect();
+        all_of(needed)
+    }
+
+    /// Copies each note that one of the `sources` has to its nodes `after` the change.
+    async fn copy_from(&self, sources: &Voters, after: &View) -> Result<()> {
+        let mut nodes_by_key: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
+        for (node, keys) in self.ask_all_within(SCAN_TIMEOUT, sources, list_if_any).await? {
+            for key in keys {
+                nodes_by_key.entry(key).or_default().push(node);
+            }
+        }
+        while !nodes_by_key.is_empty() {
+            let mut copies = Vec::new();
+            while copies.len() < COPIES_AT_ONCE {
+                let Some((key, nodes)) = nodes_by_key.pop_first() else { break };
+                copies.push(self.copy_note(key, nodes, after));
+            }
             try_join_all(copies).await?;
         }
         Ok(())
@@ -181,17 +238,24 @@ impl Inner {
 
     async fn copy_note(&self, key: Key, from: Vec<usize>, after: &View) -> Result<()> {
         let found = self.notes_at(&all_of(from), &key).await?;
-        let Some(note) = highest(&found, |_| true) else { return Ok(()) };
-        self.raise_at(&self.voters(after, &key, Permits::ALL), &key, note.clone()).await.map(drop)
+        if let Some(note) = highest(&found) {
+            self.raise_at(&self.mutex_voters(after, &key), &key, note.clone()).await?;
+        }
+        Ok(())
     }
 }
 
+/// The names of a node's notes. The list is empty if its store cannot have notes.
 async fn list_if_any(store: Arc<dyn Store>) -> Result<Vec<Key>> {
     let Some(notes) = store.note_store() else { return Ok(Vec::new()) };
-    // A database may have no table for notes yet.
-    notes.list().await.or_else(|error| if error.kind() == ErrorKind::Missing { Ok(Vec::new()) } else { Err(error) })
+    match notes.list().await {
+        // A database may have no table for notes yet.
+        Err(error) if error.kind() == ErrorKind::Missing => Ok(Vec::new()),
+        listed => listed,
+    }
 }
 
+/// Voters that need the agreement of all those nodes.
 fn all_of(members: Vec<usize>) -> Voters {
     Voters(vec![Group { votes: members.len(), members }])
 }
@@ -200,14 +264,29 @@ fn notes(store: &dyn Store) -> Result<&dyn NoteStore> {
     store.note_store().ok_or_else(|| Error::new(ErrorKind::Unsupported, "this store has no notes, which jobs need"))
 }
 
-/// The note with the highest version. Among rivals, it is the one that most nodes have.
-fn highest(notes: &BTreeMap<usize, Note>, counts: impl Fn(&Note) -> bool) -> Option<&Note> {
-    let copies = |note: &Note| notes.values().filter(|other| *other == note).count();
-    notes.values().filter(|note| counts(note)).max_by_key(|note| (note.version, copies(note)))
+/// Leaves out the nodes that answered that they have no note.
+fn existing_notes(answers: Vec<(usize, Option<Note>)>) -> NotesByNode {
+    answers.into_iter().filter_map(|(node, note)| Some((node, note?))).collect()
+}
+
+/// The note with the highest version. Among rivals with that version, it is the one that most nodes have.
+fn highest(notes: &NotesByNode) -> Option<&Note> {
+    notes.values().max_by_key(|note| (note.version, count_copies(notes, note)))
+}
+
+/// The [`highest`] of the notes that differ from `excluded`.
+fn highest_except<'a>(notes: &'a NotesByNode, excluded: &Note) -> Option<&'a Note> {
+    let others = notes.values().filter(|note| *note != excluded);
+    others.max_by_key(|note| (note.version, count_copies(notes, note)))
+}
+
+/// How many nodes have that note.
+fn count_copies(notes: &NotesByNode, note: &Note) -> usize {
+    notes.values().filter(|other| *other == note).count()
 }
 
 /// The error of a write that some nodes may have carried out.
-fn partly(what: &str, error: Error) -> Error {
+fn partly_written(what: &str, error: Error) -> Error {
     let kind = if error.is_transient() { ErrorKind::NoReply } else { error.kind() };
     Error::with_source(kind, format!("{what}: {error}"), error)
 }

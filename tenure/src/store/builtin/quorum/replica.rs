@@ -9,13 +9,14 @@ use futures_util::future::BoxFuture;
 use super::Inner;
 use crate::base::env::Moment;
 use crate::base::error::Result;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::store::shared::Store;
 
 /// Opens a replica of the node with that name, if it has one.
 pub(super) type Finder = Arc<dyn Fn(String) -> BoxFuture<'static, Option<Arc<dyn Store>>> + Send + Sync>;
 
-/// After this time the client looks for a node's replica again: it may have stopped following the node, or have come.
+/// After this time the client looks for a node's replica again. The replica may have stopped following the node, or a new one
+/// may have started.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
 pub(super) struct Replicas {
@@ -24,8 +25,10 @@ pub(super) struct Replicas {
     found: Mutex<BTreeMap<usize, Found>>,
 }
 
+/// The result of the last search for a node's replica.
 struct Found {
     at: Moment,
+    /// `None` if there is no replica to ask.
     store: Option<Arc<dyn Store>>,
 }
 
@@ -38,14 +41,14 @@ impl Replicas {
         self.find.is_some()
     }
 
-    fn found(&self) -> MutexGuard<'_, BTreeMap<usize, Found>> {
-        self.found.lock()
+    fn remember(&self, node: usize, found: Found) {
+        self.found.lock().insert(node, found);
     }
 }
 
 impl Inner {
-    /// Asks the node's replica, or the node if it has none or that fails.
-    pub(super) async fn inspect<T, F: Future<Output = Result<T>>>(
+    /// Asks the node's replica. If there is none, or it fails, this asks the node itself.
+    pub(super) async fn query_replica<T, F: Future<Output = Result<T>>>(
         &self,
         node: usize,
         limit: Duration,
@@ -55,20 +58,26 @@ impl Inner {
             if let Some(Ok(answer)) = self.env.timeout(limit, query(replica)).await {
                 return Ok(answer);
             }
-            self.replicas.found().insert(node, Found { at: self.env.now(), store: None });
+            // The replica has failed, so nobody asks it until the next search.
+            self.replicas.remember(node, Found { at: self.env.now(), store: None });
         }
         self.node(node).query(&self.env, limit, query).await
     }
 
+    /// The node's replica. This searches for one if the last search is too long ago.
     async fn replica(&self, node: usize) -> Option<Arc<dyn Store>> {
-        let (find, at) = (self.replicas.find.as_ref()?, self.env.now());
-        if let Some(found) = self.replicas.found().get(&node).filter(|found| at - found.at < LOOK_AGAIN) {
+        let find = self.replicas.find.as_ref()?;
+        let now = self.env.now();
+        if let Some(found) = self.replicas.found.lock().get(&node)
+            && now - found.at < LOOK_AGAIN
+        {
             return found.store.clone();
         }
-        // Others ask the node meanwhile.
-        self.replicas.found().insert(node, Found { at, store: None });
-        let store = self.env.timeout(2 * self.node_timeout, find(self.node(node).name.to_string())).await.flatten();
-        self.replicas.found().insert(node, Found { at, store: store.clone() });
+        // During this search, other tasks ask the node itself, and begin no search of their own.
+        self.replicas.remember(node, Found { at: now, store: None });
+        let search = find(self.node(node).name.to_string());
+        let store = self.env.timeout(2 * self.node_timeout, search).await.flatten();
+        self.replicas.remember(node, Found { at: now, store: store.clone() });
         store
     }
 }

@@ -17,7 +17,9 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::node::{Node, named, with_reasons};
+use super::members::options::PlaceOf;
+use super::node::{Node, Opener, named, with_reasons};
+use super::replica::Finder;
 use super::{Inner, Quorum, QuorumBuilder};
 use crate::base::duration;
 use crate::base::error::{ErrorKind, Result, invalid};
@@ -27,8 +29,24 @@ use crate::store::shared::Store;
 use crate::store::shared::scheme::{Replicas, Target};
 use crate::store::shared::url::{Address, Options, Url};
 
-/// The URL of the node with a name.
+/// The port of a host that names none.
+const DEFAULT_PORT: u16 = 6379;
+
+/// The options of a node's URL that choose a part of its server, each with its default.
+const PLACE_OPTIONS: [(&str, &str); 5] =
+    [("prefix", "tenure"), ("db", "0"), ("dbname", ""), ("schema", "public"), ("currentSchema", "public")];
+
+/// For [`rebuild`], if the URL gets no further option.
+const NO_FURTHER_OPTION: &str = "";
+
+/// Returns the URL of the node with that name.
 type UrlOf = Arc<dyn Fn(&str) -> String + Send + Sync>;
+
+/// The nodes that the URL of a quorum names.
+struct Nodes {
+    names: Vec<String>,
+    url_of: UrlOf,
+}
 
 impl Quorum {
     /// The quorum or ring at `url`. It returns as soon as a majority of the nodes has answered, or one node of a ring. The others
@@ -42,7 +60,8 @@ impl Quorum {
     ///
     /// Nothing is left behind when the future is dropped.
     pub async fn connect(url: &str) -> Result<Self> {
-        let quorum = parse(url)?.0.build()?;
+        let (builder, _) = parse(url)?;
+        let quorum = builder.build()?;
         quorum.0.reach().await?;
         Ok(quorum)
     }
@@ -52,95 +71,77 @@ impl Inner {
     /// Opens all nodes, and returns once enough of them were reached.
     async fn reach(&self) -> Result<()> {
         let nodes = self.view().nodes();
-        let least = if self.is_ring { 1 } else { nodes.len() / 2 + 1 };
-        let open =
-            |node: Arc<Node>| async move { node.open().await.map(drop).map_err(|error| (node.name.clone(), error)) };
+        let needed = if self.is_ring { 1 } else { nodes.len() / 2 + 1 };
+        let open = |node: Arc<Node>| async move { (node.name.clone(), node.open().await) };
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|node| open(self.node(*node))).collect();
-        let (mut reached, mut errors, mut denied) = (0, Vec::new(), None);
-        while reached < least
-            && let Some(answer) = pending.next().await
-        {
-            match answer {
-                Ok(()) => reached += 1,
-                // The URL is wrong.
-                Err((_, error)) if !error.is_transient() && error.kind() != ErrorKind::Denied => return Err(error),
-                Err((name, error)) => {
+        let mut reached = 0;
+        let mut errors = Vec::new();
+        let mut first_denial = None;
+        while reached < needed {
+            let Some((name, opened)) = pending.next().await else { break };
+            match opened {
+                Ok(_) => reached += 1,
+                Err(error) if error.is_transient() => errors.push(named(&name, error)),
+                Err(error) if error.kind() == ErrorKind::Denied => {
                     errors.push(named(&name, error.clone()));
-                    denied = denied.or(Some(error).filter(|error| !error.is_transient()));
+                    first_denial.get_or_insert(error);
                 }
+                // The URL is wrong.
+                Err(error) => return Err(error),
             }
-            if nodes.len() - errors.len() < least {
-                return Err(denied.unwrap_or_else(|| with_reasons("too few nodes answer", &errors)));
+            let may_be_reached = nodes.len() - errors.len();
+            if may_be_reached < needed {
+                return Err(first_denial.unwrap_or_else(|| with_reasons("too few nodes answer", &errors)));
             }
         }
+        // The other nodes are opened in the background.
         self.executor.spawn(async move { while pending.next().await.is_some() {} });
         Ok(())
     }
 }
 
-/// The nodes and options in a URL, and what opens a node.
+/// Returns a builder with the nodes and the options in a URL, and a function that gives the URL of each node.
 fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     let mut url = parse_url(text)?;
-    let urls = url.options.take_all("node");
-    let listed = urls.clone();
+    let listed_urls = url.options.take_all("node");
     // A later option overrides an earlier one, so that it can be appended.
     url.options.keep_last();
-    let family = url.scheme.family.name();
-    let mut builder = with_options(QuorumBuilder::new(family == "ring"), &mut url.options)?;
-    let numbers = |text: &str| text.split(',').map(|weight| weight.parse().ok()).collect::<Option<Vec<u32>>>();
-    let weights = url.options.read("weights", "a number for each node, such as 1,1,2", numbers)?;
-    let all_use_replicas = reads_replica(&mut url.options)?;
-    let (names, url_of) = match (family, url.hosts) {
-        ("redlock" | "ring", Some(hosts)) if urls.is_empty() => of_hosts(&url, hosts)?,
-        ("redlock" | "ring", None) if url.path.is_empty() => url.options.finish().and_then(|()| of_urls(urls))?,
-        _ => {
-            return Err(invalid(
-                "the URL of the quorum cannot be read. Its form is \
-                 redlock://user:password@host:port,host:port,host:port/database?option=value, or \
-                 redlock:?node=URL&node=URL&option=value with percent-encoded URLs",
-            ));
-        }
-    };
-    if weights.as_ref().is_some_and(|weights| weights.len() != names.len()) {
-        return Err(invalid(format!(
-            "invalid option weights: expected a number for each of the {} nodes",
-            names.len()
-        )));
-    }
-    builder.weights = names.iter().cloned().zip(weights.unwrap_or_default()).collect();
-    let nodes = names.iter().map(|name| NodeUrl::parse(&url_of(name))).collect::<Result<Vec<_>>>()?;
-    builder.nodes = names.into_iter().map(|name| (name, None)).collect();
+    let builder = if url.scheme.family.name() == "ring" { Quorum::ring() } else { Quorum::builder() };
+    let mut builder = with_options(builder, &mut url.options)?;
+    let weights = url.options.read("weights", "a number for each node, such as 1,1,2", parse_weights)?;
+    let all_use_replicas = take_read_option(&mut url.options)?;
+    let has_hosts = url.hosts.is_some();
+    let Nodes { names, url_of } = nodes_in(url, &listed_urls)?;
 
-    let written = url_of.clone();
-    let node = move |name: &str| NodeUrl::parse(&written(name));
-    if all_use_replicas || nodes.iter().any(|node| node.uses_replica) {
-        let node = node.clone();
-        builder.find_replica = Some(Arc::new(move |name| {
-            let node = node(&name).ok().filter(|node| all_use_replicas || node.uses_replica);
-            Box::pin(async move { node?.open_replica().await })
-        }));
+    if let Some(weights) = weights {
+        if weights.len() != names.len() {
+            return Err(invalid(format!(
+                "invalid option weights: expected a number for each of the {} nodes",
+                names.len()
+            )));
+        }
+        builder.weights = names.iter().cloned().zip(weights).collect();
     }
-    let (placed, opened) = (node.clone(), node.clone());
-    // Hosts share their options, so clients with other ones have no node in common.
-    if url.hosts.is_none() {
-        builder.place_of = Some(Arc::new(move |name| placed(name).map(|node| node.place).unwrap_or_default()));
+    let node_urls = names.iter().map(|name| NodeUrl::parse(&url_of(name))).collect::<Result<Vec<_>>>()?;
+    if all_use_replicas || node_urls.iter().any(|node| node.uses_replica) {
+        builder.find_replica = Some(replica_finder(url_of.clone(), all_use_replicas));
     }
-    builder.opener = Some(Arc::new(move |name| {
-        let (node, like_others) = (opened(&name), like_others(&listed, &name));
-        Box::pin(async move {
-            match (open(&node?.master).await, like_others) {
-                (Err(error), Some(url)) if !error.is_transient() => open(&url).await,
-                (store, _) => store,
-            }
-        })
-    }));
-    Ok((builder, Arc::new(move |name| node(name).map_or_else(|_| url_of(name), |node| node.master))))
+    // In a list of hosts, all nodes have the same options. A client with another prefix, for example, then shares no data with
+    // this one at any node. So the clients need to compare such options only if each node has a URL of its own.
+    if !has_hosts {
+        builder.place_of = Some(place_finder(url_of.clone()));
+    }
+    builder.opener = Some(opener(url_of.clone(), listed_urls));
+    // The nodes have no stores yet. The opener makes them.
+    builder.nodes = names.into_iter().map(|name| (name, None)).collect();
+    Ok((builder, url_of))
 }
 
+/// Takes the times and the votes out of the options, and passes them to the builder.
 fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result<QuorumBuilder> {
-    type Set = fn(QuorumBuilder, Duration) -> QuorumBuilder;
-    let times: [(&str, Set); 6] = [
-        // The names in the first release, which also allowed a retention of zero.
+    type Setter = fn(QuorumBuilder, Duration) -> QuorumBuilder;
+    let times: [(&str, Setter); 6] = [
+        // The first two are the names in the first release, which also allowed a retention of zero.
         ("view_lease", QuorumBuilder::members_ttl),
         ("token_memory", |builder, time| builder.retention(time.max(Duration::from_millis(1)))),
         ("node_timeout", QuorumBuilder::node_timeout),
@@ -153,77 +154,175 @@ fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result
             builder = set(builder, time);
         }
     }
-    Ok(match options.read("votes", "a number of nodes", |votes| votes.parse().ok())? {
-        Some(votes) => builder.votes(votes),
-        None => builder,
-    })
+    if let Some(votes) = options.read("votes", "a number of nodes", |text| text.parse().ok())? {
+        builder = builder.votes(votes);
+    }
+    Ok(builder)
 }
 
-fn reads_replica(options: &mut Options<'_>) -> Result<bool> {
-    Ok(options.choice("read", &[("master", false), ("replica", true)])?.unwrap_or(false))
+fn parse_weights(text: &str) -> Option<Vec<u32>> {
+    text.split(',').map(|weight| weight.parse().ok()).collect()
+}
+
+/// Takes the option `read` out of the options, and returns whether it asks for replicas.
+fn take_read_option(options: &mut Options<'_>) -> Result<bool> {
+    let uses_replica = options.choice("read", &[("master", false), ("replica", true)])?;
+    Ok(uses_replica.unwrap_or(false))
+}
+
+/// The nodes in either form of the URL. `listed_urls` are the values of its options `node`.
+fn nodes_in(url: Url<'_>, listed_urls: &[String]) -> Result<Nodes> {
+    let is_quorum_or_ring = matches!(url.scheme.family.name(), "redlock" | "ring");
+    match url.hosts {
+        Some(hosts) if is_quorum_or_ring && listed_urls.is_empty() => nodes_of_hosts(&url, hosts),
+        None if is_quorum_or_ring && url.path.is_empty() => {
+            // Each node has its own options, so no option may be left over.
+            url.options.finish()?;
+            nodes_of_urls(listed_urls)
+        }
+        _ => Err(invalid(
+            "the URL of the quorum cannot be read. Its form is \
+             redlock://user:password@host:port,host:port,host:port/database?option=value, or \
+             redlock:?node=URL&node=URL&option=value with percent-encoded URLs",
+        )),
+    }
 }
 
 /// Redis servers that share the rest of the URL.
-fn of_hosts(url: &Url<'_>, hosts: &str) -> Result<(Vec<String>, UrlOf)> {
+fn nodes_of_hosts(url: &Url<'_>, hosts: &str) -> Result<Nodes> {
     let hosts: Vec<&str> = hosts.split(',').filter(|host| !host.is_empty()).collect();
-    // It may be a piece of a password, and must not become a name.
-    if let Some(wrong) = hosts.iter().position(|host| Address::parse(host, 6379).is_none()) {
-        let (n, scheme) = (wrong + 1, url.scheme.name);
-        return Err(invalid(format!("host {n} of the {scheme} URL is invalid: expected host:port,host:port")));
+    // An invalid host may be a piece of a password. So it must not become a name, and the error only gives its position.
+    if let Some(index) = hosts.iter().position(|host| Address::parse(host, DEFAULT_PORT).is_none()) {
+        let position = index + 1;
+        let scheme = url.scheme.name;
+        return Err(invalid(format!("host {position} of the {scheme} URL is invalid: expected host:port,host:port")));
     }
     let scheme = if url.scheme.is_tls { "rediss" } else { "redis" };
-    let (before, after) = (format!("{scheme}://{}", login(url)), after_hosts(url, ""));
-    Ok((hosts.into_iter().map(with_port).collect(), Arc::new(move |name| format!("{before}{name}{after}"))))
+    let before_host = format!("{scheme}://{}", login(url));
+    let after_host = after_hosts(url, NO_FURTHER_OPTION);
+    Ok(Nodes {
+        names: hosts.into_iter().map(with_port).collect(),
+        url_of: Arc::new(move |name| format!("{before_host}{name}{after_host}")),
+    })
 }
 
-fn of_urls(urls: Vec<String>) -> Result<(Vec<String>, UrlOf)> {
-    let names = urls.iter().map(|url| name_of(url)).collect::<Result<Vec<_>>>()?;
-    let urls: BTreeMap<String, String> = names.iter().cloned().zip(urls).collect();
-    Ok((names, Arc::new(move |name| urls.get(name).map_or(name, String::as_str).to_owned())))
+/// Nodes that each have a URL of their own.
+fn nodes_of_urls(urls: &[String]) -> Result<Nodes> {
+    let mut names = Vec::new();
+    let mut urls_by_name = BTreeMap::new();
+    for url in urls {
+        let name = name_of(url)?;
+        urls_by_name.insert(name.clone(), url.clone());
+        names.push(name);
+    }
+    let url_of = move |name: &str| match urls_by_name.get(name) {
+        Some(url) => url.clone(),
+        // This node became a member later. Its name is a URL too.
+        None => name.to_owned(),
+    };
+    Ok(Nodes { names, url_of: Arc::new(url_of) })
 }
 
-/// The URL of a new member with the login and the options that all listed nodes of its scheme share, if they do. So no server learns
-/// the password of another one. The options must not say where the locks are: other clients may open the member by its name alone.
-fn like_others(listed: &[String], name: &str) -> Option<String> {
-    let new = parse_url(name).ok()?;
-    if name_of(name).ok()? != name || listed.iter().any(|url| name_of(url).is_ok_and(|other| other == name)) {
+/// Opens a replica of each node whose URL asks for one, or of all nodes.
+fn replica_finder(url_of: UrlOf, all_use_replicas: bool) -> Finder {
+    Arc::new(move |name| {
+        let node = NodeUrl::parse(&url_of(&name));
+        Box::pin(async move {
+            let node = node.ok()?;
+            if all_use_replicas || node.uses_replica { node.open_replica().await } else { None }
+        })
+    })
+}
+
+fn place_finder(url_of: UrlOf) -> PlaceOf {
+    Arc::new(move |name| NodeUrl::parse(&url_of(name)).map(|node| node.place).unwrap_or_default())
+}
+
+/// Opens a node by its name. If a new member refuses that, it is tried with the login and the options of the listed nodes.
+fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
+    Arc::new(move |name| {
+        let node = NodeUrl::parse(&url_of(&name));
+        let second_url = like_others(&listed_urls, &name);
+        Box::pin(async move {
+            let opened = open(&node?.master).await;
+            let is_refused = opened.as_ref().is_err_and(|error| !error.is_transient());
+            match second_url {
+                Some(url) if is_refused => open(&url).await,
+                _ => opened,
+            }
+        })
+    })
+}
+
+/// The URL of a new member with the login and the options of the listed nodes that have the same scheme.
+///
+/// There is such a URL only if all those nodes have the same login and options, so that no server learns the password of another
+/// one. The options must not say where the locks are, because other clients may open the member by its name alone.
+fn like_others(listed_urls: &[String], name: &str) -> Option<String> {
+    let member = parse_url(name).ok()?;
+    let has_no_login_or_options = name_of(name).ok()? == name;
+    let is_listed = listed_urls.iter().any(|url| name_of(url).is_ok_and(|listed_name| listed_name == name));
+    if is_listed || !has_no_login_or_options {
         return None;
     }
-    let others = listed.iter().filter_map(|url| parse_url(url).ok()).filter(|url| url.scheme.name == new.scheme.name);
-    let mut urls = others.map(|url| with_hosts(&Url { path: new.path, ..url }, new.hosts, ""));
-    let text = urls.next().filter(|first| first != name && urls.all(|other| other == *first))?;
-    let (node, mut url) = (NodeUrl::parse(&text).ok()?, parse_url(&text).ok()?);
-    let has_address =
-        ["host", "hostaddr", "port", "options"].into_iter().any(|name| !url.options.take_all(name).is_empty());
-    (node.place.is_empty() && !has_address).then_some(node.master)
+
+    // Each listed URL of the same scheme gives a candidate: that URL with the hosts and the path of the new member.
+    let mut candidates = Vec::new();
+    for listed in listed_urls.iter().filter_map(|url| parse_url(url).ok()) {
+        if listed.scheme.name == member.scheme.name {
+            let with_path = Url { path: member.path, ..listed };
+            candidates.push(rebuild(&with_path, member.hosts, NO_FURTHER_OPTION));
+        }
+    }
+    let candidate = candidates.first()?;
+    let all_are_equal = candidates.iter().all(|other| other == candidate);
+    let adds_nothing = candidate == name;
+    if adds_nothing || !all_are_equal {
+        return None;
+    }
+
+    let node = NodeUrl::parse(candidate).ok()?;
+    let mut url = parse_url(candidate).ok()?;
+    for option in ["host", "hostaddr", "port", "options"] {
+        let addresses = url.options.take_all(option);
+        if !addresses.is_empty() {
+            return None;
+        }
+    }
+    if node.place.is_empty() { Some(node.master) } else { None }
 }
 
 /// The URL of one node.
 struct NodeUrl {
-    /// It never has `read=replica`: members and fences must not come from a replica.
+    /// The URL without the option `read`, because members and fences must not come from a replica.
     master: String,
+    /// Whether the URL had `read=replica`.
     uses_replica: bool,
-    /// See [`PlaceOf`](super::members::options::PlaceOf).
+    /// The [`PLACE_OPTIONS`] that differ from their defaults, such as `prefix=shop&db=2`.
     place: String,
 }
 
 impl NodeUrl {
     fn parse(text: &str) -> Result<Self> {
         let mut url = parse_url(text)?;
-        let uses_replica = reads_replica(&mut url.options)?;
-        let master = if text.contains("read=") { with_hosts(&url, url.hosts, "") } else { text.to_owned() };
-        if url.options.take_all("names").iter().any(|names| names.eq_ignore_ascii_case("plain")) {
+        let uses_replica = take_read_option(&mut url.options)?;
+        // The option `read` has been taken out of `url`, so a rebuilt text lacks it.
+        let master = if text.contains("read=") { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
+        let key_formats = url.options.take_all("names");
+        if key_formats.iter().any(|format| format.eq_ignore_ascii_case("plain")) {
             return Err(invalid(
                 "a quorum or ring cannot have names=plain: it remembers the last fence of a free lock in the lock's key, which \
                  others would take for a lock that is held",
             ));
         }
         let mut place = Vec::new();
-        for (name, default) in
-            [("prefix", "tenure"), ("db", "0"), ("dbname", ""), ("schema", "public"), ("currentSchema", "public")]
-        {
-            let value = url.options.take_all(name).pop().filter(|value| value != default);
-            place.extend(value.map(|value| format!("{name}={value}")));
+        for (name, default) in PLACE_OPTIONS {
+            let values = url.options.take_all(name);
+            if let Some(value) = values.last()
+                && value != default
+            {
+                place.push(format!("{name}={value}"));
+            }
         }
         Ok(Self { master, uses_replica, place: place.join("&") })
     }
@@ -231,65 +330,89 @@ impl NodeUrl {
     /// Opens a store that reads from a replica of the node.
     async fn open_replica(self) -> Option<Arc<dyn Store>> {
         let url = parse_url(&self.master).ok()?;
-        let replica = match url.scheme.family.replicas {
-            Replicas::ByOption => with_hosts(&url, url.hosts, "read=replica"),
+        let replica_url = match url.scheme.family.replicas {
+            Replicas::ByOption => rebuild(&url, url.hosts, "read=replica"),
             Replicas::ByInfo => {
                 let address = find_replica(&self.master).await?;
-                with_hosts(&url, Some(&address.to_string()), "")
+                rebuild(&url, Some(&address.to_string()), NO_FURTHER_OPTION)
             }
             Replicas::None => return None,
         };
-        open(&replica).await.ok()
+        open(&replica_url).await.ok()
     }
 }
 
-/// The URL with its secrets, with those hosts, and with one more option.
-fn with_hosts(url: &Url<'_>, hosts: Option<&str>, option: &str) -> String {
-    let hosts = hosts.map(|hosts| format!("//{}{hosts}", login(url))).unwrap_or_default();
-    format!("{}:{hosts}{}", url.scheme.name, after_hosts(url, option))
+/// The text of the URL, including its secrets, with those hosts and with a further option.
+fn rebuild(url: &Url<'_>, hosts: Option<&str>, further_option: &str) -> String {
+    let login_and_hosts = match hosts {
+        Some(hosts) => format!("//{}{hosts}", login(url)),
+        None => String::new(),
+    };
+    format!("{}:{login_and_hosts}{}", url.scheme.name, after_hosts(url, further_option))
 }
 
 fn login(url: &Url<'_>) -> String {
     url.login.map(|login| format!("{login}@")).unwrap_or_default()
 }
 
-fn after_hosts(url: &Url<'_>, option: &str) -> String {
-    let (query, end) = (format!("{}&{option}", url.options.rest()), if url.is_insecure { "#insecure" } else { "" });
-    match query.trim_matches('&') {
-        "" => format!("{}{end}", url.path),
-        query => format!("{}?{query}{end}", url.path),
-    }
+/// The part of the URL after its hosts: the path, the options that nobody has taken, a further option, and the fragment.
+fn after_hosts(url: &Url<'_>, further_option: &str) -> String {
+    let options = format!("{}&{further_option}", url.options.rest());
+    let options = options.trim_matches('&');
+    let fragment = if url.is_insecure { "#insecure" } else { "" };
+    if options.is_empty() { format!("{}{fragment}", url.path) } else { format!("{}?{options}{fragment}", url.path) }
 }
 
-/// The names and URLs of a quorum's or a ring's nodes, and the longest ttl that it grants. The URLs have passwords in them.
-pub(super) fn quorum_nodes(url: &str) -> Result<(Vec<(String, String)>, Duration)> {
+/// A node that the URL of a quorum or a ring names.
+pub(super) struct NamedNode {
+    #[cfg_attr(not(any(test, feature = "internals")), expect(dead_code, reason = "only the layout has names"))]
+    pub(super) name: String,
+    /// It has the password in it.
+    pub(super) url: String,
+}
+
+/// The nodes of a quorum or a ring, and the longest ttl that it grants.
+pub(super) fn quorum_nodes(url: &str) -> Result<(Vec<NamedNode>, Duration)> {
     let (builder, url_of) = parse(url)?;
-    let quorum = builder.build()?.0;
-    let names = quorum.view().membership.groups.concat();
-    Ok((names.into_iter().map(|name| (name.clone(), url_of(&name))).collect(), quorum.longest_ttl))
+    let Quorum(quorum) = builder.build()?;
+    let mut nodes = Vec::new();
+    for name in quorum.view().membership.groups.concat() {
+        let url = NodeUrl::parse(&url_of(&name))?.master;
+        nodes.push(NamedNode { name, url });
+    }
+    Ok((nodes, quorum.longest_ttl))
 }
 
 fn with_port(host: &str) -> String {
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
-    if has_port { host.to_owned() } else { format!("{host}:6379") }
+    if has_port { host.to_owned() } else { format!("{host}:{DEFAULT_PORT}") }
 }
 
 /// A URL without its user, password and options. The nodes store this name, so its spelling must never change.
 fn name_of(text: &str) -> Result<String> {
-    let (url, scheme) = (parse_url(text)?, text.split(':').next().unwrap_or_default());
+    let url = parse_url(text)?;
+    // In these two cases the name would have a part of the password in it. A `?` in a password seems to begin the options.
+    let is_password_cut = url.login.is_none() && url.options.rest().contains('@');
     let is_file = url.scheme.family.dialect.target == Target::File;
-    // The name would have a part of the password in it.
-    let is_cut = url.login.is_none() && url.options.rest().contains('@');
-    if is_cut || (url.hosts.is_none() && !is_file && !url.path.is_empty()) {
+    let has_path_only = url.hosts.is_none() && !url.path.is_empty();
+    let lacks_slashes = has_path_only && !is_file;
+    if is_password_cut || lacks_slashes {
         return Err(invalid(
             "a `node` lacks its // or has an @ after a ?. In a password, write ? as %3F, and in an option, write @ as %40",
         ));
     }
-    let place = url.hosts.map_or_else(|| url.path.to_owned(), |hosts| format!("//{hosts}{}", url.path));
-    Ok(match place.strip_prefix("//").and_then(|place| place.rsplit_once('@')) {
-        Some((_, rest)) => format!("{scheme}://{rest}"),
-        None => format!("{scheme}:{place}"),
-    })
+    let scheme_as_written = text.split(':').next().unwrap_or_default();
+    let location = match url.hosts {
+        Some(hosts) => format!("//{hosts}{}", url.path),
+        None => url.path.to_owned(),
+    };
+    // Everything between the `//` and the last `@` counts as a login.
+    if let Some(after_slashes) = location.strip_prefix("//")
+        && let Some((_login, after_login)) = after_slashes.rsplit_once('@')
+    {
+        return Ok(format!("{scheme_as_written}://{after_login}"));
+    }
+    Ok(format!("{scheme_as_written}:{location}"))
 }
 
 #[cfg(test)]
@@ -298,7 +421,10 @@ mod tests {
 
     #[test]
     fn hosts_become_nodes_and_secrets_stay_out_of_their_names() {
-        let nodes = |url: &str| quorum_nodes(url).unwrap().0;
+        let nodes = |url: &str| {
+            let (nodes, _) = quorum_nodes(url).unwrap();
+            nodes.into_iter().map(|node| (node.name, node.url)).collect::<Vec<_>>()
+        };
         let pair = |name: &str, url: &str| (name.to_owned(), url.to_owned());
         assert_eq!(
             nodes("redlock://al:s%40cret@a,b:7000,[::1]:7001/2?node_timeout=3s&prefix=shop"),
@@ -333,7 +459,7 @@ mod tests {
         // Digits before the question mark look like a port.
         for (start, advice) in [("s3cr", "password percent-encoded"), ("4711", "%3F")] {
             let url = format!("ring:?node=redis%3A%2F%2Fal%3A{start}%3Fe%3Dt%40a%2F0");
-            let error = quorum_nodes(&url).unwrap_err().to_string();
+            let error = quorum_nodes(&url).err().unwrap().to_string();
             assert!(error.contains(advice) && !error.contains(start), "{error}");
         }
     }
@@ -343,7 +469,7 @@ mod tests {
         for url in
             ["redlock:", "redlock://", "redlock://?node_timeout=2s", "redlock://a?node=memory%3A", "redlock:s3cret@a,b"]
         {
-            let error = quorum_nodes(url).unwrap_err().to_string();
+            let error = quorum_nodes(url).err().unwrap().to_string();
             assert!(!error.contains("s3cret"), "{error}");
         }
     }

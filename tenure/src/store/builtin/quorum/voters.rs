@@ -21,26 +21,38 @@ pub struct Group {
     pub votes: usize,
 }
 
+impl Group {
+    /// For how many members the condition is true.
+    pub(super) fn count(&self, condition: impl Fn(usize) -> bool) -> usize {
+        self.members.iter().filter(|node| condition(**node)).count()
+    }
+}
+
 /// The nodes that decide. Each group has to agree: there are two groups while the members change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voters(pub Vec<Group>);
 
 impl Voters {
+    pub(super) fn groups(&self) -> &[Group] {
+        &self.0
+    }
+
     /// Whether enough nodes of each group agree.
     pub fn agree(&self, agrees: impl Fn(usize) -> bool) -> bool {
-        self.0.iter().all(|group| group.members.iter().filter(|node| agrees(**node)).count() >= group.votes)
+        self.groups().iter().all(|group| group.count(&agrees) >= group.votes)
     }
 
     /// The largest value that enough nodes of each group have at least; `None` where too few have one.
-    pub fn agreed_value(&self, value: impl Fn(usize) -> Option<u64>) -> Option<u64> {
-        let mut values: Vec<u64> = self.nodes().into_iter().filter_map(&value).collect();
-        values.sort_unstable_by(|a, b| b.cmp(a));
-        values.into_iter().find(|least| self.agree(|node| value(node) >= Some(*least)))
+    pub fn agreed_value(&self, value_at: impl Fn(usize) -> Option<u64>) -> Option<u64> {
+        let mut values: Vec<u64> = self.nodes().into_iter().filter_map(&value_at).collect();
+        values.sort_unstable();
+        let enough_have_at_least = |least: u64| self.agree(|node| value_at(node).is_some_and(|value| value >= least));
+        values.into_iter().rev().find(|value| enough_have_at_least(*value))
     }
 
     /// Every node, once.
     pub fn nodes(&self) -> Vec<usize> {
-        let mut nodes: Vec<usize> = self.0.iter().flat_map(|group| group.members.iter().copied()).collect();
+        let mut nodes: Vec<usize> = self.groups().iter().flat_map(|group| group.members.iter().copied()).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -48,16 +60,21 @@ impl Voters {
 
     /// The first group alone. While the members change, only that one knows all holds.
     pub(super) fn before_change(&self) -> Self {
-        Self(self.0[..1].to_vec())
+        Self(self.groups()[..1].to_vec())
+    }
+
+    /// The nodes of the first group. While the members change, those are the ones from before the change.
+    pub(super) fn old_members(&self) -> &[usize] {
+        &self.groups()[0].members
     }
 
     /// Whether these nodes have one in common with every set of nodes that could have agreed on something.
     pub fn overlap_with(&self, is_among: impl Fn(usize) -> bool) -> bool {
-        let overlaps = |group: &Group| {
-            let count = group.members.iter().filter(|node| is_among(**node)).count();
-            count + group.votes > group.members.len()
-        };
-        self.0.iter().all(overlaps)
+        self.groups().iter().all(|group| {
+            // There is an overlap if the other members are too few to agree by themselves.
+            let others = group.members.len() - group.count(&is_among);
+            others < group.votes
+        })
     }
 }
 
@@ -66,8 +83,9 @@ impl Voters {
 /// For a mutex it is the majority. For `limit` permits, `limit + 1` requests must not all get `v` votes out of the
 /// `nodes · limit` votes that there are: so `(limit + 1) · v` has to be more than that.
 pub fn votes_needed(nodes: usize, limit: u32) -> usize {
-    let limit = if limit == Permits::ALL { 1 } else { limit as usize };
-    nodes * limit / (limit + 1) + 1
+    let most_holders = if limit == Permits::ALL { 1 } else { limit as usize };
+    let all_votes = nodes * most_holders;
+    all_votes / (most_holders + 1) + 1
 }
 
 /// How much a key prefers a node. The node with the highest number has the key, for all clients and in every version.
@@ -77,6 +95,7 @@ pub fn votes_needed(nodes: usize, limit: u32) -> usize {
 pub(super) fn preference(key: &str, node: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(node.as_bytes());
+    // No text has this byte, so it separates the two names.
     hasher.write_u8(0xff);
     hasher.write(key.as_bytes());
     hasher.finish()
@@ -84,10 +103,15 @@ pub(super) fn preference(key: &str, node: &str) -> u64 {
 
 /// The [`preference`] for a node whose share of the keys is `weight`. Equal weights keep the order of the nodes.
 pub(super) fn weighted(preference: u64, weight: u32) -> u64 {
-    // Between 0 and 1, with as many bits as a double has.
-    let draw = ((preference >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
-    // Positive doubles have the order of their bits.
-    (-f64::from(weight) / draw.ln()).to_bits()
+    /// How many bits a double holds exactly.
+    const BITS: u32 = f64::MANTISSA_DIGITS;
+    let highest_bits = preference >> (u64::BITS - BITS);
+    // This maps the preference to a number between 0 and 1. The half keeps it above 0.
+    let fraction = (highest_bits as f64 + 0.5) / (1_u64 << BITS) as f64;
+    // With this score, a node's chance to have the highest one is proportional to its weight.
+    let score = -f64::from(weight) / fraction.ln();
+    // Positive doubles have the same order as their bits.
+    score.to_bits()
 }
 
 #[cfg(test)]
@@ -103,23 +127,35 @@ mod tests {
                 assert!((limit as usize + 1) * votes > nodes * limit as usize, "{nodes} nodes, {limit} permits");
             }
         }
-        assert_eq!(
-            (votes_needed(5, Permits::ALL), votes_needed(5, 1), votes_needed(5, 2), votes_needed(4, 1)),
-            (3, 3, 4, 3)
-        );
+        assert_eq!(votes_needed(5, Permits::ALL), 3);
+        assert_eq!(votes_needed(5, 1), 3);
+        assert_eq!(votes_needed(5, 2), 4);
+        assert_eq!(votes_needed(4, 1), 3);
+    }
+
+    /// Whether a set of nodes, with one bit for each, has that node.
+    fn contains(set: u32, node: usize) -> bool {
+        set & (1 << node) != 0
+    }
+
+    fn are_disjoint(set: u32, other: u32) -> bool {
+        set & other == 0
     }
 
     #[test]
     fn two_majorities_have_a_node_in_common_also_while_the_members_change() {
-        let joint =
-            Voters(vec![Group { members: vec![0, 1, 2], votes: 2 }, Group { members: vec![1, 2, 3, 4, 5], votes: 3 }]);
-        let agree = |set: u32, voters: &Voters| voters.agree(|node| set >> node & 1 == 1);
-        let (old, new) = (Voters(joint.0[..1].to_vec()), Voters(joint.0[1..].to_vec()));
-        for a in 0..64 {
-            for b in (0..64).filter(|b| a & b == 0) {
-                assert!(!(agree(a, &joint) && agree(b, &joint)));
-                assert!(!(agree(a, &joint) && agree(b, &old)), "before the change");
-                assert!(!(agree(a, &joint) && agree(b, &new)), "after the change");
+        let old_group = Group { members: vec![0, 1, 2], votes: 2 };
+        let new_group = Group { members: vec![1, 2, 3, 4, 5], votes: 3 };
+        let joint = Voters(vec![old_group.clone(), new_group.clone()]);
+        let old = Voters(vec![old_group]);
+        let new = Voters(vec![new_group]);
+        let is_enough = |set: u32, voters: &Voters| voters.agree(|node| contains(set, node));
+        let all_sets = || 0..1 << 6;
+        for majority in all_sets().filter(|set| is_enough(*set, &joint)) {
+            for others in all_sets().filter(|set| are_disjoint(*set, majority)) {
+                assert!(!is_enough(others, &joint));
+                assert!(!is_enough(others, &old), "before the change");
+                assert!(!is_enough(others, &new), "after the change");
             }
         }
     }
@@ -127,7 +163,8 @@ mod tests {
     #[test]
     fn an_agreed_value_is_one_that_enough_nodes_have() {
         let group = |members: &[usize]| Group { members: members.to_vec(), votes: votes_needed(members.len(), 1) };
-        let (one, joint) = (Voters(vec![group(&[0, 1, 2])]), Voters(vec![group(&[0, 1, 2]), group(&[2, 3, 4])]));
+        let one = Voters(vec![group(&[0, 1, 2])]);
+        let joint = Voters(vec![group(&[0, 1, 2]), group(&[2, 3, 4])]);
         for (voters, values, agreed) in [
             (&one, [Some(5), Some(7), Some(3), None, None], Some(5)),
             (&one, [None, Some(7), Some(3), None, None], Some(3)),
@@ -143,11 +180,12 @@ mod tests {
     fn nodes_overlap_with_every_majority_or_miss_one() {
         for nodes in 1..=7_usize {
             let voters = Voters(vec![Group { members: (0..nodes).collect(), votes: votes_needed(nodes, 1) }]);
-            for asked in 0..1 << nodes {
-                let overlap = voters.overlap_with(|node| asked >> node & 1 == 1);
-                let missed =
-                    (0..1 << nodes).any(|set: u32| set & asked == 0 && voters.agree(|node| set >> node & 1 == 1));
-                assert_eq!(overlap, !missed);
+            let all_sets = || 0..1 << nodes;
+            let is_majority = |set: u32| voters.agree(|node| contains(set, node));
+            for asked in all_sets() {
+                let overlaps = voters.overlap_with(|node| contains(asked, node));
+                let misses_one = all_sets().any(|set| is_majority(set) && are_disjoint(set, asked));
+                assert_eq!(overlaps, !misses_one);
             }
         }
     }

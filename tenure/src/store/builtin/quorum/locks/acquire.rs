@@ -1,8 +1,7 @@
 //! Acquiring a lock: the request is queued at one node, its *home*, and granted by a vote of all.
 //!
-//! Each round asks the nodes for the lock under one fence. At first it asks only as many as are enough if all agree, and the
-//! others as soon as one of them does not agree or is slow. A request that loses a round releases what it got. If it waits,
-//! it stays in the queue of its home, and votes again when it is granted there.
+//! Each round asks the nodes for the lock under one fence (`round.rs`). A request that loses a round releases what it got. If it
+//! waits, it stays in the queue of its home, and votes again when it is granted there.
 //!
 //! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two rounds it
 //! therefore *renews* what the nodes have granted it, under a later fence that it draws (`drawn.rs`). A node always takes that.
@@ -13,89 +12,112 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::ask::Answer;
-use super::requests::State;
-use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit, is_remembered};
+use super::requests::{State, longest_ttl_of};
+use super::round::{Bid, DEFERRAL};
+use super::votes::{Ballot, Decision, is_remembered};
 use crate::base::backoff::Backoff;
 use crate::base::error::{Error, Result, invalid};
 use crate::base::key::Key;
-use crate::record::{Acquire, Inbox, Op, Outcome, Refusal, Renew, Reply, micros};
-use crate::store::builtin::quorum::node::{Trust, with_reasons};
+use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Refusal, Reply, micros};
+use crate::store::builtin::quorum::node::with_reasons;
 use crate::store::builtin::quorum::{Inner, unavailable};
 
 /// How many rounds one call may take.
 const ROUNDS: u32 = 4;
+/// A reader or a permit draws its fence after it was outbid in so many rounds.
+const OUTBID_BEFORE_DRAWING: u32 = 2;
 /// After so many lost rounds a request gives up its entry at its home as well.
 const ROUNDS_WITH_HOME: u32 = 12;
-/// After this time a node that has not answered is slow.
-pub(super) const SLOW: Duration = Duration::from_millis(5);
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
+/// A proposed fence that leaves the choice to the node.
+const ANY_FENCE: u64 = 0;
 
-/// For so long a request lets a holder go first whom only the home knows. After that it assumes that the home missed a release.
-const DEFERRAL: Duration = Duration::from_millis(100);
+/// What the earlier calls for a request have reached.
+struct Progress {
+    /// The node in whose queue the request waits.
+    home: Option<usize>,
+    /// The fence of a grant at the home, if a notification has brought it.
+    notified_fence: Option<u64>,
+    /// The fence that a majority has granted, or zero.
+    granted_fence: u64,
+    /// Whether the last call let a holder go first whom only the home knew.
+    has_deferred: bool,
+}
 
-/// Where the fence of a round comes from.
+/// How a request goes on that was queued at its home.
+enum AtHome {
+    /// The home has granted the lock, so the other nodes vote on that fence.
+    Granted { fence: u64 },
+    /// The request has waited for a holder whom only the home knows, and now votes all the same.
+    DeferredEnough,
+    /// The request has left that queue, and begins again.
+    Left,
+    /// There is no vote. The caller gets this reply.
+    NotGranted(Reply),
+}
+
+/// How a request goes on after a round in which the nodes refused it.
+enum AfterRefusal {
+    Return(Reply),
+    VoteAgain,
+}
+
+/// Whether a request that lost a round keeps its entry at its home.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Bid {
-    First,
-    Later,
-    Drawn,
+enum HomeEntry {
+    Keep,
+    GiveUp,
+}
+
+/// The state of a request after a lost round.
+struct Loss {
+    kept_at_home: Kept,
+    /// How many rounds the request has lost, also in earlier calls.
+    lost_rounds: u32,
+}
+
+/// What a request still has at its home after a lost round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kept {
+    Nothing,
+    EntryInQueue,
+    Grant,
 }
 
 impl Inner {
     pub(crate) async fn acquire(self: &Arc<Self>, key: &Key, op: &Acquire) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
-        // The nodes have to remember the last fence.
+        // The nodes have to remember the last fence for the quorum's retention, whatever the caller asks for.
         let op = &Acquire { retention: self.retention, ..op.clone() };
-        let ttl = op.ttl.max(op.queue_ttl) + 2 * self.node_timeout;
-        let turn = self.requests().entry(op.id, self.env.now(), ttl).begin(op);
-        let _turn = turn.lock().await;
-        let voters = self.voters_now(key, op.permits.limit()).await?;
+        let keep_for = longest_ttl_of(op) + 2 * self.node_timeout;
+        // Calls for the same request run one after the other. Otherwise one could give up the votes of another.
+        let call_mutex = self.requests.lock().entry(op.id, self.env.now(), keep_for).begin_call(op);
+        let _only_call = call_mutex.lock().await;
+
+        let voters = self.checked_voters(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
-        let (notified, home, granted, has_deferred) = {
-            let mut requests = self.requests();
-            let request = requests.entry(op.id, self.env.now(), ttl);
-            if request.is_over {
-                return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
-            }
-            request.is_unsent = false;
-            request.acquire.get_or_insert_with(|| op.clone());
-            (request.take_notified(), request.home, request.fence, std::mem::take(&mut request.has_deferred))
+        let Some(progress) = self.take_progress(op, keep_for) else {
+            return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
         };
         let mut ballot = Ballot { key, op, voters, nodes, home: None };
-        let mut fence = match granted.max(op.fence) {
-            // One node alone chooses the fence itself.
-            0 if ballot.nodes.len() == 1 => 0,
-            0 => self.now(),
-            fence => fence,
-        };
-        match home {
-            // A home that is no longer a member is of no use: nobody else waits there.
-            Some(home) if !op.queue_ttl.is_zero() && ballot.nodes.contains(&home) => match notified {
-                Some(notified) => (ballot.home, fence) = (Some(home), notified),
-                None if has_deferred => ballot.home = Some(home),
-                None => match self.ask_home(&ballot, home).await {
-                    Ok(Reply { outcome: Outcome::Held { fence: granted, .. }, .. }) => {
-                        (ballot.home, fence) = (Some(home), granted);
-                    }
-                    Ok(reply @ Reply { outcome: Outcome::Busy { ahead: 0, .. }, .. })
-                        if self.is_free_without(&ballot, home).await =>
-                    {
-                        self.requests().get(op.id).into_iter().for_each(|request| request.has_deferred = true);
-                        return Ok(Reply { outcome: Outcome::Busy { ahead: 0, retry_in: DEFERRAL }, ..reply });
-                    }
-                    Ok(reply) => return Ok(reply),
-                    // There is no other queue to go to, so it keeps its entry.
-                    Err(error) if ballot.nodes.len() == 1 => return Err(error),
-                    Err(_) => _ = self.give_up(key, op.id, None),
-                },
-            },
-            Some(_) => self.give_up_now(key, op.id).await,
-            None => {}
+        let own_fence = progress.granted_fence.max(op.fence);
+        let mut fence = if own_fence > 0 { own_fence } else { self.new_fence(&ballot) };
+        if let Some(home) = progress.home {
+            match self.return_to_home(&ballot, home, &progress).await? {
+                AtHome::Granted { fence: fence_at_home } => {
+                    ballot.home = Some(home);
+                    fence = fence_at_home;
+                }
+                AtHome::DeferredEnough => ballot.home = Some(home),
+                AtHome::Left => {}
+                AtHome::NotGranted(reply) => return Ok(reply),
+            }
         }
-        ballot.home = ballot.home.or_else(|| self.best_home(&ballot));
-        self.vote(&ballot, fence, granted.max(op.fence)).await
+        if ballot.home.is_none() {
+            ballot.home = self.best_home(&ballot);
+        }
+        self.vote(&ballot, fence, own_fence).await
     }
 
     /// A node that lost its data votes again after `longest_ttl`, so no hold may last longer.
@@ -110,277 +132,238 @@ impl Inner {
         )))
     }
 
-    /// Votes until the request is granted or refused. `own` is the fence that it has already, or zero.
-    async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own: u64) -> Result<Reply> {
-        let (mut round, mut outbid) = (0, 0);
-        // Each node can outbid a renewal once.
-        let rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
-        loop {
-            round += 1;
-            self.rounds.fetch_add(1, Relaxed);
-            let now = self.now();
-            if fence > 0 && !is_remembered(fence, ballot.op.retention, now + micros(self.node_timeout)) {
-                fence = now;
-            }
-            let drawn = if ballot.may_draw() && outbid >= 2 { self.draw(ballot, fence).await } else { None };
-            fence = drawn.unwrap_or(fence + u64::from(fence != own && ballot.is_set_aside(fence)));
-            let bid = match drawn {
-                Some(_) => Bid::Drawn,
-                None if round == 1 => Bid::First,
-                None => Bid::Later,
-            };
-            let (decision, mut errors) = self.round(ballot, fence, bid).await;
-            let refused = match decision {
-                Decision::Granted(reply) => return Ok(reply),
-                Decision::Outbid(latest) if round < rounds => {
-                    outbid += 1;
-                    // A node tells the fence of this request, and may have granted later ones since.
-                    fence = now.max(latest + 1);
-                    continue;
-                }
-                Decision::Outbid(_) => {
-                    errors.push(unavailable(format!("the nodes granted it under different fences {rounds} times")));
-                    None
-                }
-                Decision::TooFew => None,
-                Decision::Refused(reply) => Some(reply),
-            };
-            // Only a caller that learns that the lock is busy comes back for its entry in the queue.
-            let waits = !ballot.op.queue_ttl.is_zero()
-                && refused.is_some_and(|reply| matches!(reply.outcome, Outcome::Busy { .. }));
-            let (at_home, lost_rounds) = self.lose(ballot, waits).await;
-            let reply = refused.ok_or_else(|| with_reasons("too few nodes of the quorum could vote", &errors))?;
-            let Outcome::Busy { ahead, .. } = reply.outcome else { return Ok(reply) };
-            if !waits || at_home == Some(State::Waiter) {
-                return Ok(reply);
-            }
-            let pause = PAUSE.after(lost_rounds).failed(&self.env);
-            // Nobody is ahead of a request that its home has granted.
-            let ahead = if at_home.is_some() { 0 } else { ahead };
-            let busy = Reply { outcome: Outcome::Busy { ahead, retry_in: pause }, ..reply };
-            if at_home.is_none() {
-                return Ok(busy);
-            }
-            // It is granted at its home. The holder before it is about to release the other nodes, or it has another home.
-            // The fronts of two queues keep each other out, so a request moves to a better home as soon as that answers again.
-            let is_stray =
-                ballot.home.is_some_and(|home| self.node(home).is_well()) && self.best_home(ballot) != ballot.home;
-            if is_stray || lost_rounds >= ROUNDS_WITH_HOME {
-                self.give_up(ballot.key, ballot.op.id, None);
-                return Ok(busy);
-            }
-            if round >= ROUNDS {
-                return Ok(busy);
-            }
-            if round > 1 {
-                self.env.sleep(self.env.jitter(PAUSE.after(0).next_delay())).await;
-            }
+    /// Records that the request is about to be sent, and returns what earlier calls have reached. Returns `None` if the request was
+    /// released meanwhile.
+    fn take_progress(&self, op: &Acquire, keep_for: Duration) -> Option<Progress> {
+        let mut requests = self.requests.lock();
+        let request = requests.entry(op.id, self.env.now(), keep_for);
+        if request.is_over {
+            return None;
         }
+        request.is_unsent = false;
+        if request.acquire.is_none() {
+            request.acquire = Some(op.clone());
+        }
+        Some(Progress {
+            home: request.home,
+            notified_fence: request.take_notified(),
+            granted_fence: request.fence,
+            has_deferred: std::mem::take(&mut request.has_deferred),
+        })
     }
 
-    /// Asks the nodes for the lock under that fence until there is a decision. Returns it with the errors of the nodes.
-    async fn round(self: &Arc<Self>, ballot: &Ballot<'_>, fence: u64, bid: Bid) -> (Decision, Vec<Error>) {
-        let renews = bid == Bid::Drawn;
-        let (first, mut others) = self.first_and_others(ballot);
-        let mut pending = self.send(ballot.key, self.proposals(ballot, &first, fence, renews));
-        let votes = vec![Vote::Pending; self.node_count()];
-        let is_new = self.requests().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
-        let may_defer = is_new && bid == Bid::First && !ballot.op.queue_ttl.is_zero();
-        let mut round = Round { ballot, fence, votes, is_slow: false, is_latest: false, may_defer };
-        let (mut errors, mut repeated, slow_at) = (Vec::new(), Vec::new(), self.env.now() + SLOW);
-        let mut decision = loop {
-            round.is_slow = self.env.now() >= slow_at;
-            if let Some(decision) = round.decide() {
-                break decision;
-            }
-            if !others.is_empty() && (pending.is_empty() || round.needs_others()) {
-                let fence = round.owner_fence().unwrap_or(fence);
-                pending.add(self.send(ballot.key, self.proposals(ballot, &std::mem::take(&mut others), fence, renews)));
-                continue;
-            }
-            let answer = tokio::select! {
-                biased;
-                answer = pending.next() => answer,
-                () = self.env.sleep_until(slow_at), if !round.is_slow => continue,
-            };
-            // The node may agree on a new connection. Without its vote, a busy minority would refuse a request that does not wait.
-            if let Some((node, Err(error))) = &answer
-                && error.is_hang_up()
-                && ballot.op.queue_ttl.is_zero()
-                && !repeated.contains(node)
-            {
-                repeated.push(*node);
-                self.node(*node).end_rest();
-                let fence = round.owner_fence().unwrap_or(fence);
-                pending.add(self.send(ballot.key, self.proposals(ballot, &[*node], fence, renews)));
-                continue;
-            }
-            if let Some(answer) = answer {
-                self.count(&mut round, &answer, &mut errors);
-                continue;
-            }
-            // All have answered. If only votes of nodes with a short memory are missing, the others say whether the fence is
-            // the latest.
-            let Some((fence, _)) = round.agreed(Trust::Holds).filter(|_| !round.is_latest) else {
-                break round.without_agreement();
-            };
-            match self.latest_fence(&round, fence).await {
-                Some(latest) if latest >= fence => break Decision::Outbid(latest),
-                Some(_) => round.is_latest = true,
-                None => {
-                    errors.push(unavailable(
-                        "too few nodes remember the lock's last fence, because others restarted lately",
-                    ));
-                    break Decision::TooFew;
-                }
+    /// The first proposal of a request that has no fence yet. A single node has nobody to agree with, so it chooses the fence itself.
+    fn new_fence(&self, ballot: &Ballot<'_>) -> u64 {
+        if ballot.nodes.len() == 1 { ANY_FENCE } else { self.fence_clock() }
+    }
+
+    /// Finds out how a request goes on that an earlier call has queued at `home`.
+    async fn return_to_home(self: &Arc<Self>, ballot: &Ballot<'_>, home: usize, progress: &Progress) -> Result<AtHome> {
+        // A home that is no longer a member is of no use, because nobody else waits there.
+        let stays_queued = ballot.may_wait() && ballot.nodes.contains(&home);
+        if !stays_queued {
+            self.give_up_and_wait(ballot.key, ballot.op.id).await;
+            return Ok(AtHome::Left);
+        }
+        if let Some(fence) = progress.notified_fence {
+            return Ok(AtHome::Granted { fence });
+        }
+        if progress.has_deferred {
+            return Ok(AtHome::DeferredEnough);
+        }
+        let mut reply = match self.ask_home(ballot, home).await {
+            Ok(reply) => reply,
+            // There is no other queue to go to, so the request keeps its entry.
+            Err(error) if ballot.nodes.len() == 1 => return Err(error),
+            Err(_) => {
+                self.give_up(ballot.key, ballot.op.id);
+                return Ok(AtHome::Left);
             }
         };
-        if let Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) = &mut decision
-            && round.defers()
-        {
-            *retry_in = DEFERRAL.min(*retry_in);
-            self.requests().get(ballot.op.id).into_iter().for_each(|request| request.has_deferred = true);
+        if let Outcome::Held { fence, .. } = reply.outcome {
+            return Ok(AtHome::Granted { fence });
         }
-        if let Decision::Granted(Reply { outcome: Outcome::Held { fence: agreed, .. }, .. }) = decision {
-            // The nodes may have chosen the same fence by themselves.
-            let is_owners = bid == Bid::First && ballot.op.owner.is_some() && agreed < fence;
-            if agreed != fence && ballot.is_set_aside(agreed) && !is_owners {
-                return (Decision::Outbid(agreed.max(fence)), errors);
-            }
+        let is_first_waiter = matches!(reply.outcome, Outcome::Busy { ahead: 0, .. });
+        if is_first_waiter && self.is_free_without(ballot, home).await {
+            // Only the home has a holder. That holder gets a moment to collect its other votes, and then this request votes.
+            self.requests.lock().mark_deferred(ballot.op.id);
+            reply.outcome = Outcome::Busy { ahead: 0, retry_in: DEFERRAL };
         }
-        if let Decision::Granted(reply) = &decision {
-            // The first nodes were enough to be fast. The hold survives further failures once all nodes have it.
-            self.held(ballot.key, ballot.op.id, reply, ballot.nodes.clone(), pending);
-        }
-        (decision, errors)
-    }
-
-    fn count(&self, round: &mut Round<'_>, (node, reply): &Answer, errors: &mut Vec<Error>) {
-        errors.extend(reply.as_ref().err().cloned());
-        let mut vote = Vote::of(reply, |now| self.trust(*node, now, round.ballot.op.retention));
-        // The node may be counting an earlier attempt of this very request, whose release is on its way.
-        if let Vote::No(reply) = &mut vote
-            && is_at_owner_limit(reply)
-            && self.requests().get(round.ballot.op.id).is_some_and(|request| request.has_given_up_at(*node))
-        {
-            reply.outcome = BUSY_FOR_A_MOMENT;
-        }
-        if let Vote::Yes { trust: Trust::None, .. } = vote {
-            errors.push(self.has_no_vote(*node));
-        }
-        // A node that has lost what it granted does not say whether the lock is busy.
-        round.votes[*node] = if vote.was().is_some() { Vote::Failed } else { vote };
-    }
-
-    /// The operations that ask those nodes for the lock under that fence. Only the home queues the request.
-    fn proposals(&self, ballot: &Ballot<'_>, nodes: &[usize], fence: u64, renews: bool) -> Vec<(usize, Op)> {
-        let mut requests = self.requests();
-        let request = requests.entry(ballot.op.id, self.env.now(), ballot.op.ttl);
-        let proposal = |node: &usize| {
-            if renews && request.state(*node) == State::Holder {
-                return (*node, Op::Renew(Renew { id: request.id_at(*node), ttl: ballot.op.ttl, fence }));
-            }
-            let queue_ttl = if Some(*node) == ballot.home { ballot.op.queue_ttl } else { Duration::ZERO };
-            (*node, request.acquire_at(*node, &Acquire { queue_ttl, fence, ..ballot.op.clone() }))
-        };
-        nodes.iter().map(proposal).collect()
-    }
-
-    /// Releases what the nodes have of a request that lost a round. If it waits, it keeps its entry at its home. Returns its
-    /// state there, and how many rounds it has lost.
-    async fn lose(self: &Arc<Self>, ballot: &Ballot<'_>, waits: bool) -> (Option<State>, u32) {
-        let (key, id) = (ballot.key, ballot.op.id);
-        let (at_home, lost_rounds) = match self.requests().get(id) {
-            // An earlier call has won, and the client may use that reply.
-            Some(request) if request.held_until > self.env.now() && !request.is_over => return (None, 0),
-            Some(request) => {
-                request.lost_rounds += 1;
-                (ballot.home.map(|home| request.state(home)), request.lost_rounds)
-            }
-            None => (None, 0),
-        };
-        let kept = at_home.filter(|state| waits && matches!(state, State::Holder | State::Waiter));
-        match kept {
-            Some(_) => _ = self.give_up(key, id, ballot.home),
-            // A caller that does not wait leaves nothing behind.
-            None => self.give_up_now(key, id).await,
-        }
-        (kept, lost_rounds)
+        Ok(AtHome::NotGranted(reply))
     }
 
     /// Refreshes the request's entry at its home, or learns that it was granted there.
     async fn ask_home(self: &Arc<Self>, ballot: &Ballot<'_>, home: usize) -> Result<Reply> {
-        let id = self.requests().get(ballot.op.id).map_or(ballot.op.id, |request| request.id_at(home));
+        let id = match self.requests.lock().get(ballot.op.id) {
+            Some(request) => request.id_at(home),
+            None => ballot.op.id,
+        };
         self.ask(home, ballot.key, &Op::Acquire(Acquire { id, ..ballot.op.clone() })).await
     }
 
     /// Whether the other nodes are enough, and would grant the request. The home may have the rest of a hold that has ended.
     async fn is_free_without(&self, ballot: &Ballot<'_>, home: usize) -> bool {
         let others = ballot.nodes.iter().copied().filter(|node| *node != home && self.node(*node).is_well());
-        let free = join_all(others.map(|node| async move {
-            let mut seen = self.record_at(node, ballot.key).await.ok()?;
-            let (reply, _) = seen.record.apply(&Op::Acquire(ballot.op.clone()), seen.now, &Inbox::default());
-            matches!(reply.outcome, Outcome::Held { .. }).then_some(node)
-        }));
-        let free = free.await;
-        ballot.voters.agree(|node| free.contains(&Some(node)))
+        let answers = join_all(others.map(|node| async move { (node, self.would_grant(ballot, node).await) })).await;
+        ballot.voters.agree(|node| answers.iter().any(|(other, would_grant)| *other == node && *would_grant))
     }
 
-    /// The latest fence that the nodes remember which do not agree on `fence`; `None` if too few remember theirs.
-    ///
-    /// Where so many have lost their memory that nobody can know, the clock has to do, as for a single store: they have had no
-    /// vote for the longest ttl.
-    async fn latest_fence(&self, round: &Round<'_>, fence: u64) -> Option<u64> {
-        let ballot = round.ballot;
-        let agrees = |node: usize| matches!(round.votes[node], Vote::Yes { fence: other, trust: Trust::Full, .. } if other == fence);
-        let others = ballot.nodes.iter().copied().filter(|node| !agrees(*node));
-        let read = join_all(others.map(|node| async move {
-            let snapshot = self.record_at(node, ballot.key).await.ok()?;
-            Some((node, self.trust(node, snapshot.now, ballot.op.retention), snapshot.record.fence))
-        }));
-        let read: Vec<(usize, Trust, u64)> = read.await.into_iter().flatten().collect();
-        let remembers = |node: usize, if_silent: bool| {
-            let answer = read.iter().find(|(other, ..)| *other == node);
-            agrees(node) || answer.map_or(if_silent, |(_, trust, _)| *trust == Trust::Full)
-        };
-        // Other clients may need fewer votes than this one.
-        let voters = self.voters(&self.view(), ballot.key, ballot.op.permits.limit());
-        let is_known =
-            voters.overlap_with(|node| remembers(node, false)) || !voters.overlap_with(|node| remembers(node, true));
-        let fences = read.iter().filter(|(_, trust, _)| *trust == Trust::Full).map(|(.., fence)| *fence);
-        is_known.then(|| fences.max().unwrap_or(0))
+    /// Reads the node's record, and tries the request on that copy. Nothing changes at the node.
+    async fn would_grant(&self, ballot: &Ballot<'_>, node: usize) -> bool {
+        let Ok(mut snapshot) = self.record_at(node, ballot.key).await else { return false };
+        let (reply, _) = snapshot.record.apply(&Op::Acquire(ballot.op.clone()), snapshot.now, &Inbox::default());
+        matches!(reply.outcome, Outcome::Held { .. })
     }
 
-    /// The nodes to ask first, which are enough if all agree, and the others. The home is among the first, then those that
-    /// have not failed lately, in the order in which the key prefers them.
-    fn first_and_others(&self, ballot: &Ballot<'_>) -> (Vec<usize>, Vec<usize>) {
-        let mut nodes = ballot.nodes.clone();
-        nodes.sort_by_cached_key(|node| (ballot.home != Some(*node), !self.node(*node).is_well()));
-        let mut first: Vec<usize> = Vec::new();
-        for group in &ballot.voters.0 {
-            first.extend(nodes.iter().filter(|node| group.members.contains(node)).take(group.votes));
+    /// Votes until the request is granted or refused. `fence` is the first proposal. `own_fence` is the fence that the request has
+    /// already, or zero.
+    async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own_fence: u64) -> Result<Reply> {
+        // A request that may draw a fence gets more rounds, because each node can outbid a drawn fence once.
+        let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
+        let mut round = 0;
+        let mut times_outbid = 0;
+        loop {
+            round += 1;
+            self.rounds.fetch_add(1, Relaxed);
+            let now = self.fence_clock();
+            if self.is_too_old(ballot, fence, now) {
+                fence = now;
+            }
+            let mut bid = if round == 1 { Bid::First } else { Bid::Later };
+            let should_draw = ballot.may_draw() && times_outbid >= OUTBID_BEFORE_DRAWING;
+            let drawn_fence = if should_draw { self.draw(ballot, fence).await } else { None };
+            if let Some(drawn_fence) = drawn_fence {
+                fence = drawn_fence;
+                bid = Bid::Drawn;
+            } else if fence != own_fence && ballot.is_set_aside(fence) {
+                // Another request may draw this fence, so this one takes the next.
+                fence += 1;
+            }
+
+            let (decision, mut errors) = self.run_round(ballot, fence, bid).await;
+            match decision {
+                Decision::Granted(grant) => return Ok(grant.to_reply()),
+                Decision::Refused(refusal) => match self.after_refusal(ballot, refusal, round).await {
+                    AfterRefusal::Return(reply) => return Ok(reply),
+                    AfterRefusal::VoteAgain => {}
+                },
+                Decision::Outbid { latest_fence } if round < max_rounds => {
+                    times_outbid += 1;
+                    // A node answers with the fence of this request, and may have granted later ones since. So the next proposal
+                    // also keeps up with the clock.
+                    fence = now.max(latest_fence + 1);
+                }
+                Decision::Outbid { .. } => {
+                    errors.push(unavailable(format!("the nodes granted it under different fences {max_rounds} times")));
+                    return Err(self.fail(ballot, &errors).await);
+                }
+                Decision::TooFew => return Err(self.fail(ballot, &errors).await),
+            }
         }
-        first.sort_unstable();
-        first.dedup();
-        let others = nodes.into_iter().filter(|node| !first.contains(node)).collect();
-        (first, others)
+    }
+
+    /// Whether the nodes may have forgotten later fences by the time that a proposal of this fence reaches them.
+    fn is_too_old(&self, ballot: &Ballot<'_>, fence: u64, now: Micros) -> bool {
+        let arrives_by = now + micros(self.node_timeout);
+        fence != ANY_FENCE && !is_remembered(fence, ballot.op.retention, arrives_by)
+    }
+
+    /// Releases the request at all nodes after a vote without a result, and returns the error for the caller.
+    async fn fail(self: &Arc<Self>, ballot: &Ballot<'_>, errors: &[Error]) -> Error {
+        self.lose_round(ballot, HomeEntry::GiveUp).await;
+        with_reasons("too few nodes of the quorum could vote", errors)
+    }
+
+    /// Releases what a refused request has got, and decides whether it votes again. `round` counts the rounds of this call.
+    async fn after_refusal(self: &Arc<Self>, ballot: &Ballot<'_>, refusal: Reply, round: u32) -> AfterRefusal {
+        // Only a caller that waits, and learns that the lock is busy, comes back for its entry in the queue.
+        let ahead = match refusal.outcome {
+            Outcome::Busy { ahead, .. } if ballot.may_wait() => ahead,
+            _ => {
+                self.lose_round(ballot, HomeEntry::GiveUp).await;
+                return AfterRefusal::Return(refusal);
+            }
+        };
+        let loss = self.lose_round(ballot, HomeEntry::Keep).await;
+        if loss.kept_at_home == Kept::EntryInQueue {
+            return AfterRefusal::Return(refusal);
+        }
+        // The request is in no queue, so no notification will come. The caller has to ask again after a pause.
+        let retry_in = PAUSE.after(loss.lost_rounds).failed(&self.env);
+        if loss.kept_at_home == Kept::Nothing {
+            return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
+        }
+
+        // The home has granted the request, so nobody is ahead of it. Either the previous holder is about to release the other
+        // nodes, or a rival has another home.
+        let busy = Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, ..refusal };
+        // The first waiters of two queues keep each other out. So a request moves to a better home as soon as that answers again.
+        if self.has_better_home(ballot) || loss.lost_rounds >= ROUNDS_WITH_HOME {
+            self.give_up(ballot.key, ballot.op.id);
+            return AfterRefusal::Return(busy);
+        }
+        if round >= ROUNDS {
+            return AfterRefusal::Return(busy);
+        }
+        if round > 1 {
+            let mut shortest_pause = PAUSE;
+            self.env.sleep(self.env.jitter(shortest_pause.next_delay())).await;
+        }
+        AfterRefusal::VoteAgain
+    }
+
+    /// Counts a lost round, and releases what the nodes have of the request.
+    async fn lose_round(self: &Arc<Self>, ballot: &Ballot<'_>, home_entry: HomeEntry) -> Loss {
+        let mut loss = Loss { kept_at_home: Kept::Nothing, lost_rounds: 0 };
+        if let Some(request) = self.requests.lock().get(ballot.op.id) {
+            let earlier_call_has_won = request.held_until > self.env.now() && !request.is_over;
+            if earlier_call_has_won {
+                // The client may use the reply to that call, so nothing must be released.
+                return loss;
+            }
+            request.lost_rounds += 1;
+            loss.lost_rounds = request.lost_rounds;
+            if home_entry == HomeEntry::Keep
+                && let Some(home) = ballot.home
+            {
+                loss.kept_at_home = match request.state(home) {
+                    State::Holder => Kept::Grant,
+                    State::Waiter => Kept::EntryInQueue,
+                    State::Absent | State::Asked | State::Unknown => Kept::Nothing,
+                };
+            }
+        }
+        if loss.kept_at_home == Kept::Nothing {
+            // The caller may not come back, so it must leave nothing behind.
+            self.give_up_and_wait(ballot.key, ballot.op.id).await;
+        } else {
+            self.give_up_except_at(ballot.key, ballot.op.id, ballot.home);
+        }
+        loss
+    }
+
+    /// Whether the request's home works, but a new request would choose another one.
+    fn has_better_home(&self, ballot: &Ballot<'_>) -> bool {
+        let is_home_well = ballot.home.is_some_and(|home| self.node(home).is_well());
+        is_home_well && self.best_home(ballot) != ballot.home
     }
 
     fn best_home(&self, ballot: &Ballot<'_>) -> Option<usize> {
-        // While the members change, those who came before wait at the old ones.
-        let (old, new) = ballot.nodes.iter().partition(|node| ballot.voters.0[0].members.contains(node));
-        self.home(old).or_else(|| self.home(new))
+        // While the members change, the old ones are preferred, because the earlier waiters are queued there.
+        let (old, new) = ballot.nodes.iter().partition(|node| ballot.voters.old_members().contains(node));
+        self.choose_home(old).or_else(|| self.choose_home(new))
     }
 
-    /// The node in whose queue clients wait, of those in order of preference: the same for all clients that see the same nodes
-    /// up. A node that failed is tried again by requests that need not wait for it.
-    ///
-    /// The home gives a waiter the fence of its own clock. So a node whose clock is far ahead comes last: the fences would fall
-    /// back once the nodes have forgotten them.
-    pub(crate) fn home(&self, mut nodes: Vec<usize>) -> Option<usize> {
-        let (now, view) = (self.env.wall(), self.view());
-        nodes.sort_by_key(|node| view.ahead.contains(node));
-        let serves = |node: &usize| self.node(*node).is_well() && self.trust(*node, now, Duration::ZERO) > Trust::None;
-        nodes.into_iter().find(serves)
+    /// Chooses the node in whose queue clients wait: the first of the candidates that is well and has a vote. The candidates must
+    /// be in order of preference, so that all clients that see the same nodes up choose the same one. A node that failed is tried
+    /// again by requests that need not wait for it.
+    pub(crate) fn choose_home(&self, mut candidates: Vec<usize>) -> Option<usize> {
+        let now = self.env.wall();
+        let view = self.view();
+        // The home gives a waiter the fence of its own clock. So a node whose clock is far ahead comes last: the fences would fall
+        // back once the nodes have forgotten them. The sort is stable, and `false` comes first.
+        let is_ahead = |node: &usize| view.ahead.contains(node);
+        candidates.sort_by_key(is_ahead);
+        candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote(*node, now))
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::{Op, Release, RequestId};
 use crate::store::builtin::quorum::Inner;
 
@@ -28,54 +28,72 @@ pub(crate) struct Background {
 /// The releases that their nodes have not confirmed yet.
 #[derive(Default)]
 struct Releases {
-    by_place: BTreeMap<Place, (Key, Op)>,
-    last_number: u64,
+    unconfirmed: BTreeMap<ReleaseId, Unconfirmed>,
+    last_serial: u64,
 }
 
-/// The node, the request without the number of its attempt, and a serial number. In this order, the releases of one request at one
-/// node are neighbours.
-type Place = (usize, RequestId, u64);
+/// Names an unconfirmed release. The order of the fields makes the releases of one request at one node neighbours in the map.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReleaseId {
+    node: usize,
+    /// The id of the request without the number of its attempt.
+    request: RequestId,
+    serial: u64,
+}
+
+#[derive(Clone)]
+struct Unconfirmed {
+    key: Key,
+    release: Release,
+}
 
 impl Releases {
     /// The releases of all attempts of a request at that node.
-    fn of_request(&self, node: usize, id: RequestId) -> impl Iterator<Item = (&Place, &(Key, Op))> {
-        let request = id.without_attempt();
-        self.by_place.range((node, request, 0)..=(node, request, u64::MAX))
+    fn of_request(&self, node: usize, id: RequestId) -> impl Iterator<Item = (&ReleaseId, &Unconfirmed)> {
+        let first = ReleaseId { node, request: id.without_attempt(), serial: 0 };
+        let last = ReleaseId { serial: u64::MAX, ..first };
+        self.unconfirmed.range(first..=last)
     }
 }
 
 impl Background {
     /// An operation counts as under way until the result is dropped.
-    pub(super) fn begin(&self) -> watch::Receiver<()> {
+    pub(super) fn begin_operation(&self) -> watch::Receiver<()> {
         self.under_way.subscribe()
     }
 
-    /// Adds a release for that node, and returns its place.
-    fn add(&self, node: usize, key: &Key, release: Release) -> Place {
-        let mut releases = self.releases();
-        releases.last_number += 1;
-        let place = (node, release.id.without_attempt(), releases.last_number);
-        releases.by_place.insert(place, (key.clone(), Op::Release(release)));
-        place
+    fn add(&self, node: usize, key: &Key, release: Release) -> ReleaseId {
+        let mut releases = self.releases.lock();
+        releases.last_serial += 1;
+        let id = ReleaseId { node, request: release.id.without_attempt(), serial: releases.last_serial };
+        releases.unconfirmed.insert(id, Unconfirmed { key: key.clone(), release });
+        id
+    }
+
+    fn get(&self, id: ReleaseId) -> Option<Unconfirmed> {
+        self.releases.lock().unconfirmed.get(&id).cloned()
+    }
+
+    fn remove(&self, id: ReleaseId) {
+        self.releases.lock().unconfirmed.remove(&id);
     }
 
     /// The unconfirmed releases at that node of the same request's other attempts.
-    fn other_attempts(&self, node: usize, id: RequestId) -> Vec<Place> {
-        self.releases().of_request(node, id).filter(|(_, (_, op))| op.id() != id).map(|(place, _)| *place).collect()
+    fn other_attempts(&self, node: usize, attempt: RequestId) -> Vec<ReleaseId> {
+        let releases = self.releases.lock();
+        let others = releases.of_request(node, attempt).filter(|(_, other)| other.release.id != attempt);
+        others.map(|(id, _)| *id).collect()
     }
 
     /// Whether this very release is already being repeated at that node.
-    pub(super) fn repeats(&self, node: usize, key: &Key, release: &Op) -> bool {
-        self.releases().of_request(node, release.id()).any(|(_, (its_key, op))| its_key == key && op == release)
-    }
-
-    fn releases(&self) -> MutexGuard<'_, Releases> {
-        self.releases.lock()
+    pub(super) fn is_repeating(&self, node: usize, key: &Key, release: &Release) -> bool {
+        let releases = self.releases.lock();
+        releases.of_request(node, release.id).any(|(_, other)| other.key == *key && other.release == *release)
     }
 }
 
 impl Inner {
-    /// Releases what those nodes may have, in the background, until each answer is certain or everything has expired.
+    /// Sends each node its release in the background, and repeats it until the node confirms it or everything has expired.
     /// The returned task ends when each node has been asked once.
     pub(crate) fn release_later(
         self: &Arc<Self>,
@@ -85,18 +103,21 @@ impl Inner {
         if releases.is_empty() {
             return None;
         }
-        let add = |(node, release)| self.background.add(node, key, release);
-        let (inner, places) = (self.clone(), releases.into_iter().map(add).collect::<Vec<_>>());
+        let mut ids = Vec::with_capacity(releases.len());
+        for (node, release) in releases {
+            ids.push(self.background.add(node, key, release));
+        }
+        let inner = self.clone();
         self.executor.spawn(async move {
-            join_all(places.into_iter().map(|place| inner.begin_release(place))).await;
+            join_all(ids.into_iter().map(|id| inner.begin_release(id))).await;
         })
     }
 
-    /// Sends the unconfirmed releases of a request's attempts before `id` at that node now. Such an attempt may hold the lock there,
-    /// and the later one was then let in beside it, because both have the same owner.
-    pub(super) async fn release_earlier_attempts(&self, node: usize, id: RequestId) -> Result<()> {
-        for place in self.background.other_attempts(node, id) {
-            Box::pin(self.try_release(place)).await?;
+    /// Sends the unconfirmed releases of a request's earlier attempts at that node now. An earlier attempt may hold the lock there,
+    /// and the node then granted this `attempt` beside it, because both have the same owner.
+    pub(super) async fn release_earlier_attempts(&self, node: usize, attempt: RequestId) -> Result<()> {
+        for id in self.background.other_attempts(node, attempt) {
+            Box::pin(self.try_release(id)).await?;
         }
         Ok(())
     }
@@ -106,41 +127,49 @@ impl Inner {
     pub(crate) async fn flush(&self) {
         // A late answer may need a release. The limit only matters if the nodes are slow, or other clients keep them busy.
         self.env.timeout(2 * self.node_timeout, self.background.under_way.closed()).await;
-        let places: Vec<Place> = self.background.releases().by_place.keys().copied().collect();
-        for (node, ..) in &places {
+        let ids: Vec<ReleaseId> = self.background.releases.lock().unconfirmed.keys().copied().collect();
+        for id in &ids {
             // Ask a node that has failed recently, too: it may be back, and this is the last attempt.
-            self.node(*node).end_rest();
+            self.node(id.node).end_rest();
         }
-        join_all(places.into_iter().map(|place| self.try_release(place))).await;
+        join_all(ids.into_iter().map(|id| self.try_release(id))).await;
         // The stores of the nodes may have background work of their own, also for those releases.
-        let stores = self.opened((0..self.node_count()).collect());
+        let stores = self.opened_stores((0..self.node_count()).collect());
         join_all(stores.iter().map(|store| store.flush())).await;
     }
 
-    async fn begin_release(self: &Arc<Self>, place: Place) {
+    /// Sends a release once. If that fails, a task of its own repeats it.
+    async fn begin_release(self: &Arc<Self>, id: ReleaseId) {
         let give_up_at = self.env.now() + self.longest_ttl;
-        if self.try_release(place).await.is_err() {
-            self.executor.spawn(self.clone().repeat_release(place, give_up_at));
+        let sent = self.try_release(id).await;
+        if sent.is_err() {
+            self.executor.spawn(self.clone().repeat_release(id, give_up_at));
         }
     }
 
-    async fn repeat_release(self: Arc<Self>, place: Place, give_up_at: Moment) {
+    async fn repeat_release(self: Arc<Self>, id: ReleaseId, give_up_at: Moment) {
         loop {
             self.env.sleep(self.env.jitter(2 * self.node_timeout)).await;
-            if self.env.now() >= give_up_at || self.try_release(place).await.is_ok() {
+            if self.env.now() >= give_up_at {
+                break;
+            }
+            let sent = self.try_release(id).await;
+            if sent.is_ok() {
                 break;
             }
         }
-        self.background.releases().by_place.remove(&place);
+        self.background.remove(id);
     }
 
     /// Sends a release, unless it is confirmed already. It fails only if sending it again may help.
-    async fn try_release(&self, place @ (node, ..): Place) -> Result<()> {
-        let Some((key, op)) = self.background.releases().by_place.get(&place).cloned() else { return Ok(()) };
-        match self.apply_at(node, &key, &op).await {
-            Err(error) if error.is_transient() => return Err(error),
-            _ => self.background.releases().by_place.remove(&place),
-        };
-        Ok(())
+    async fn try_release(&self, id: ReleaseId) -> Result<()> {
+        let Some(Unconfirmed { key, release }) = self.background.get(id) else { return Ok(()) };
+        match self.apply_at(id.node, &key, &Op::Release(release)).await {
+            Err(error) if error.is_transient() => Err(error),
+            _ => {
+                self.background.remove(id);
+                Ok(())
+            }
+        }
     }
 }

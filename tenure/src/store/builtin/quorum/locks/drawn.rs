@@ -2,17 +2,26 @@
 //!
 //! A vote makes a fence unique, because a node takes it only if it is later than its last one. A renewal has no such check. So
 //! every sixteenth fence is set aside: no reader or permit gets it by a vote. The members share these fences out in turn, and each
-//! counts its own in a record beside the lock.
+//! counts its own in a record beside the lock. With three members, the fences repeat in *periods* of 48:
+//!
+//! ```text
+//!   period 0                period 1
+//!   15      31      47      63      79      95
+//!   a       b       c       a       b       c
+//! ```
 
 use std::time::Duration;
 
 use super::votes::Ballot;
-use crate::record::{Acquire, Op, Outcome, Reply, RequestId, micros};
+use crate::record::{Acquire, Op, Outcome, RequestId, micros};
 use crate::store::builtin::quorum::Inner;
-use crate::store::builtin::quorum::members::stored::{counter_key, entry};
-use crate::store::builtin::quorum::node::Trust;
+use crate::store::builtin::quorum::members::stored::{add_entry, counter_key};
 
-const EVERY: u64 = 16;
+/// The last fence of each block of this size is set aside.
+const BLOCK: u64 = 16;
+
+/// How much later than asked for a drawn fence may be.
+const MOST_AHEAD: Duration = Duration::from_secs(3600);
 
 impl Ballot<'_> {
     /// Whether other requests can be granted beside this one, and outbid it at some of the nodes.
@@ -22,28 +31,33 @@ impl Ballot<'_> {
 
     /// Whether another request may draw that fence.
     pub(super) fn is_set_aside(&self, fence: u64) -> bool {
-        self.may_draw() && fence % EVERY == EVERY - 1
+        self.may_draw() && fence % BLOCK == BLOCK - 1
     }
 }
 
 impl Inner {
     /// A fence of at least `least` that no other request gets; `None` if the request's home gives none.
     pub(super) async fn draw(&self, ballot: &Ballot<'_>, least: u64) -> Option<u64> {
-        let members = self.by_preference(&self.view(), ballot.key, ballot.voters.0[0].members.clone());
-        let home = self.home(members.clone())?;
-        let (place, period) = (members.iter().position(|node| *node == home)? as u64, EVERY * members.len() as u64);
-        // The fence of this entry is the count. It outlasts every request that has not seen the drawn fence.
-        let count = Op::Acquire(Acquire {
+        let members = self.by_preference(&self.view(), ballot.key, ballot.voters.old_members().to_vec());
+        let home = self.choose_home(members.clone())?;
+        let block_of_home = members.iter().position(|node| *node == home)? as u64;
+        let period_length = BLOCK * members.len() as u64;
+
+        // The counter is a lock, and its fence is the number of a period. So each grant gives a period that nobody had before.
+        let take_period = Op::Acquire(Acquire {
             ttl: Duration::from_millis(1),
+            // The counter must outlast every request that has not seen the drawn fence.
             retention: self.longest_ttl,
-            fence: least.div_ceil(period),
-            ..entry(RequestId::new(self.env.bits()), &())
+            fence: least.div_ceil(period_length),
+            ..add_entry(RequestId::new(self.env.bits()), &())
         });
-        let reply = self.apply_at(home, &counter_key(ballot.key, members.len()), &count).await.ok()?;
-        let Reply { outcome: Outcome::Held { fence: count, .. }, now } = reply else { return None };
-        let fence = count.checked_mul(period)? + place * EVERY + (EVERY - 1);
-        // A store that answers with its clock instead would put the lock's fences centuries ahead.
-        let is_near = fence <= least + micros(Duration::from_secs(3600));
-        (is_near && self.trust(home, now, Duration::ZERO) > Trust::None).then_some(fence)
+        let reply = self.apply_at(home, &counter_key(ballot.key, members.len()), &take_period).await.ok()?;
+        let Outcome::Held { fence: period, .. } = reply.outcome else { return None };
+
+        let block_start = period.checked_mul(period_length)? + block_of_home * BLOCK;
+        let fence = block_start + (BLOCK - 1);
+        // A store that answers with its clock instead of a count would put the lock's fences centuries ahead.
+        let is_near = fence <= least + micros(MOST_AHEAD);
+        if is_near && self.has_vote(home, reply.now) { Some(fence) } else { None }
     }
 }

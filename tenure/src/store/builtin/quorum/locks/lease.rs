@@ -1,11 +1,12 @@
 //! Leases, and other holds of which this process cannot know that they last: only a majority vouches for them.
 //!
 //! A guard knows that its hold has not expired, so one node that still has the hold is enough to restore it at the others. A ticket
-//! has no deadline, and anybody who has it may have released the lease. So each operation on a lease begins by reading the nodes.
+//! has no deadline, and anybody who has it may have released the lease. So each operation on a lease begins by reading the nodes,
+//! which is a *survey*.
 //!
 //! | the nodes that have a vote | the lease | the operation |
 //! | --- | --- | --- |
-//! | a majority has it | lasts | goes on, and the other nodes take the lease in |
+//! | a majority has it | lasts | goes on, and the other nodes get a copy |
 //! | so many lack it that the rest is no majority | has ended, if a second survey agrees | says so, and changes nothing |
 //! | neither | may last | fails, and can be repeated |
 //!
@@ -22,7 +23,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::acquire::SLOW;
+use super::ask::SLOW;
 use super::requests::State;
 use super::votes::Vote;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -30,7 +31,7 @@ use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, Outcome, Permits, Renew, Reply, RequestId, Role};
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::View;
-use crate::store::builtin::quorum::node::{Trust, too_few, with_reasons};
+use crate::store::builtin::quorum::node::{too_few, with_reasons};
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::shared::Snapshot;
 
@@ -39,23 +40,32 @@ pub(super) struct Survey {
     /// The members that were asked.
     pub(crate) view: Arc<View>,
     /// The nodes that vouch.
-    voters: Voters,
+    vouchers: Voters,
     /// By the number of each node that answered.
-    pub(super) seen: BTreeMap<usize, Seen>,
+    pub(super) answers: BTreeMap<usize, AtNode>,
     errors: Vec<(usize, Error)>,
 }
 
-/// What one node has of it.
-pub(super) struct Seen {
+/// What one node has of a request.
+pub(super) struct AtNode {
     /// The request's attempts there, the latest one last. An earlier one stays until its release arrives.
     pub(super) entries: Vec<Entry>,
-    /// For how long the node holds the lock for it, if it does.
-    pub(super) left: Option<Micros>,
+    /// For how long the node holds the lock for the request, if it does.
+    left: Option<Micros>,
     has_vote: bool,
-    limit: u32,
+    /// How many permits the lock has there.
+    permits: u32,
+    /// The node's clock.
     now: Micros,
 }
 
+impl AtNode {
+    fn holds(&self) -> bool {
+        self.left.is_some()
+    }
+}
+
+/// Whether a hold lasts, by the answers in a survey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// A majority holds the lock for so long.
@@ -64,117 +74,141 @@ pub(super) enum Verdict {
     Unknown,
 }
 
+/// The result of asking the nodes to vouch for a hold.
+pub(super) enum Vouched {
+    /// A majority of these members vouches for it.
+    Lasts(Arc<View>),
+    /// It has ended, and the caller gets this reply.
+    Ended(Reply),
+}
+
 impl Survey {
     pub(super) fn verdict(&self) -> Verdict {
-        self.verdict_of(&self.voters)
+        self.verdict_of(&self.vouchers)
     }
 
     fn verdict_of(&self, voters: &Voters) -> Verdict {
-        let voter = |node: usize| self.seen.get(&node).filter(|seen| seen.has_vote);
-        if let Some(left) = voters.agreed_value(|node| voter(node)?.left) {
+        let counted_answer = |node: usize| self.answers.get(&node).filter(|at_node| at_node.has_vote);
+        if let Some(left) = voters.agreed_value(|node| counted_answer(node)?.left) {
             return Verdict::Lasts(Duration::from_micros(left));
         }
         // A node without a vote may have forgotten the lease. That makes no difference if no other node has it either.
         let is_nowhere = voters.nodes().iter().all(|node| self.lacks(*node));
-        let may_last = voters.agree(|node| voter(node).is_none_or(|seen| seen.left.is_some()));
-        if may_last && !is_nowhere { Verdict::Unknown } else { Verdict::Ended }
+        if is_nowhere {
+            return Verdict::Ended;
+        }
+        let may_hold = |node: usize| counted_answer(node).is_none_or(AtNode::holds);
+        if voters.agree(may_hold) { Verdict::Unknown } else { Verdict::Ended }
     }
 
     /// Whether the request holds the lock or waits for it.
     pub(super) fn role(&self) -> Role {
-        match self.verdict() {
-            Verdict::Lasts(_) => Role::Holder,
-            _ if self.entries().any(|entry| entry.fence == 0) => Role::Waiter,
-            _ => Role::None,
+        if let Verdict::Lasts(_) = self.verdict() {
+            Role::Holder
+        } else if self.entries().any(is_waiter) {
+            Role::Waiter
+        } else {
+            Role::None
         }
     }
 
-    /// Takes in the answers to a release, which are later than the survey.
-    pub(super) fn update(&mut self, votes: &[Vote]) {
+    /// Corrects the survey by the answers to a release, which are later. The verdict then says whether the hold lasted until the
+    /// release.
+    pub(super) fn update_after_release(&mut self, votes: &[Vote]) {
         let had_ended = self.verdict() == Verdict::Ended;
-        self.seen.retain(|node, seen| {
-            match votes[*node].was() {
-                Some(Role::Holder) => seen.left = seen.left.or(Some(0)),
-                // It has expired since, or somebody else has released it.
-                Some(_) => seen.left = None,
-                // A node that lacked the lease may have taken it in since.
-                None => return had_ended || seen.left.is_some(),
+        for (node, at_node) in &mut self.answers {
+            match votes[*node].former_role() {
+                // The node has got a copy since the survey. Nobody knows for how long, so no time is assumed.
+                Some(Role::Holder) if !at_node.holds() => at_node.left = Some(0),
+                Some(Role::Holder) => {}
+                // The hold has expired since, or somebody else has released it.
+                Some(_) => at_node.left = None,
+                // The node did not answer the release.
+                None => {}
             }
-            true
-        });
+        }
+        if !had_ended {
+            // A node that lacked the lease may have got a copy since. If it did not answer the release, it counts as unknown.
+            self.answers.retain(|node, at_node| at_node.holds() || votes[*node].former_role().is_some());
+        }
     }
 
+    /// Whether that node has answered that it does not hold the lock for the request.
     fn lacks(&self, node: usize) -> bool {
-        self.seen.get(&node).is_some_and(|seen| seen.left.is_none())
+        self.answers.get(&node).is_some_and(|at_node| !at_node.holds())
     }
 
-    /// The longest time for which any node holds the lock for it.
-    pub(super) fn longest(&self) -> Duration {
-        Duration::from_micros(self.seen.values().filter_map(|seen| seen.left).max().unwrap_or(0))
+    /// Whether enough of those voters have answered.
+    fn is_answered_by(&self, voters: &Voters) -> bool {
+        voters.agree(|node| self.answers.contains_key(&node))
+    }
+
+    /// The longest time for which any node holds the lock for the request.
+    pub(super) fn longest_left(&self) -> Duration {
+        Duration::from_micros(self.answers.values().filter_map(|at_node| at_node.left).max().unwrap_or(0))
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.seen.values().flat_map(|seen| &seen.entries)
+        self.answers.values().flat_map(|at_node| &at_node.entries)
     }
 
-    /// The number of permits that the request's lock has.
-    fn limit(&self) -> u32 {
-        self.seen.values().find(|seen| !seen.entries.is_empty()).map_or(Permits::ALL, |seen| seen.limit)
+    /// How many permits the request's lock has. If no node has the request, this assumes a mutex.
+    fn permits(&self) -> u32 {
+        let with_request = self.answers.values().find(|at_node| !at_node.entries.is_empty());
+        with_request.map_or(Permits::ALL, |at_node| at_node.permits)
     }
 }
 
+/// An entry has no fence while it waits.
+fn is_waiter(entry: &Entry) -> bool {
+    entry.fence == 0
+}
+
 impl Inner {
-    /// Makes a hold of this process a lease, and waits until the other nodes were asked for it: the process may end right away.
+    /// Makes a hold of this process a lease. It waits until the other nodes were sent a copy, because the process may end right away.
     pub(crate) async fn hand_over(&self, id: RequestId) {
-        self.requests().get(id).into_iter().for_each(|request| request.is_lease = true);
-        self.completed(id).await;
+        if let Some(request) = self.requests.lock().get(id) {
+            request.is_lease = true;
+        }
+        self.await_first_copies(id).await;
     }
 
-    /// Waits a moment for the nodes that take a hold in after its grant or renewal.
-    pub(super) async fn completed(&self, id: RequestId) {
-        let completing =
-            self.requests().get(id).and_then(|request| Some((request.completing.take()?, request.held_until)));
-        if let Some((completing, until)) = completing {
-            self.env.timeout(self.wait_for_others(until - self.env.now()), completing).await;
+    /// Waits a moment until the nodes that lacked a hold at its grant or renewal were sent a copy.
+    pub(super) async fn await_first_copies(&self, id: RequestId) {
+        let (first_copies, held_until) = match self.requests.lock().get(id) {
+            Some(request) => (request.first_copies.take(), request.held_until),
+            None => return,
+        };
+        if let Some(first_copies) = first_copies {
+            let limit = self.limit_for_optional_nodes(held_until - self.env.now());
+            self.env.timeout(limit, first_copies).await;
         }
     }
 
     /// How long an operation waits for nodes that it can do without, if the lease has that much time left.
-    fn wait_for_others(&self, left: Duration) -> Duration {
+    fn limit_for_optional_nodes(&self, left: Duration) -> Duration {
         (left / 20).max(SLOW).min(2 * self.node_timeout)
     }
 
-    /// The members, if a majority vouches for the hold. If it has ended, the reply that says so. `fence` is the one that the
-    /// caller has.
-    pub(super) async fn vouch(
-        self: &Arc<Self>,
-        key: &Key,
-        id: RequestId,
-        fence: u64,
-    ) -> Result<Result<Arc<View>, Reply>> {
+    /// Asks the nodes whether a hold lasts, and fails if too few can say. `fence` is the one that the caller has.
+    pub(super) async fn vouch(self: &Arc<Self>, key: &Key, id: RequestId, fence: u64) -> Result<Vouched> {
         let survey = self.survey(key, id).await?;
         match survey.verdict() {
             Verdict::Lasts(_) => {
-                // A node that took the lease in after other grants has it under a later fence. In the end all nodes may.
-                let is_earlier = survey.entries().any(|entry| entry.fence > fence);
-                let is_known = survey.entries().any(|entry| entry.fence == fence);
-                if let Some(request) = self.requests().get(id).filter(|one| is_known || (is_earlier && one.fence == 0))
-                {
-                    request.fence = request.fence.max(fence);
-                }
-                Ok(Ok(survey.view))
+                self.adopt_fence_if_plausible(id, fence, &survey);
+                Ok(Vouched::Lasts(survey.view))
             }
             Verdict::Ended => {
-                // What is left of a lease has to expire. A copy that is still under way may give it a majority again, and a
-                // release from here would then end a lease that somebody has just extended.
-                let is_guard = self.requests().get(id).is_some_and(|request| !request.is_lease);
+                // Only what is left of a guard is released. What is left of a lease has to expire: a copy that is still under way may
+                // give it a majority again, and a release from here would then end a lease that somebody has just extended.
+                let is_guard = self.requests.lock().get(id).is_some_and(|request| !request.is_lease);
                 if is_guard {
-                    self.requests().get(id).into_iter().for_each(|request| request.is_over = true);
-                    self.give_up_now(key, id).await;
-                    self.requests().remove(id);
+                    self.requests.lock().mark_over(id);
+                    self.give_up_and_wait(key, id).await;
+                    self.requests.lock().remove(id);
                 }
-                let now = self.agreed_clock(survey.seen.values().map(|seen| seen.now));
-                Ok(Err(Reply { outcome: Outcome::NotHeld { was: survey.role() }, now }))
+                let now = self.agreed_clock(survey.answers.values().map(|at_node| at_node.now));
+                Ok(Vouched::Ended(Reply { outcome: Outcome::NotHeld { was: survey.role() }, now }))
             }
             Verdict::Unknown => {
                 let what = "too few nodes of the quorum can say whether the lock is still held. Try again when more of them are up";
@@ -183,27 +217,56 @@ impl Inner {
         }
     }
 
+    /// Records the caller's `fence` as the one that was granted, if it fits what the nodes have.
+    fn adopt_fence_if_plausible(&self, id: RequestId, fence: u64, survey: &Survey) {
+        let mut requests = self.requests.lock();
+        let Some(request) = requests.get(id) else { return };
+        let a_node_has_it = survey.entries().any(|entry| entry.fence == fence);
+        // A node that got its copy after other grants has the lease under a later fence. In time that may be true of all nodes.
+        // So a process that knows no fence yet also believes one that is earlier than that of a node.
+        let a_node_has_later_one = survey.entries().any(|entry| entry.fence > fence);
+        let may_be_original = a_node_has_later_one && !request.is_granted();
+        if a_node_has_it || may_be_original {
+            request.fence = request.fence.max(fence);
+        }
+    }
+
     /// Why each node does not vouch.
     pub(super) fn doubts(&self, survey: &Survey) -> Vec<Error> {
-        let doubt = |(node, seen): (&usize, &Seen)| match seen {
-            Seen { has_vote: false, .. } => Some(self.has_no_vote(*node)),
-            Seen { left: None, .. } => Some(self.node(*node).objection("does not hold it")),
-            _ => None,
-        };
-        survey.errors.iter().map(|(_, error)| error.clone()).chain(survey.seen.iter().filter_map(doubt)).collect()
+        let mut doubts: Vec<Error> = survey.errors.iter().map(|(_, error)| error.clone()).collect();
+        for (node, at_node) in &survey.answers {
+            if !at_node.has_vote {
+                doubts.push(self.no_vote_error(*node));
+            } else if !at_node.holds() {
+                doubts.push(self.node(*node).objection("does not hold it"));
+            }
+        }
+        doubts
     }
 
-    /// For how long a majority vouches for a lease that those nodes lack; `None` also while none of them answers.
-    pub(super) async fn vouch_to(self: &Arc<Self>, key: &Key, id: RequestId, lacking: &[usize]) -> Option<Duration> {
-        join_all(lacking.iter().map(|node| self.record_at(*node, key))).await.into_iter().find_map(Result::ok)?;
-        let asked = self.env.now();
-        let Verdict::Lasts(left) = self.survey_once(key, id).await.ok()?.verdict() else { return None };
-        left.checked_sub(self.env.now() - asked)
+    /// The ttl for copies of a lease at the nodes that lack it: the time for which a majority vouches for it. Returns `None` if no
+    /// majority does, or none of the `lacking` nodes answers.
+    pub(super) async fn ttl_for_copies(
+        self: &Arc<Self>,
+        key: &Key,
+        id: RequestId,
+        lacking: &[usize],
+    ) -> Option<Duration> {
+        let reads = lacking.iter().map(|node| self.record_at(*node, key));
+        let any_is_up = join_all(reads).await.iter().any(Result::is_ok);
+        if !any_is_up {
+            return None;
+        }
+        let asked_at = self.env.now();
+        let verdict = self.survey_once(key, id).await.ok()?.verdict();
+        let Verdict::Lasts(left) = verdict else { return None };
+        let elapsed = self.env.now() - asked_at;
+        left.checked_sub(elapsed)
     }
 
-    /// Reads what the nodes have of a request, and notes it for the next operations.
+    /// Reads what the nodes have of a request, and records it for the next operations.
     ///
-    /// A lease can move while the nodes are read: a node that has answered takes it in, and it expires at a node that answers
+    /// A lease can move while the nodes are read: a node that has answered gets a copy, and the lease expires at a node that answers
     /// later. Both seem to lack it, although a majority had it all the time. So a node only counts against the lease if it lacks
     /// it in two surveys, one after the other. Such nodes all lacked it at the moment between the two.
     pub(super) async fn survey(self: &Arc<Self>, key: &Key, id: RequestId) -> Result<Survey> {
@@ -213,7 +276,8 @@ impl Inner {
         }
         let mut second = self.survey_once(key, id).await?;
         if second.verdict() == Verdict::Ended {
-            second.seen.retain(|node, seen| seen.left.is_some() || first.lacks(*node));
+            // A node that lacks the lease only in the second survey counts as if it had not answered.
+            second.answers.retain(|node, at_node| at_node.holds() || first.lacks(*node));
         }
         Ok(second)
     }
@@ -223,99 +287,129 @@ impl Inner {
         let mut view = self.fresh_view().await?;
         loop {
             let survey = self.read_entries(view, key, id).await;
-            // If the change has ended, others renew and release the lease without the old members.
-            let is_agreed = |survey: &Survey| {
-                let all = self.voters(&survey.view, key, survey.limit());
-                matches!(survey.verdict_of(&all), Verdict::Lasts(_))
-            };
-            if survey.view.is_changing() && !is_agreed(&survey) {
-                view = self.read_members(Duration::ZERO).await?;
+            // The change may have ended without this client knowing. Others then renew and release the lease without the old members.
+            if survey.view.is_changing() && !self.lasts_in_both_groups(key, &survey) {
+                view = self.read_members().await?;
                 if view.membership != survey.view.membership {
                     continue;
                 }
             }
-            let voters = self.voters(&survey.view, key, Permits::ALL).before_change();
-            if !voters.agree(|node| survey.seen.contains_key(&node)) {
-                return Err(too_few("answered", &voters, &survey.errors));
+            let needed = self.mutex_voters(&survey.view, key).before_change();
+            if !survey.is_answered_by(&needed) {
+                return Err(too_few("answered", &needed, &survey.errors));
             }
-            self.take_over(id, &survey);
+            self.record_survey(id, &survey);
             return Ok(survey);
         }
     }
 
+    /// Whether both the old and the new members vouch for the hold.
+    fn lasts_in_both_groups(&self, key: &Key, survey: &Survey) -> bool {
+        let both_groups = self.voters(&survey.view, key, survey.permits());
+        matches!(survey.verdict_of(&both_groups), Verdict::Lasts(_))
+    }
+
+    /// Reads the lock at its nodes, until all have answered or the rest is not worth waiting for.
     async fn read_entries(&self, view: Arc<View>, key: &Key, id: RequestId) -> Survey {
-        let voters = self.voters(&view, key, self.limit_of(id));
-        self.insist(&voters);
-        let mut silent = voters.nodes();
+        let permits = self.requests.lock().permits_of(id);
+        let voters = self.voters(&view, key, permits);
+        self.end_rests_if_needed(&voters);
+        let mut unanswered = voters.nodes();
         let read = |node: usize| async move { (node, self.readable_record_at(node, key, id).await) };
-        let mut pending: FuturesUnordered<_> = silent.iter().copied().map(read).collect();
-        let mut survey = Survey { view, voters: voters.before_change(), seen: BTreeMap::new(), errors: Vec::new() };
+        let mut pending: FuturesUnordered<_> = unanswered.iter().copied().map(read).collect();
+        let mut survey =
+            Survey { view, vouchers: voters.before_change(), answers: BTreeMap::new(), errors: Vec::new() };
         loop {
-            let limit = match survey.verdict() {
-                _ if !voters.agree(|node| survey.seen.contains_key(&node)) => None,
-                Verdict::Unknown => None,
-                _ if !silent.iter().any(|node| self.node(*node).is_well()) => Some(SLOW),
-                Verdict::Lasts(left) => Some(self.wait_for_others(left)),
-                Verdict::Ended => None,
-            };
-            let answer = match limit {
+            let answer = match self.limit_for_next_answer(&survey, &voters, &unanswered) {
                 Some(limit) => self.env.timeout(limit, pending.next()).await.flatten(),
                 None => pending.next().await,
             };
             let Some((node, snapshot)) = answer else { return survey };
-            silent.retain(|other| *other != node);
+            unanswered.retain(|other| *other != node);
             match snapshot {
-                Ok(snapshot) => _ = survey.seen.insert(node, self.seen(node, id, snapshot)),
+                Ok(snapshot) => {
+                    survey.answers.insert(node, self.request_in(snapshot, node, id));
+                }
                 Err(error) => survey.errors.push((node, error)),
             }
-            survey.voters = self.voters(&survey.view, key, survey.limit()).before_change();
+            // The answer may show that the lock is a semaphore, for which more nodes have to vouch.
+            survey.vouchers = self.voters(&survey.view, key, survey.permits()).before_change();
         }
     }
 
-    /// After an older `tenure migrate`, Postgres cannot read a lock with several holders until its next operation. So this makes one
-    /// that changes nothing.
+    /// How long a survey waits for one of the `unanswered` nodes. With `None` it waits for as long as those nodes may take.
+    fn limit_for_next_answer(&self, survey: &Survey, voters: &Voters, unanswered: &[usize]) -> Option<Duration> {
+        let verdict = survey.verdict();
+        if verdict == Verdict::Unknown || !survey.is_answered_by(voters) {
+            return None;
+        }
+        let all_failed_lately = unanswered.iter().all(|node| !self.node(*node).is_well());
+        if all_failed_lately {
+            return Some(SLOW);
+        }
+        match verdict {
+            Verdict::Lasts(left) => Some(self.limit_for_optional_nodes(left)),
+            Verdict::Ended | Verdict::Unknown => None,
+        }
+    }
+
+    /// Reads a record at one node. After an older `tenure migrate`, Postgres cannot read a lock with several holders until the
+    /// lock's next operation. In that case this sends a renewal that changes nothing, and reads again.
     async fn readable_record_at(&self, node: usize, key: &Key, id: RequestId) -> Result<Snapshot> {
         match self.record_at(node, key).await {
             Err(error) if error.kind() == ErrorKind::Missing => {
-                self.apply_at(node, key, &Op::Renew(Renew { id, ttl: Duration::from_micros(1), fence: 0 })).await?;
+                self.apply_at(node, key, &Op::Renew(Renew::new(id, Duration::from_micros(1)))).await?;
                 self.record_at(node, key).await
             }
             read => read,
         }
     }
 
-    fn seen(&self, node: usize, id: RequestId, Snapshot { record, now }: Snapshot) -> Seen {
-        let is_same = |entry: &Entry| entry.id.without_attempt() == id.without_attempt();
-        let mut entries: Vec<Entry> = record.holders.into_iter().chain(record.queue).filter(is_same).collect();
+    /// Finds the request in the snapshot of that node.
+    fn request_in(&self, snapshot: Snapshot, node: usize, id: RequestId) -> AtNode {
+        let Snapshot { record, now } = snapshot;
+        let is_of_request = |entry: &Entry| entry.id.without_attempt() == id.without_attempt();
+        let mut entries: Vec<Entry> = record.holders.into_iter().chain(record.queue).filter(is_of_request).collect();
         entries.sort_by_key(|entry| entry.id.attempts_after(id));
-        let left = entries.last().filter(|entry| entry.fence > 0).map(|entry| entry.until.saturating_sub(now));
-        Seen { entries, left, has_vote: self.trust(node, now, Duration::ZERO) > Trust::None, limit: record.limit, now }
+        let left = match entries.last() {
+            Some(latest) if !is_waiter(latest) => Some(latest.until.saturating_sub(now)),
+            _ => None,
+        };
+        AtNode { entries, left, has_vote: self.has_vote(node, now), permits: record.limit, now }
     }
 
-    /// Notes what a request asked for, and its id at each node. Other processes may have made it, or asked nodes for it.
-    fn take_over(&self, id: RequestId, survey: &Survey) {
-        let mut requests = self.requests();
+    /// Records what a request asked for, and its id at each node. Other processes may have made it, or asked nodes for it.
+    fn record_survey(&self, id: RequestId, survey: &Survey) {
+        let mut requests = self.requests.lock();
         let request = requests.entry(id, self.env.now(), self.longest_ttl);
-        request.is_lease |= request.acquire.is_none();
-        for (node, seen) in &survey.seen {
-            let Some(entry) = seen.entries.last() else {
+        let is_from_another_process = request.acquire.is_none();
+        if is_from_another_process {
+            request.is_lease = true;
+        }
+        for (node, at_node) in &survey.answers {
+            let Some(entry) = at_node.entries.last() else {
                 request.mark_absent(*node);
                 continue;
             };
-            request.take_over(*node, entry.id, if entry.fence > 0 { State::Holder } else { State::Waiter });
-            let Ok(permits) = Permits::new(entry.permits, seen.limit) else { continue };
-            request.acquire.get_or_insert_with(|| Acquire {
-                id,
-                permits,
-                ttl: survey.longest(),
-                queue_ttl: Duration::ZERO,
-                owner: entry.owner.clone(),
-                // It was granted before.
-                owner_limit: u32::MAX,
-                retention: self.retention,
-                meta: entry.meta.clone(),
-                fence: 0,
-            });
+            let state = if is_waiter(entry) { State::Waiter } else { State::Holder };
+            request.take_over(*node, entry.id, state);
+            // Copies of the hold need the operation that asked for it, so that is rebuilt from the first valid entry.
+            if request.acquire.is_none()
+                && let Ok(permits) = Permits::new(entry.permits, at_node.permits)
+            {
+                request.acquire = Some(Acquire {
+                    id,
+                    permits,
+                    ttl: survey.longest_left(),
+                    queue_ttl: Duration::ZERO,
+                    owner: entry.owner.clone(),
+                    // The request has been granted already, so the owner's limit must not refuse a copy.
+                    owner_limit: u32::MAX,
+                    retention: self.retention,
+                    meta: entry.meta.clone(),
+                    fence: 0,
+                });
+            }
         }
     }
 }

@@ -4,18 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
 
-use super::acquire::SLOW;
+use super::gather::{are_enough, has_answered};
 use crate::base::error::{Cause, Result};
 use crate::base::key::Key;
-use crate::record::{Entry, Permits, Record, RequestId};
+use crate::record::{Entry, Micros, Permits, Record, RequestId};
 use crate::store::builtin::quorum::members::View;
 use crate::store::builtin::quorum::members::stored::is_reserved;
-use crate::store::builtin::quorum::node::{Trust, too_few};
+use crate::store::builtin::quorum::node::too_few;
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::builtin::quorum::{Inner, Quorum};
 use crate::store::shared::{Snapshot, Store};
@@ -32,6 +30,7 @@ pub struct NodeStatus {
     pub error: Option<String>,
     /// Whether it has a vote. A node that was started or lost its data less than `longest_ttl` ago has none.
     pub votes: bool,
+    /// Whether it gave no answer in time, as opposed to an error.
     #[serde(skip)]
     pub(crate) is_silent: bool,
 }
@@ -43,199 +42,168 @@ impl Quorum {
     ///
     /// Nothing is left behind.
     pub async fn status(&self) -> Vec<NodeStatus> {
-        let (inner, now) = (&self.0, self.0.env.wall());
-        join_all(inner.view().nodes().into_iter().map(|node| async move {
-            let error = inner.query(node, |store| async move { store.ping().await }).await.err();
-            let is_silent = error.as_ref().is_some_and(|error| error.cause() == Cause::Silent);
-            let error = error.map(|error| error.to_string());
-            let votes = inner.trust(node, now, Duration::ZERO) > Trust::None;
-            NodeStatus { name: inner.node(node).name.to_string(), up: error.is_none(), error, votes, is_silent }
-        }))
-        .await
+        let inner = &self.0;
+        let now = inner.env.wall();
+        join_all(inner.view().nodes().into_iter().map(|node| inner.status_of(node, now))).await
     }
 }
 
 /// How long a node may take to list its locks. Redis looks at all its keys for that.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Inner {
-    /// Asks all voters, and returns the answers if enough of them gave one. A node that failed lately is awaited for a moment
-    /// only, once the others are enough.
-    pub(crate) async fn ask_all<T, F: Future<Output = Result<T>>>(
-        &self,
-        voters: &Voters,
-        query: impl Fn(Arc<dyn Store>) -> F,
-    ) -> Result<Vec<(usize, T)>> {
-        self.ask_all_within(self.node_timeout, voters, query).await
-    }
+/// The entry of a holder at one node.
+struct HolderAtNode<'a> {
+    node: usize,
+    entry: &'a Entry,
+    clocks: Clocks,
+}
 
-    pub(crate) async fn ask_all_within<T, F: Future<Output = Result<T>>>(
-        &self,
-        node_timeout: Duration,
-        voters: &Voters,
-        query: impl Fn(Arc<dyn Store>) -> F,
-    ) -> Result<Vec<(usize, T)>> {
-        let query = &query;
-        self.gather(voters, |node| async move {
-            let limit = node_timeout.max(self.limit_at(node, || Permits::ALL));
-            self.node(node).query(&self.env, limit, query).await
-        })
-        .await
-    }
+/// The clock of one node when it answered, and the time that the nodes agree on.
+#[derive(Clone, Copy)]
+struct Clocks {
+    of_node: Micros,
+    agreed: Micros,
+}
 
-    /// The same for any way to ask a node that has a time limit.
-    async fn gather<T, F: Future<Output = Result<T>>>(
-        &self,
-        voters: &Voters,
-        ask: impl Fn(usize) -> F,
-    ) -> Result<Vec<(usize, T)>> {
-        let (answers, enough) = self.gather_any(voters, ask).await;
-        enough.map(|()| answers)
-    }
-
-    /// The answers, however few, and an error if they are too few.
-    pub(crate) async fn gather_any<T, F: Future<Output = Result<T>>>(
-        &self,
-        voters: &Voters,
-        ask: impl Fn(usize) -> F,
-    ) -> (Vec<(usize, T)>, Result<()>) {
-        let nodes = voters.nodes();
-        let mut awaited: BTreeSet<usize> = nodes.iter().copied().filter(|node| self.node(*node).is_well()).collect();
-        let ask = |node: usize| {
-            let answer = ask(node);
-            async move { (node, answer.await) }
-        };
-        let mut pending: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
-        let (mut answers, mut errors) = (Vec::new(), Vec::new());
-        let are_enough = |answers: &[(usize, T)]| voters.agree(|node| answers.iter().any(|(other, _)| *other == node));
-        loop {
-            let next = match are_enough(&answers) {
-                true if awaited.is_empty() => self.env.timeout(SLOW, pending.next()).await.flatten(),
-                true => self.env.timeout(2 * self.node_timeout, pending.next()).await.flatten(),
-                false => pending.next().await,
-            };
-            let Some((node, answer)) = next else { break };
-            awaited.remove(&node);
-            match answer {
-                Ok(answer) => answers.push((node, answer)),
-                Err(error) => errors.push((node, error)),
-            }
+impl Clocks {
+    /// Converts a time on the node's clock to the agreed clock.
+    fn to_agreed(self, time: Micros) -> Micros {
+        if time >= self.of_node {
+            self.agreed.saturating_add(time - self.of_node)
+        } else {
+            self.agreed.saturating_sub(self.of_node - time)
         }
-        answers.sort_by_key(|(node, _)| *node);
-        let enough = if are_enough(&answers) { Ok(()) } else { Err(too_few("answered", voters, &errors)) };
-        (answers, enough)
+    }
+
+    /// The node's entry as that of a waiter, with its times on the agreed clock.
+    fn as_waiter(self, entry: &Entry) -> Entry {
+        Entry { since: self.to_agreed(entry.since), until: self.to_agreed(entry.until), fence: 0, ..entry.clone() }
+    }
+}
+
+impl Inner {
+    async fn status_of(&self, node: usize, now: Micros) -> NodeStatus {
+        let error = self.query(node, |store| async move { store.ping().await }).await.err();
+        NodeStatus {
+            name: self.node(node).name.to_string(),
+            up: error.is_none(),
+            votes: self.has_vote(node, now),
+            is_silent: error.as_ref().is_some_and(|error| error.cause() == Cause::Silent),
+            error: error.map(|error| error.to_string()),
+        }
     }
 
     pub(crate) async fn read(&self, key: &Key) -> Result<Snapshot> {
-        let (view, read) = (self.view(), |store: Arc<dyn Store>| async move { store.read(key).await });
-        let voters = self.voters(&view, key, Permits::ALL);
-        let snapshots =
-            self.gather(&voters, |node| self.inspect(node, self.limit_at(node, || Permits::ALL), read)).await?;
+        let view = self.view();
+        let voters = self.mutex_voters(&view, key);
+        let read = |store: Arc<dyn Store>| async move { store.read(key).await };
+        let snapshots = self.gather(&voters, |node| self.query_replica(node, self.time_limit(node), read)).await?;
         Ok(self.merge(&view, key, &snapshots))
     }
 
-    /// Reads the keys that have the same nodes together.
+    /// Reads the keys that have the same nodes together. The results are in the order of the keys.
     pub(crate) async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        let (view, mut batches) = (self.view(), BTreeMap::<Vec<usize>, Vec<usize>>::new());
-        for (place, key) in keys.iter().enumerate() {
-            batches.entry(self.voters(&view, key, Permits::ALL).nodes()).or_default().push(place);
+        let view = self.view();
+        let mut indices_by_nodes: BTreeMap<Vec<usize>, Vec<usize>> = BTreeMap::new();
+        for (index, key) in keys.iter().enumerate() {
+            let nodes = self.mutex_voters(&view, key).nodes();
+            indices_by_nodes.entry(nodes).or_default().push(index);
         }
-        let batch =
-            |places: &Vec<usize>| self.read_batch(&view, places.iter().map(|place| keys[*place].clone()).collect());
-        let reads: Vec<_> = batches.values().map(batch).collect();
-        let snapshots = join_all(reads).await.into_iter().flatten();
-        batches.values().flatten().zip(snapshots).collect::<BTreeMap<_, _>>().into_values().collect()
+        let batches: Vec<Vec<usize>> = indices_by_nodes.into_values().collect();
+        let mut reads = Vec::new();
+        for indices in &batches {
+            let batch = indices.iter().map(|index| keys[*index].clone()).collect();
+            reads.push(self.read_batch(&view, batch));
+        }
+        let results_of_batches = join_all(reads).await;
+        let mut results_by_index = BTreeMap::new();
+        for (indices, results) in batches.into_iter().zip(results_of_batches) {
+            results_by_index.extend(indices.into_iter().zip(results));
+        }
+        results_by_index.into_values().collect()
     }
 
+    /// Reads keys that all have the same nodes, with one query for each node.
     async fn read_batch(&self, view: &View, keys: Vec<Key>) -> Vec<Result<Snapshot>> {
-        let (voters, keys) = (self.voters(view, &keys[0], Permits::ALL), &keys);
-        let read = |store: Arc<dyn Store>| async move {
-            let snapshots = store.read_many(keys).await;
-            // Other errors concern one lock, and not the node.
-            let failure = snapshots.iter().find_map(|one| one.as_ref().err().filter(|error| error.is_transient()));
-            failure.cloned().map_or(Ok(snapshots.into_iter()), Err)
-        };
-        let mut answers = match self.gather(&voters, |node| self.inspect(node, SCAN_TIMEOUT, read)).await {
+        let keys = keys.as_slice();
+        let voters = self.mutex_voters(view, &keys[0]);
+        let read = |store| read_many_at(store, keys);
+        let mut answers = match self.gather(&voters, |node| self.query_replica(node, SCAN_TIMEOUT, read)).await {
             Ok(answers) => answers,
             Err(error) => return vec![Err(error); keys.len()],
         };
-        let merge = |key: &Key| {
-            let (mut snapshots, mut errors) = (Vec::new(), Vec::new());
-            for (node, answer) in answers.iter_mut().filter_map(|(node, answers)| Some((*node, answers.next()?))) {
-                match answer {
-                    Ok(snapshot) => snapshots.push((node, snapshot)),
-                    Err(error) => errors.push((node, error)),
+        let mut results = Vec::with_capacity(keys.len());
+        for key in keys {
+            let mut snapshots = Vec::new();
+            let mut errors = Vec::new();
+            // Each node answers in the order of the keys, so its next result is the one for this key.
+            for (node, results_of_node) in &mut answers {
+                match results_of_node.next() {
+                    Some(Ok(snapshot)) => snapshots.push((*node, snapshot)),
+                    Some(Err(error)) => errors.push((*node, error)),
+                    None => {}
                 }
             }
-            match voters.agree(|node| snapshots.iter().any(|(other, _)| *other == node)) {
-                true => Ok(self.merge(view, key, &snapshots)),
-                false => Err(too_few("answered", &voters, &errors)),
+            if are_enough(&voters, &snapshots) {
+                results.push(Ok(self.merge(view, key, &snapshots)));
+            } else {
+                results.push(Err(too_few("answered", &voters, &errors)));
             }
-        };
-        keys.iter().map(merge).collect()
+        }
+        results
     }
 
     /// The record as the nodes have it together: holders that a majority has, and every waiter.
     fn merge(&self, view: &View, key: &Key, snapshots: &[(usize, Snapshot)]) -> Snapshot {
         let now = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
-        // A time on the agreed clock, from one on the clock of a node that said `then`.
-        let moved = |time: u64, then: u64| {
-            now.saturating_add(time.saturating_sub(then)).saturating_sub(then.saturating_sub(time))
-        };
-        let waiter = |entry: &Entry, then: u64| Entry {
-            since: moved(entry.since, then),
-            until: moved(entry.until, then),
-            fence: 0,
-            ..entry.clone()
-        };
-        let mut record = Record::default();
-        let mut holders: BTreeMap<RequestId, Vec<(usize, &Entry, u64)>> = BTreeMap::new();
-        let mut queue: BTreeMap<RequestId, Entry> = BTreeMap::new();
-        for (node, Snapshot { record: one, now }) in snapshots {
-            record.fence = record.fence.max(one.fence);
-            record.expires = record.expires.max(if one.expires == 0 { 0 } else { moved(one.expires, *now) });
-            if !one.is_empty() {
-                record.limit = one.limit;
+        let mut merged = Record::default();
+        let mut holders: BTreeMap<RequestId, Vec<HolderAtNode<'_>>> = BTreeMap::new();
+        let mut waiters: BTreeMap<RequestId, Entry> = BTreeMap::new();
+        for (node, snapshot) in snapshots {
+            let record = &snapshot.record;
+            let clocks = Clocks { of_node: snapshot.now, agreed: now };
+            merged.fence = merged.fence.max(record.fence);
+            // A lock that nobody has used has no expiry.
+            if record.expires != 0 {
+                merged.expires = merged.expires.max(clocks.to_agreed(record.expires));
             }
-            for entry in &one.holders {
-                holders.entry(entry.id.without_attempt()).or_default().push((*node, entry, *now));
+            if !record.is_empty() {
+                merged.limit = record.limit;
             }
-            for entry in &one.queue {
-                queue.entry(entry.id.without_attempt()).or_insert_with(|| waiter(entry, *now));
+            for entry in &record.holders {
+                let holder = HolderAtNode { node: *node, entry, clocks };
+                holders.entry(entry.id.without_attempt()).or_default().push(holder);
+            }
+            for entry in &record.queue {
+                waiters.entry(entry.id.without_attempt()).or_insert_with(|| clocks.as_waiter(entry));
             }
         }
-        let voters =
-            self.voters(view, key, if record.limit == 0 { Permits::ALL } else { record.limit }).before_change();
-        for (id, entries) in holders {
-            let agreed = |value: fn(&Entry, u64) -> u64| {
-                voters.agreed_value(|node| match entries.iter().find(|(other, ..)| *other == node) {
-                    Some((_, entry, now)) => Some(value(entry, *now)),
-                    // A node that did not answer may have it as well.
-                    None => snapshots.iter().all(|(other, _)| *other != node).then_some(u64::MAX),
-                })
-            };
-            let left = agreed(|entry, now| entry.until.saturating_sub(now));
-            let held = agreed(|entry, now| now.saturating_sub(entry.since));
-            let Some((_, entry, then)) = entries.iter().min_by_key(|(_, entry, _)| entry.fence) else { continue };
-            if let (Some(left), Some(held)) = (left, held) {
-                queue.remove(&id);
-                let (since, until) = (now.saturating_sub(held), now.saturating_add(left));
-                record.holders.push(Entry { since, until, ..(*entry).clone() });
+
+        let permits = if merged.limit == 0 { Permits::ALL } else { merged.limit };
+        // While the members change, only the old ones know all holds.
+        let voters = self.voters(view, key, permits).before_change();
+        for (id, copies) in holders {
+            // A node that got the hold later may have it under a later fence, so the earliest fence is the granted one.
+            let Some(original) = copies.iter().min_by_key(|copy| copy.entry.fence) else { continue };
+            if let Some(holder) = agreed_holder(&voters, snapshots, original, &copies) {
+                waiters.remove(&id);
+                merged.holders.push(holder);
             } else {
-                // Too few nodes have granted it so far.
-                queue.entry(id).or_insert_with(|| waiter(entry, *then));
+                // Too few nodes have granted the request so far.
+                waiters.entry(id).or_insert_with(|| original.clocks.as_waiter(original.entry));
             }
         }
-        record.holders.sort_by_key(|entry| (entry.since, entry.fence));
-        record.queue = queue.into_values().collect();
-        record.queue.sort_by_key(|entry| entry.since);
-        Snapshot { record, now }
+        merged.holders.sort_by_key(|entry| (entry.since, entry.fence));
+        merged.queue = waiters.into_values().collect();
+        merged.queue.sort_by_key(|entry| entry.since);
+        Snapshot { record: merged, now }
     }
 
     pub(crate) async fn scan(&self) -> Result<Vec<Key>> {
         let scan = |store: Arc<dyn Store>| async move { store.scan().await };
-        let names = self.gather(&self.voters_for_all_keys(), |node| self.inspect(node, SCAN_TIMEOUT, scan)).await?;
-        let names: BTreeSet<Key> = names.into_iter().flat_map(|(_, names)| names).collect();
+        let voters = self.voters_for_all_keys();
+        let answers = self.gather(&voters, |node| self.query_replica(node, SCAN_TIMEOUT, scan)).await?;
+        let names: BTreeSet<Key> = answers.into_iter().flat_map(|(_, names)| names).collect();
         Ok(names.into_iter().filter(|name| !is_reserved(name)).collect())
     }
 
@@ -245,6 +213,41 @@ impl Inner {
     }
 
     pub(crate) async fn ping(&self) -> Result<()> {
-        self.ask_all(&self.voters_for_all_keys(), |store| async move { store.ping().await }).await.map(drop)
+        self.ask_all(&self.voters_for_all_keys(), |store| async move { store.ping().await }).await?;
+        Ok(())
     }
+}
+
+/// Reads the keys at one node. A transient error fails the whole read, because it concerns the node. Other errors concern one lock.
+async fn read_many_at(store: Arc<dyn Store>, keys: &[Key]) -> Result<std::vec::IntoIter<Result<Snapshot>>> {
+    let results = store.read_many(keys).await;
+    for result in &results {
+        if let Err(error) = result
+            && error.is_transient()
+        {
+            return Err(error.clone());
+        }
+    }
+    Ok(results.into_iter())
+}
+
+/// The `original` entry of a holder, with the times for which enough nodes have its `copies`. Returns `None` if too few have one.
+fn agreed_holder(
+    voters: &Voters,
+    snapshots: &[(usize, Snapshot)],
+    original: &HolderAtNode<'_>,
+    copies: &[HolderAtNode<'_>],
+) -> Option<Entry> {
+    let agreed_time = |time_of: fn(&HolderAtNode<'_>) -> Micros| {
+        voters.agreed_value(|node| match copies.iter().find(|copy| copy.node == node) {
+            Some(copy) => Some(time_of(copy)),
+            None if has_answered(node, snapshots) => None,
+            // A node that did not answer may have the hold as well, and for any time.
+            None => Some(Micros::MAX),
+        })
+    };
+    let left = agreed_time(|copy| copy.entry.until.saturating_sub(copy.clocks.of_node))?;
+    let held_for = agreed_time(|copy| copy.clocks.of_node.saturating_sub(copy.entry.since))?;
+    let now = original.clocks.agreed;
+    Some(Entry { since: now.saturating_sub(held_for), until: now.saturating_add(left), ..original.entry.clone() })
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::base::env::Moment;
 use crate::base::error::{Error, Result};
 use crate::base::sync::modelled::atomic::{AtomicU64, Ordering};
-use crate::record::{Acquire, Op, Outcome, Release, Reply, RequestId, Role};
+use crate::record::{Acquire, Op, Outcome, Permits, Release, Reply, RequestId, Role};
 use crate::store::shared::notifications::Watches;
 
 /// The state of a request at one node.
@@ -21,7 +21,7 @@ pub(super) enum State {
     /// The node has nothing of it.
     #[default]
     Absent,
-    /// An operation is under way, and its answer will be heard.
+    /// The first operation is under way, and a task waits for its answer.
     Asked,
     /// An operation failed or may have been overtaken, so the node may have it or not.
     Unknown,
@@ -29,12 +29,41 @@ pub(super) enum State {
     Waiter,
 }
 
+/// The present attempt of a request at one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Attempt {
+    /// How many attempts at that node came before it.
     number: u32,
     state: State,
     /// An operation got no answer, so it may arrive after later ones.
     may_arrive: bool,
+}
+
+impl Attempt {
+    fn record_outcome(&mut self, op: &Op, outcome: Outcome) {
+        self.state = match (op, outcome) {
+            (_, Outcome::Held { .. }) => State::Holder,
+            (Op::Acquire(acquire), Outcome::Busy { .. }) if !acquire.queue_ttl.is_zero() => State::Waiter,
+            (Op::Renew(_), Outcome::NotHeld { was: Role::Waiter }) => State::Waiter,
+            // In these two cases, the operation may have overtaken an earlier one that asks for the lock. So the node still needs
+            // a release.
+            (Op::Renew(_), _) if self.state != State::Absent => State::Unknown,
+            (Op::Acquire(_), _) if self.may_arrive => State::Unknown,
+            _ => State::Absent,
+        };
+    }
+
+    fn record_error(&mut self, error: &Error) {
+        if error.is_ambiguous() {
+            self.state = State::Unknown;
+            self.may_arrive = true;
+        } else if self.state == State::Asked {
+            // The first operation was certainly not carried out.
+            self.state = State::Absent;
+        } else {
+            self.state = State::Unknown;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -54,14 +83,16 @@ pub(crate) struct Request {
     pub(super) has_deferred: bool,
     /// The fence of a grant that a node notified; zero: none.
     pub(crate) notified: Arc<AtomicU64>,
-    /// Those who watch it.
+    /// The watches of the tasks that wait for its notifications.
     pub(crate) watchers: Vec<Weak<Watches>>,
     /// Other processes may renew and release it; see `lease.rs`.
     pub(super) is_lease: bool,
-    /// Ends when the nodes that lacked it at its last grant or renewal have been asked once.
-    pub(super) completing: Option<oneshot::Receiver<()>>,
+    /// Ends when the nodes that lacked the hold at its last grant or renewal have been sent a copy once.
+    pub(super) first_copies: Option<oneshot::Receiver<()>>,
+    /// By the number of the node.
     attempts: Vec<Attempt>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// A call that acquires the lock holds this mutex.
+    call_mutex: Arc<tokio::sync::Mutex<()>>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
     /// This process made it, and has not sent it to any node yet.
@@ -83,25 +114,34 @@ impl Request {
             notified: Arc::default(),
             watchers: Vec::new(),
             is_lease: false,
-            completing: None,
+            first_copies: None,
             attempts: Vec::new(),
-            turn: Arc::default(),
+            call_mutex: Arc::default(),
             is_over: false,
             is_unsent: false,
             keep_until: Moment(0),
         }
     }
 
-    /// Notes that this process asks for the lock. Until the grant, another task may go on with the request under its own terms.
+    /// Records that this process asks for the lock, and returns the mutex that the call must hold.
     ///
-    /// A client repeats a call that is overdue. The calls take turns by the returned mutex, or one could give up the other's votes.
-    pub(super) fn begin(&mut self, op: &Acquire) -> Arc<tokio::sync::Mutex<()>> {
+    /// A client repeats a call that is overdue. Without the mutex, one of the two calls could give up the other's votes.
+    pub(super) fn begin_call(&mut self, op: &Acquire) -> Arc<tokio::sync::Mutex<()>> {
         self.is_over = false;
-        self.is_unsent |= self.acquire.is_none() && self.attempts.is_empty();
-        if self.fence == 0 {
+        let is_new = self.acquire.is_none() && self.attempts.is_empty();
+        if is_new {
+            self.is_unsent = true;
+        }
+        // Until the grant, another task may go on with the request under its own terms.
+        if !self.is_granted() {
             self.acquire = Some(op.clone());
         }
-        self.turn.clone()
+        self.call_mutex.clone()
+    }
+
+    /// Whether this process knows that a majority has granted it.
+    pub(super) fn is_granted(&self) -> bool {
+        self.fence > 0
     }
 
     /// Its present id at that node.
@@ -127,35 +167,25 @@ impl Request {
         Op::Acquire(Acquire { id: self.id_at(node), ..op.clone() })
     }
 
-    /// The operations that have those nodes take in a hold that a majority has granted. Where somebody else is trying to get the
-    /// lock, that request leaves soon, and this one is queued meanwhile.
-    pub(super) fn complete(&mut self, nodes: Vec<usize>, ttl: Duration) -> Vec<(usize, Op)> {
+    /// The operations that copy a hold which a majority has granted to those nodes.
+    pub(super) fn copy_to(&mut self, nodes: Vec<usize>, ttl: Duration) -> Vec<(usize, Op)> {
         let Some(acquire) = self.acquire.clone() else { return Vec::new() };
-        let acquire = Acquire { fence: self.fence, ttl, queue_ttl: ttl, ..acquire };
-        nodes.into_iter().map(|node| (node, self.acquire_at(node, &acquire))).collect()
+        // A rival may have the lock at a node for a moment. It will lose its vote and leave, so the copy waits in the queue.
+        let copy = Acquire { fence: self.fence, ttl, queue_ttl: ttl, ..acquire };
+        let mut ops = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            ops.push((node, self.acquire_at(node, &copy)));
+        }
+        ops
     }
 
-    /// Notes what the answer of that node says about the present attempt.
-    pub(crate) fn answered(&mut self, node: usize, op: &Op, reply: &Result<Reply>) {
+    /// Records what the reply of that node says about the present attempt.
+    pub(crate) fn record_reply(&mut self, node: usize, op: &Op, reply: &Result<Reply>) {
         let attempt = self.attempt(node);
-        attempt.state = match reply.as_ref().map(|reply| reply.outcome) {
-            Ok(Outcome::Held { .. }) => State::Holder,
-            Ok(Outcome::Busy { .. }) if is_queued_by(op) => State::Waiter,
-            Ok(Outcome::NotHeld { was: Role::Waiter }) if matches!(op, Op::Renew(_)) => State::Waiter,
-            // This operation may have overtaken an earlier one that asks for the lock. So the node still needs a release.
-            Ok(_) if matches!(op, Op::Renew(_)) && attempt.state != State::Absent => State::Unknown,
-            Ok(_) if matches!(op, Op::Acquire(_)) && attempt.may_arrive => State::Unknown,
-            Ok(_) => State::Absent,
-            // It was certainly not carried out.
-            Err(error) if attempt.state == State::Asked && !error.is_ambiguous() => State::Absent,
-            Err(_) => State::Unknown,
-        };
-        attempt.may_arrive |= reply.as_ref().is_err_and(Error::is_ambiguous);
-    }
-
-    /// Whether that node neither holds the lock for the request nor has it in its queue, as far as this process knows.
-    pub(crate) fn lacks(&self, node: usize) -> bool {
-        !matches!(self.state(node), State::Holder | State::Waiter)
+        match reply {
+            Ok(reply) => attempt.record_outcome(op, reply.outcome),
+            Err(error) => attempt.record_error(error),
+        }
     }
 
     /// Whether an operation that got no answer may still arrive at that node.
@@ -163,18 +193,23 @@ impl Request {
         self.attempts.get(node).is_some_and(|attempt| attempt.may_arrive)
     }
 
-    /// Ends the attempt at that node, if there is one. Returns the release that undoes it, unless the answer is still to come:
-    /// then it will be undone.
+    /// Ends the attempt at that node, if there is one, and returns the release that undoes it.
     pub(super) fn give_up(&mut self, node: usize) -> Option<Release> {
-        let (id, state) = (self.id_at(node), self.state(node));
-        if state == State::Absent {
+        let id = self.id_at(node);
+        let ended = *self.attempts.get(node)?;
+        if ended.state == State::Absent {
             return None;
         }
-        let longest = self.acquire.as_ref().map_or(Duration::ZERO, longest);
-        let attempt = self.attempt(node);
-        let tombstone = if attempt.may_arrive { longest } else { Duration::ZERO };
-        *attempt = Attempt { number: attempt.number + 1, ..Attempt::default() };
-        (state != State::Asked).then_some(Release { id, tombstone, fence: 0 })
+        self.attempts[node] = Attempt { number: ended.number + 1, ..Attempt::default() };
+        if ended.state == State::Asked {
+            // The answer is still to come. The task that gets it sees that the attempt has ended, and undoes it.
+            return None;
+        }
+        let tombstone = match &self.acquire {
+            Some(acquire) if ended.may_arrive => longest_ttl_of(acquire),
+            _ => Duration::ZERO,
+        };
+        Some(Release { tombstone, ..Release::new(id) })
     }
 
     /// Takes over the attempt that another process made at that node, unless this process has a later one there.
@@ -182,13 +217,15 @@ impl Request {
         let number = id.attempts_after(self.id);
         let own = self.attempt(node);
         // The node may still show an attempt that was given up. Nobody would release the later one if this process forgot it.
-        if number < own.number && own.state != State::Absent {
+        let has_later_attempt = own.number > number && own.state != State::Absent;
+        if has_later_attempt {
             return;
         }
-        *own = Attempt { number, state, may_arrive: own.may_arrive && number == own.number };
+        let may_arrive = own.may_arrive && number == own.number;
+        *own = Attempt { number, state, may_arrive };
     }
 
-    /// Notes that the node's record does not have it.
+    /// Records that the node's record does not have the request.
     pub(super) fn mark_absent(&mut self, node: usize) {
         if matches!(self.state(node), State::Holder | State::Waiter) {
             self.attempt(node).state = State::Absent;
@@ -200,9 +237,10 @@ impl Request {
         (0..self.attempts.len()).filter(|node| self.state(*node) != State::Absent).collect()
     }
 
-    /// The fence of a grant that a node notified, once.
+    /// Takes the fence of a grant that a node has notified. The next call does not return it again.
     pub(super) fn take_notified(&self) -> Option<u64> {
-        Some(self.notified.swap(0, Ordering::AcqRel)).filter(|fence| *fence > 0)
+        let fence = self.notified.swap(0, Ordering::AcqRel);
+        if fence > 0 { Some(fence) } else { None }
     }
 
     fn attempt(&mut self, node: usize) -> &mut Attempt {
@@ -222,16 +260,22 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// The request with that id, which is added if it is new, and kept for `ttl` at least.
-    pub(crate) fn entry(&mut self, id: RequestId, now: Moment, ttl: Duration) -> &mut Request {
+    /// The request with that id, which is added if it is new. It is kept for `keep_for` at least.
+    pub(crate) fn entry(&mut self, id: RequestId, now: Moment, keep_for: Duration) -> &mut Request {
         if self.by_id.len() >= self.purge_at {
-            // A request that somebody watches will be asked for.
-            self.by_id.retain(|_, request| request.keep_until > now || Arc::strong_count(&request.notified) > 1);
-            self.purge_at = 2 * self.by_id.len() + 64;
+            self.purge(now);
         }
         let request = self.by_id.entry(id.without_attempt()).or_insert_with(|| Request::new(id));
-        request.keep_until = request.keep_until.max(now + ttl);
+        request.keep_until = request.keep_until.max(now + keep_for);
         request
+    }
+
+    /// Removes the requests that have expired. A request that a task watches stays, because that task will ask for it.
+    fn purge(&mut self, now: Moment) {
+        // Each watch has a clone of `notified`.
+        let is_watched = |request: &Request| Arc::strong_count(&request.notified) > 1;
+        self.by_id.retain(|_, request| request.keep_until > now || is_watched(request));
+        self.purge_at = 2 * self.by_id.len() + 64;
     }
 
     pub(crate) fn get(&mut self, id: RequestId) -> Option<&mut Request> {
@@ -242,20 +286,36 @@ impl Requests {
         self.by_id.remove(&id.without_attempt());
     }
 
+    /// Records that the request was released or has ended.
+    pub(super) fn mark_over(&mut self, id: RequestId) {
+        if let Some(request) = self.get(id) {
+            request.is_over = true;
+        }
+    }
+
+    /// Records that the request has let a holder go first whom only its home knows.
+    pub(super) fn mark_deferred(&mut self, id: RequestId) {
+        if let Some(request) = self.get(id) {
+            request.has_deferred = true;
+        }
+    }
+
+    /// How many permits the request's lock has. If this process does not know, it assumes a mutex.
+    pub(super) fn permits_of(&mut self, id: RequestId) -> u32 {
+        match self.get(id) {
+            Some(Request { acquire: Some(acquire), .. }) => acquire.permits.limit(),
+            _ => Permits::ALL,
+        }
+    }
+
     /// How many locks of this process that node holds.
     pub(crate) fn holds_at(&self, node: usize) -> usize {
-        let is_held =
-            |request: &&Request| request.fence > 0 && !request.is_over && request.state(node) == State::Holder;
-        self.by_id.values().filter(is_held).count()
+        let holds = self.by_id.values().filter(|request| request.is_granted() && !request.is_over);
+        holds.filter(|request| request.state(node) == State::Holder).count()
     }
 }
 
-/// Whether the operation leaves a waiter in the queue where the lock is busy.
-fn is_queued_by(op: &Op) -> bool {
-    matches!(op, Op::Acquire(acquire) if !acquire.queue_ttl.is_zero())
-}
-
-/// How long a node may have something of a request that arrives late.
-pub(super) fn longest(acquire: &Acquire) -> Duration {
+/// How long a node may keep the request after this operation, as a holder or as a waiter.
+pub(super) fn longest_ttl_of(acquire: &Acquire) -> Duration {
     acquire.ttl.max(acquire.queue_ttl)
 }

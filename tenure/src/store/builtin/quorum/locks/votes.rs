@@ -1,10 +1,10 @@
-//! What the answers of the nodes come to in one round of voting. Nothing here sends or waits.
+//! Counting the answers of the nodes, and deciding a round of voting. Nothing here sends or waits.
 
 use std::time::Duration;
 
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::record::{Acquire, Outcome, Refusal, Reply, Role, micros};
+use crate::record::{Acquire, Micros, Outcome, Refusal, Reply, Role, micros};
 use crate::store::builtin::quorum::node::Trust;
 use crate::store::builtin::quorum::voters::{Group, Voters};
 
@@ -16,19 +16,54 @@ pub(super) struct Ballot<'a> {
     pub(crate) key: &'a Key,
     pub(crate) op: &'a Acquire,
     pub(crate) voters: Voters,
-    /// All voters, those first that the key prefers.
+    /// All voters, in the order in which the key prefers them.
     pub(crate) nodes: Vec<usize>,
     /// The node in whose queue all clients wait.
     pub(super) home: Option<usize>,
 }
 
-/// The answer of one node to an acquisition or a renewal.
+impl Ballot<'_> {
+    /// Whether the request wants to be queued if the lock is busy.
+    pub(super) fn may_wait(&self) -> bool {
+        !self.op.queue_ttl.is_zero()
+    }
+
+    /// Whether the request has an owner, who may hold the lock already.
+    pub(super) fn has_owner(&self) -> bool {
+        self.op.owner.is_some()
+    }
+}
+
+/// The answer of one node, or of enough nodes together, that the request holds the lock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Grant {
+    pub(super) fence: u64,
+    /// For how long the lock is held, counted from the answer.
+    pub(super) left: Micros,
+    /// The node's clock when it answered.
+    pub(super) answered_at: Micros,
+    /// How many requests are queued.
+    pub(super) waiting: u32,
+}
+
+impl Grant {
+    pub(super) fn time_left(self) -> Duration {
+        Duration::from_micros(self.left)
+    }
+
+    pub(super) fn to_reply(self) -> Reply {
+        let outcome = Outcome::Held { fence: self.fence, until: self.answered_at + self.left, waiting: self.waiting };
+        Reply { outcome, now: self.answered_at }
+    }
+}
+
+/// The answer of one node to an operation.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Vote {
-    /// There is none yet.
+    /// The node was not asked, or has not answered yet.
     Pending,
     /// The node holds the lock for the request.
-    Yes { fence: u64, trust: Trust, reply: Reply },
+    Yes { grant: Grant, trust: Trust },
     /// The node answered anything else.
     No(Reply),
     /// The node gave no answer.
@@ -36,32 +71,48 @@ pub(super) enum Vote {
 }
 
 impl Vote {
-    /// `trust` says how far a node is to be trusted that answered at that time.
-    pub(crate) fn of(reply: &Result<Reply>, trust: impl FnOnce(u64) -> Trust) -> Self {
-        match reply {
-            Ok(reply) => match reply.outcome {
-                Outcome::Held { fence, .. } => Self::Yes { fence, trust: trust(reply.now), reply: *reply },
-                _ => Self::No(*reply),
-            },
-            Err(_) => Self::Failed,
-        }
+    /// `trust_at` says how far the node is to be trusted if it answered at that time.
+    pub(crate) fn of(reply: &Result<Reply>, trust_at: impl FnOnce(Micros) -> Trust) -> Self {
+        let Ok(reply) = reply else { return Self::Failed };
+        let Outcome::Held { fence, until, waiting } = reply.outcome else { return Self::No(*reply) };
+        let grant = Grant { fence, left: until.saturating_sub(reply.now), answered_at: reply.now, waiting };
+        Self::Yes { grant, trust: trust_at(reply.now) }
     }
 
+    /// The fence under which the node holds the lock for the request.
     pub(crate) fn fence(&self) -> Option<u64> {
         match self {
-            Self::Yes { fence, .. } => Some(*fence),
+            Self::Yes { grant, .. } => Some(grant.fence),
             _ => None,
         }
     }
 
-    /// How long the node will hold the lock, in microseconds.
-    pub(super) fn left(&self) -> Option<u64> {
+    /// How long the node will hold the lock for the request.
+    pub(super) fn left(&self) -> Option<Micros> {
         match self {
-            Self::Yes { reply: Reply { outcome: Outcome::Held { until, .. }, now }, .. } => {
-                Some(until.saturating_sub(*now))
-            }
+            Self::Yes { grant, .. } => Some(grant.left),
             _ => None,
         }
+    }
+
+    /// The node's grant, if there is one and `counts` accepts its fence and the trust in the node.
+    fn grant_if(&self, counts: impl Fn(u64, Trust) -> bool) -> Option<Grant> {
+        match *self {
+            Self::Yes { grant, trust } if counts(grant.fence, trust) => Some(grant),
+            _ => None,
+        }
+    }
+
+    /// The node's reply, if it answered and does not hold the lock for the request.
+    pub(super) fn refusal(&self) -> Option<Reply> {
+        match self {
+            Self::No(reply) => Some(*reply),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        matches!(self, Self::Pending)
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -70,14 +121,16 @@ impl Vote {
 
     /// Whether others were queued at the node before the request.
     fn has_waiters(&self) -> bool {
-        matches!(
-            self,
-            Self::No(Reply { outcome: Outcome::Busy { ahead: 1.., .. } | Outcome::Refused(Refusal::Full), .. })
-        )
+        let Self::No(reply) = self else { return false };
+        match reply.outcome {
+            Outcome::Busy { ahead, .. } => ahead > 0,
+            Outcome::Refused(Refusal::Full) => true,
+            _ => false,
+        }
     }
 
-    /// What the request was, where the node answered that it holds nothing.
-    pub(crate) fn was(&self) -> Option<Role> {
+    /// The role that the request had at the node, if the node answered `NotHeld`.
+    pub(crate) fn former_role(&self) -> Option<Role> {
         match self {
             Self::No(Reply { outcome: Outcome::NotHeld { was }, .. }) => Some(*was),
             _ => None,
@@ -85,16 +138,16 @@ impl Vote {
     }
 
     pub(super) fn is_queued(&self) -> bool {
-        self.is_busy() || self.was() == Some(Role::Waiter)
+        self.is_busy() || self.former_role() == Some(Role::Waiter)
     }
 }
 
-/// What a round came to.
+/// The result of a round.
 pub(super) enum Decision {
     /// Enough nodes hold the lock under one fence.
-    Granted(Reply),
-    /// Enough nodes hold the lock, but not under one fence. This is the latest.
-    Outbid(u64),
+    Granted(Grant),
+    /// Enough nodes hold the lock, but not under one fence.
+    Outbid { latest_fence: u64 },
     /// The lock cannot be had now. The reply says why.
     Refused(Reply),
     /// Too few nodes answered.
@@ -108,10 +161,10 @@ pub(super) struct Round<'a> {
     pub(crate) fence: u64,
     /// By the number of the node.
     pub(crate) votes: Vec<Vote>,
-    /// Whether those that have not answered yet are slow.
+    /// Whether the round has lasted so long that the nodes which have not answered count as slow.
     pub(super) is_slow: bool,
-    /// Whether enough nodes have said that they know no later fence.
-    pub(super) is_latest: bool,
+    /// Whether enough nodes have said that they know no later fence than the one that the votes agree on.
+    pub(super) is_fence_confirmed: bool,
     /// Whether this is the first round of a request that is willing to wait.
     pub(super) may_defer: bool,
 }
@@ -119,130 +172,194 @@ pub(super) struct Round<'a> {
 impl Round<'_> {
     /// The decision, if the answers so far allow one.
     pub(super) fn decide(&self) -> Option<Decision> {
-        let home = self.ballot.home.map(|home| self.votes[home]);
-        // Nobody overtakes the waiters at the home, as long as the home answers soon.
-        if matches!(home, Some(Vote::Pending)) && !self.is_slow {
+        // Nobody overtakes the waiters at the home, so its answer is needed, unless it is slow.
+        if self.is_home_pending() && !self.is_slow {
             return None;
         }
-        // If only somebody holds the lock there, the others decide: the home may have missed the release.
-        let others_wait = home.is_some_and(|vote| vote.has_waiters()) || self.defers();
-        let least = if self.is_latest { Trust::Holds } else { Trust::Full };
-        if let Some((_, reply)) = self.agreed(least).filter(|_| !others_wait) {
-            return Some(Decision::Granted(reply));
+        // If the home has a holder but no waiters, the other nodes decide, because the home may have missed the release.
+        let has_waiters_at_home = self.home_vote().is_some_and(|vote| vote.has_waiters());
+        let others_go_first = has_waiters_at_home || self.defers();
+        // A node that may have forgotten the lock's last fence only counts once other nodes have confirmed the fence.
+        let least_trust = if self.is_fence_confirmed { Trust::Holds } else { Trust::Full };
+        if !others_go_first && let Some(grant) = self.agreed_grant(least_trust) {
+            return Some(Decision::Granted(grant));
         }
-        let may_hold = |node: usize, under: Option<u64>| match self.votes[node] {
-            Vote::Pending => true,
-            Vote::Yes { fence, trust, .. } => trust > Trust::None && under.is_none_or(|under| under == fence),
+        if self.is_outbid() {
+            return Some(self.without_agreement());
+        }
+        let has_lost = others_go_first || !self.may_get_enough_grants();
+        if has_lost && !self.needs_answer_of_home() {
+            return Some(self.without_agreement());
+        }
+        None
+    }
+
+    /// Whether enough nodes hold the lock, but further answers cannot make them agree on a fence.
+    fn is_outbid(&self) -> bool {
+        let mut granted_fences = self.votes.iter().filter_map(Vote::fence);
+        let may_agree = self.may_agree_on(self.fence) || granted_fences.any(|fence| self.may_agree_on(fence));
+        self.is_held_under_any_fence() && !may_agree
+    }
+
+    /// Whether enough nodes have granted the lock under that fence, or may still do so.
+    fn may_agree_on(&self, fence: u64) -> bool {
+        // A round with a later fence costs less than waiting for a slow node. But an owner that holds the lock already keeps its
+        // fence, so a request with an owner waits.
+        let waits_for_pending_nodes = self.ballot.has_owner() || !self.is_slow;
+        self.ballot.voters.agree(|node| match self.votes[node] {
+            Vote::Pending => waits_for_pending_nodes,
+            Vote::Yes { grant, trust } => trust.has_vote() && grant.fence == fence,
             Vote::No(_) | Vote::Failed => false,
-        };
-        // A later fence costs less than waiting for a slow node to agree. Not so for an owner that may hold the lock
-        // already: it keeps its fence.
-        let is_awaited = |node: usize| self.has_owner() || !(self.is_slow && matches!(self.votes[node], Vote::Pending));
-        let may_agree = |fence: u64| self.ballot.voters.agree(|node| is_awaited(node) && may_hold(node, Some(fence)));
-        let is_outbid = self.is_held_under_any_fence()
-            && !may_agree(self.fence)
-            && !self.votes.iter().any(|vote| vote.fence().is_some_and(may_agree));
-        let is_refused = others_wait || !self.ballot.voters.agree(|node| may_hold(node, None));
-        // The home has the queue, and so is the slowest node in a crowd. A waiter that left without its answer would
-        // poll.
-        let may_queue = matches!(home, Some(Vote::Pending)) && self.votes.iter().any(Vote::is_busy);
-        let awaits_home = may_queue && (!self.ballot.op.queue_ttl.is_zero() || self.has_owner());
-        (is_outbid || (is_refused && !awaits_home)).then(|| self.without_agreement())
+        })
+    }
+
+    /// Whether enough nodes have granted the lock under any fences, or may still do so.
+    fn may_get_enough_grants(&self) -> bool {
+        self.ballot.voters.agree(|node| match self.votes[node] {
+            Vote::Pending => true,
+            Vote::Yes { trust, .. } => trust.has_vote(),
+            Vote::No(_) | Vote::Failed => false,
+        })
+    }
+
+    /// Whether a request that has lost should still wait for its home to answer. Waiters and requests with an owner do.
+    ///
+    /// The home keeps the queue, so it is the slowest node if many clients wait. Without its answer, a waiter would not know
+    /// that it is queued, and would have to poll.
+    fn needs_answer_of_home(&self) -> bool {
+        let is_busy_elsewhere = self.votes.iter().any(Vote::is_busy);
+        let may_be_queued = self.is_home_pending() && is_busy_elsewhere;
+        may_be_queued && (self.ballot.may_wait() || self.ballot.has_owner())
     }
 
     /// Whether the request lets a holder go first whom only the home knows. That is usually the last waiter, who is
     /// about to vote.
     pub(super) fn defers(&self) -> bool {
-        let home = self.ballot.home.map(|home| self.votes[home]);
-        let is_held_at_home = home.is_some_and(|vote| vote.is_busy() && !vote.has_waiters());
-        self.may_defer && is_held_at_home && self.votes.iter().any(|vote| vote.fence().is_some())
+        let is_held_at_home = self.home_vote().is_some_and(|vote| vote.is_busy() && !vote.has_waiters());
+        let is_granted_elsewhere = self.votes.iter().any(|vote| vote.fence().is_some());
+        self.may_defer && is_held_at_home && is_granted_elsewhere
     }
 
-    /// The fence under which enough nodes of at least that trust hold the lock, and their common answer.
-    pub(crate) fn agreed(&self, least: Trust) -> Option<(u64, Reply)> {
-        let mut fences = self.ballot.nodes.iter().filter_map(|node| self.votes[*node].fence());
-        fences.find_map(|fence| {
-            let counts = |other, trust| other == fence && trust >= least;
-            Some((fence, common_reply(&self.ballot.voters, &self.votes, fence, counts)?))
+    /// The common grant, if enough nodes of at least that trust hold the lock under one fence.
+    pub(crate) fn agreed_grant(&self, least_trust: Trust) -> Option<Grant> {
+        let mut candidates = self.ballot.nodes.iter().filter_map(|node| self.votes[*node].fence());
+        candidates.find_map(|candidate| {
+            let counts = |fence, trust| fence == candidate && trust >= least_trust;
+            common_grant(&self.ballot.voters, &self.votes, candidate, counts)
         })
     }
 
     /// The decision where the nodes do not agree on a fence.
     pub(super) fn without_agreement(&self) -> Decision {
-        // Waiters at the home go first. Readers outbid each other, and a holder that only a minority has must not stop
-        // them.
-        let goes_first = |vote: &Vote| vote.has_waiters() || (vote.is_busy() && self.ballot.op.permits.is_exclusive());
-        if self.is_held_under_any_fence() && !self.votes.iter().any(goes_first) {
-            return Decision::Outbid(self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default());
+        // Waiters go first. A holder that only a minority has stops an exclusive request, but not readers, because they outbid
+        // each other all the time.
+        let is_exclusive = self.ballot.op.permits.is_exclusive();
+        let others_go_first = self.votes.iter().any(|vote| vote.has_waiters() || (is_exclusive && vote.is_busy()));
+        if self.is_held_under_any_fence() && !others_go_first {
+            let latest_fence = self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default();
+            return Decision::Outbid { latest_fence };
         }
-        // A minority may have missed the release of the owner's last hold.
-        let allows_owner = |node: usize| !matches!(&self.votes[node], Vote::No(reply) if is_at_owner_limit(reply));
-        let is_owner_allowed = self.ballot.voters.agree(allows_owner);
-        let reply = |node: usize| match self.votes[node] {
-            Vote::No(reply) if is_owner_allowed && is_at_owner_limit(&reply) => {
-                Some(Reply { outcome: BUSY_FOR_A_MOMENT, ..reply })
-            }
-            Vote::No(reply) => Some(reply),
-            _ => None,
-        };
-        let replies = || self.ballot.nodes.iter().filter_map(|node| reply(*node));
-        let refused = replies().find(|reply| matches!(reply.outcome, Outcome::Refused(_)));
-        let Some(reply) = refused.or_else(|| reply(self.ballot.home?)).or_else(|| replies().next()) else {
-            return Decision::TooFew;
-        };
-        // The lock may be free as soon as one of the nodes has it free.
-        let retry_in = replies().filter_map(|reply| match reply.outcome {
-            Outcome::Busy { retry_in, .. } => Some(retry_in),
-            _ => None,
-        });
-        Decision::Refused(match reply.outcome {
-            Outcome::Busy { ahead, retry_in: own } => {
-                Reply { outcome: Outcome::Busy { ahead, retry_in: retry_in.min().unwrap_or(own) }, ..reply }
-            }
-            _ => reply,
-        })
+        match self.common_refusal() {
+            Some(reply) => Decision::Refused(reply),
+            None => Decision::TooFew,
+        }
     }
 
-    /// The fence under which the request's owner holds the lock already, if a node told one: the one that most nodes
-    /// told, and none that is too old to be safe. A node grants an earlier fence than the proposed one for no other
-    /// reason.
+    /// The reply for a request that has lost; `None` if no node has said no.
+    fn common_refusal(&self) -> Option<Reply> {
+        let is_owner_allowed = self.is_owner_allowed();
+        let refusal_of = |node: usize| {
+            let mut reply = self.votes[node].refusal()?;
+            // Only a minority counts too many requests of the owner. It may have missed the release of the owner's last hold.
+            if is_owner_allowed && is_at_owner_limit(&reply) {
+                reply.outcome = BUSY_FOR_A_MOMENT;
+            }
+            Some(reply)
+        };
+        let refusals = || self.ballot.nodes.iter().filter_map(|node| refusal_of(*node));
+
+        // A refusal that waiting cannot change counts most, then the reply of the home, and then any other.
+        let final_refusal = refusals().find(|reply| matches!(reply.outcome, Outcome::Refused(_)));
+        let refusal_of_home = self.ballot.home.and_then(refusal_of);
+        let mut reply = final_refusal.or(refusal_of_home).or(refusals().next())?;
+
+        // The lock may be free as soon as one of the nodes has it free, so the shortest wait counts.
+        if let Outcome::Busy { retry_in, .. } = &mut reply.outcome {
+            for other in refusals() {
+                if let Outcome::Busy { retry_in: other_retry_in, .. } = other.outcome {
+                    *retry_in = other_retry_in.min(*retry_in);
+                }
+            }
+        }
+        Some(reply)
+    }
+
+    /// Whether enough nodes are left without those that say that the owner has too many requests.
+    fn is_owner_allowed(&self) -> bool {
+        let refuses_owner = |node: usize| self.votes[node].refusal().is_some_and(|reply| is_at_owner_limit(&reply));
+        self.ballot.voters.agree(|node| !refuses_owner(node))
+    }
+
+    /// The fence for the nodes that are asked later in this round: that of the owner if it is known, and else the proposed one.
+    pub(super) fn fence_for_others(&self) -> u64 {
+        self.owner_fence().unwrap_or(self.fence)
+    }
+
+    /// The fence under which the request's owner holds the lock already, if a node has answered with one. Only in that case
+    /// does a node grant an earlier fence than the proposed one. If the nodes differ, the most frequent fence counts.
     ///
     /// This fence can be proposed to the other nodes. As long as a node has held the lock for the owner, it has granted
-    /// it to nobody whom the owner excludes. And a node takes the fence only if it is later than its last one.
-    pub(super) fn owner_fence(&self) -> Option<u64> {
-        let is_owners = |fence: &u64| {
-            self.has_owner() && *fence < self.fence && is_remembered(*fence, self.ballot.op.retention, self.fence)
-        };
-        let fences = || self.votes.iter().filter_map(Vote::fence).filter(is_owners);
-        fences().max_by_key(|fence| (fences().filter(|other| other == fence).count(), *fence))
-    }
-
-    /// Whether the nodes that were asked first leave a doubt that the others have to settle: one does not agree, or is
-    /// slow.
-    ///
-    /// If the owner may hold the lock already, a slow node that knows its fence is worth waiting for. The others are
-    /// asked once the fence is known, or once so few are left that may know it that they decide nothing.
-    pub(super) fn needs_others(&self) -> bool {
-        if self.has_owner() {
-            let is_new = |group: &Group| {
-                let new = group.members.iter().filter(|node| self.votes[**node].fence() == Some(self.fence)).count();
-                new + group.votes >= group.members.len()
-            };
-            return self.owner_fence().is_some() || (self.is_slow && self.ballot.voters.0.iter().all(is_new));
+    /// it to nobody whom the owner excludes. And a node takes the fence only if it is later than its last one. That check needs
+    /// the nodes to remember later fences, so a fence that is too old does not count.
+    fn owner_fence(&self) -> Option<u64> {
+        if !self.ballot.has_owner() {
+            return None;
         }
-        let agrees = |vote: &Vote| match vote {
-            Vote::Yes { fence, trust, .. } => *fence == self.fence && *trust == Trust::Full,
-            vote => matches!(vote, Vote::Pending),
-        };
-        self.is_slow || !self.votes.iter().all(agrees)
+        // The proposed fence comes from a clock, so it stands for the present time.
+        let now = self.fence;
+        let is_candidate = |fence: &u64| *fence < self.fence && is_remembered(*fence, self.ballot.op.retention, now);
+        let candidates = || self.votes.iter().filter_map(Vote::fence).filter(is_candidate);
+        let frequency = |fence: u64| candidates().filter(|other| *other == fence).count();
+        candidates().max_by_key(|fence| (frequency(*fence), *fence))
     }
 
-    fn has_owner(&self) -> bool {
-        self.ballot.op.owner.is_some()
+    /// Whether the nodes that were not asked at first have to be asked now, because one of the first disagrees or is slow.
+    pub(super) fn needs_others(&self) -> bool {
+        if self.ballot.has_owner() {
+            return self.owner_needs_others();
+        }
+        let disagrees = |vote: &Vote| match vote {
+            Vote::Pending => false,
+            Vote::Yes { grant, trust } => grant.fence != self.fence || *trust != Trust::Full,
+            Vote::No(_) | Vote::Failed => true,
+        };
+        self.is_slow || self.votes.iter().any(disagrees)
+    }
+
+    /// The same for a request with an owner. The owner may hold the lock already, so a slow node that knows its fence is worth
+    /// waiting for. The others are asked once that fence is known, or once few nodes are left that may know it.
+    fn owner_needs_others(&self) -> bool {
+        if self.owner_fence().is_some() {
+            return true;
+        }
+        let few_may_know_fence = |group: &Group| {
+            // A node that has granted the proposed fence has no earlier hold of the owner.
+            let may_know_fence = group.count(|node| self.votes[node].fence() != Some(self.fence));
+            may_know_fence <= group.votes
+        };
+        self.is_slow && self.ballot.voters.groups().iter().all(few_may_know_fence)
+    }
+
+    fn home_vote(&self) -> Option<Vote> {
+        self.ballot.home.map(|home| self.votes[home])
+    }
+
+    fn is_home_pending(&self) -> bool {
+        self.home_vote().is_some_and(|vote| vote.is_pending())
     }
 
     fn is_held_under_any_fence(&self) -> bool {
-        self.ballot.voters.agree(|node| matches!(self.votes[node], Vote::Yes { trust, .. } if trust > Trust::None))
+        self.ballot.voters.agree(|node| matches!(self.votes[node], Vote::Yes { trust, .. } if trust.has_vote()))
     }
 }
 
@@ -250,27 +367,36 @@ pub(super) fn is_at_owner_limit(reply: &Reply) -> bool {
     reply.outcome == Outcome::Refused(Refusal::OwnerLimit)
 }
 
-/// Whether nodes still remember the fences that were granted after this one, and so refuse this one.
-pub(super) fn is_remembered(fence: u64, retention: Duration, now: u64) -> bool {
+/// Whether the nodes still remember at `now` the fences that were granted after this one. Only then would they refuse this one
+/// if it is outdated. A fence is about the time of its grant.
+pub(super) fn is_remembered(fence: u64, retention: Duration, now: Micros) -> bool {
     fence.saturating_add(micros(retention)) >= now
 }
 
-/// The common answer of the nodes whose votes count, if they are enough. The lock is held for as long as enough of them
-/// hold it; a node that took it in later holds it for longer.
-pub(super) fn common_reply(
+/// For how long enough nodes hold the lock; `None` if too few hold it. `counts` gets the fence of a node's grant and the trust in
+/// the node, and says whether that vote counts.
+pub(super) fn common_time_left(voters: &Voters, votes: &[Vote], counts: impl Fn(u64, Trust) -> bool) -> Option<Micros> {
+    let left_at = |node: usize| votes[node].grant_if(&counts).map(|grant| grant.left);
+    // The times differ, because a node that got the hold later keeps it for longer.
+    voters.agreed_value(left_at)
+}
+
+/// The grant under `fence` that the nodes give together, if enough of their votes count. `counts` is as for [`common_time_left`].
+pub(super) fn common_grant(
     voters: &Voters,
     votes: &[Vote],
     fence: u64,
     counts: impl Fn(u64, Trust) -> bool,
-) -> Option<Reply> {
-    let counts = |vote: &&Vote| matches!(**vote, Vote::Yes { fence, trust, .. } if counts(fence, trust));
-    let left = voters.agreed_value(|node| Some(&votes[node]).filter(counts).and_then(Vote::left))?;
-    let replies = votes.iter().filter(counts).filter_map(|vote| match vote {
-        Vote::Yes { reply: Reply { now, outcome: Outcome::Held { waiting, .. } }, .. } => Some((*now, *waiting)),
-        _ => None,
-    });
-    // Waiters are queued at one node.
-    let (now, waiting) = replies.reduce(|(now, most), (_, waiting)| (now, most.max(waiting)))?;
-    let outcome = Outcome::Held { fence, until: now + left, waiting };
-    Some(Reply { outcome, now })
+) -> Option<Grant> {
+    let left = common_time_left(voters, votes, &counts)?;
+    let grants = || votes.iter().filter_map(|vote| vote.grant_if(&counts));
+    let answered_at = grants().next()?.answered_at;
+    // Waiters are queued at one node, so the largest number counts.
+    let waiting = grants().map(|grant| grant.waiting).max()?;
+    Some(Grant { fence, left, answered_at, waiting })
+}
+
+/// The role of a request that did not hold the lock: it was a waiter if any node had it in its queue.
+pub(super) fn waiter_or_none(votes: &[Vote]) -> Role {
+    if votes.iter().any(|vote| vote.former_role() == Some(Role::Waiter)) { Role::Waiter } else { Role::None }
 }

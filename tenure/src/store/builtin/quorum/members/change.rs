@@ -7,14 +7,14 @@
 //! After the first write a majority of the old members and a majority of the new ones have to agree. The change then waits for
 //!
 //! 1. `members_ttl`: after that no client uses the old members alone;
-//! 2. `longest_ttl`: after that no hold is left that the old members granted alone, and the new ones did not take in;
+//! 2. `longest_ttl`: after that no hold is left that the old members granted alone, and that was not copied to the new ones;
 //! 3. `retention`: after that nobody has to remember the fences of those holds, which the new members never knew.
 //!
 //! Two changes that begin at once could stop each other. So a client holds a lock of the quorum itself until both groups are
 //! written. Safety does not depend on that lock: before a change writes anything, the nodes promise to take no earlier epoch. So
 //! they refuse a change that was held up while another one began.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,15 +23,20 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::Serialize;
 
 use super::View;
-use super::stored::{Membership, change_key, members_key, remove};
+use super::stored::{Membership, change_key, members_key, remove_entry};
 use crate::base::error::{Error, Result, invalid};
-use crate::record::{Acquire, Op, Outcome, Permits, Reply, RequestId};
-use crate::store::builtin::quorum::node::{Trust, with_reasons};
+use crate::record::{Acquire, Op, Outcome, Permits, RequestId};
+use crate::store::builtin::quorum::node::with_reasons;
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::builtin::quorum::{Inner, Quorum, unavailable};
 
-/// For how long a client that begins a change may keep others from it.
-const BEGINNING: Duration = Duration::from_secs(30);
+/// The ttl of the lock that a client holds while it begins a change.
+const CHANGE_LOCK_TTL: Duration = Duration::from_secs(30);
+
+/// The epoch of a change that is under way is a multiple of this.
+const EPOCH_STEP: u64 = 8;
+/// The promise before a change is this much below its epoch, and the members after the change are this much above it.
+const HALF_STEP: u64 = EPOCH_STEP / 2;
 
 /// The members of a quorum or a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -64,8 +69,24 @@ pub enum ChangeStep {
     },
 }
 
-/// A change that has begun: the view with the old and the new members, and the names of the new ones.
-type Begun = (View, Vec<String>);
+/// A change that has begun.
+struct Change {
+    /// The view with the old and the new members.
+    both: View,
+    /// The names of the members after the change.
+    new_members: Vec<String>,
+}
+
+/// A write to the nodes' records of the members.
+struct Write<'a> {
+    entry: &'a Acquire,
+    /// The membership that is removed once enough nodes have taken the entry.
+    replaces: Option<&'a Membership>,
+    /// All members in this view get the entry.
+    send_to: &'a View,
+    /// The nodes that have to take it.
+    needed: &'a Voters,
+}
 
 impl Quorum {
     /// Reads the members.
@@ -79,11 +100,12 @@ impl Quorum {
     ///
     /// Nothing is left behind.
     pub async fn members(&self) -> Result<Members> {
-        let view = self.0.read_members(Duration::ZERO).await?;
+        let view = self.0.read_members().await?;
         view.options.check()?;
         let mut groups = view.membership.groups.iter().cloned();
         let members = groups.next().unwrap_or_default();
-        Ok(Members { epoch: view.membership.epoch, members, becoming: groups.next() })
+        let becoming = groups.next();
+        Ok(Members { epoch: view.membership.epoch, members, becoming })
     }
 
     /// Replaces all members by those named. Locks that are held stay held, and notes are copied. In a ring the members keep
@@ -109,180 +131,231 @@ impl Quorum {
         if names.is_empty() {
             return Err(invalid("the last member cannot be removed: a quorum needs at least one"));
         }
-        if names.iter().collect::<BTreeSet<_>>().len() < names.len() {
+        let distinct_names = names.iter().collect::<BTreeSet<_>>().len();
+        if distinct_names < names.len() {
             return Err(invalid("a member is named twice. It must not vote twice"));
         }
         let inner = &self.0;
         let lock = Acquire {
             id: RequestId::new(inner.env.bits()),
             permits: Permits::EXCLUSIVE,
-            ttl: BEGINNING.min(inner.longest_ttl),
+            ttl: CHANGE_LOCK_TTL.min(inner.longest_ttl),
             meta: Bytes::new(),
             fence: 0,
-            ..inner.view().membership.entry()
+            ..inner.view().membership.to_acquire()
         };
         let reply = inner.acquire(&change_key(), &lock).await?;
         if !matches!(reply.outcome, Outcome::Held { .. }) {
             return Err(unavailable("another change of members is under way. Wait until it ends"));
         }
         let begun = inner.begin_change(names).await;
-        let _ = inner.release(&change_key(), &remove(lock.id)).await;
+        // The lock is released also if the change could not begin.
+        let _ = inner.release(&change_key(), &remove_entry(lock.id)).await;
         match begun? {
-            Some((both, members)) => inner.end_change(&both, members, progress).await,
+            Some(change) => inner.end_change(change, progress).await,
             None => Ok(()),
         }
     }
 }
 
 impl Inner {
-    /// Writes the members before and after the change together: from now on both have to agree. Returns both, and those after
-    /// it; `None` if there is nothing to change.
-    fn begin_change<'a>(self: &'a Arc<Self>, names: &'a [&'a str]) -> BoxFuture<'a, Result<Option<Begun>>> {
+    /// Writes the members before and after the change together, so that both have to agree from now on. Returns `None` if the
+    /// quorum has those members already.
+    fn begin_change<'a>(self: &'a Arc<Self>, names: &'a [&'a str]) -> BoxFuture<'a, Result<Option<Change>>> {
         Box::pin(async move {
-            let before = self.read_members(Duration::ZERO).await?;
-            let members: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            let groups = match &before.membership.groups[..] {
-                [present] if *present == members => return Ok(None),
-                [present] => vec![present.clone(), members.clone()],
-                both if both.contains(&members) => both.to_vec(),
-                _ => {
-                    return Err(unavailable(format!(
-                        "another change of members is under way or was interrupted: {}. Wait until it ends, or finish or undo it",
-                        before.membership
-                    )));
-                }
-            };
-            let mut weights = before.membership.weights.clone();
-            let only_in = |group: usize| {
-                groups[group].iter().filter(|name| !groups[1 - group].contains(name)).collect::<Vec<_>>()
-            };
-            for (old, new) in only_in(0).into_iter().zip(only_in(1)).filter(|_| before.groups.len() == 1) {
-                weights.extend(before.membership.weights.get(old).map(|weight| (new.clone(), *weight)));
-            }
-            let mut both = self.resolve(Membership::new(0, groups, weights))?;
+            let before = self.read_members().await?;
+            let new_members: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            let Some(joint) = joint_membership(&before.membership, &new_members)? else { return Ok(None) };
+            let mut both = self.view_of(joint)?;
             if !before.is_changing() {
                 self.check_staying(&both).await?;
             }
-            for node in both.nodes().into_iter().filter(|node| !before.nodes().contains(node)) {
-                self.admit(node).await?;
+            for node in both.nodes() {
+                let is_joining = !before.nodes().contains(&node);
+                if is_joining {
+                    self.admit(node).await?;
+                }
             }
 
             // The epoch is fixed before anything is written. If somebody else changes the members later, that change has a later
             // epoch, and the nodes refuse this one.
-            let key = &members_key();
-            let seen = both.nodes().into_iter().map(|node| self.record_at(node, key));
-            let seen = join_all(seen).await.into_iter().flatten().map(|snapshot| snapshot.record.fence);
-            // Multiples of eight, with room before each: a node that refuses a write gives it the next fence.
-            let next = (seen.fold(before.membership.epoch, u64::max) + 16) & !7;
-            both.membership.epoch = next.max(self.now() & !7);
-            // An entry with an epoch before that is a promise to take no earlier one, because a node takes only later fences.
-            let promise = Acquire {
-                id: RequestId::new(self.env.bits()),
-                ttl: Duration::from_secs(1),
-                meta: Bytes::new(),
-                fence: both.membership.epoch - 4,
-                ..both.membership.entry()
-            };
-            self.write(&promise, None, &both, &both.majority()).await?;
+            both.membership.epoch = self.next_epoch(&before, &both).await;
+            self.get_promise(&both).await?;
             // Another change may have been written before the promise. If so, it can be read now.
-            if self.read_members(Duration::ZERO).await?.membership != before.membership {
+            if self.read_members().await?.membership != before.membership {
                 return Err(unavailable("somebody else has just changed the members. Look at them, and try again"));
             }
-            let written = self.env.now();
-            self.write(&both.membership.entry(), Some(&before.membership), &both, &both.majority()).await?;
-            self.follow(View { read_at: Some(written), ..both.clone() });
+
+            let written_at = self.env.now();
+            self.write(Write {
+                entry: &both.membership.to_acquire(),
+                replaces: Some(&before.membership),
+                send_to: &both,
+                needed: &both.majority(),
+            })
+            .await?;
+            self.follow(View { read_at: Some(written_at), ..both.clone() });
             self.store_options(&both).await?;
-            Ok(Some((both, members)))
+            Ok(Some(Change { both, new_members }))
         })
     }
 
-    /// Waits until nothing depends on the members before the change alone, and writes those after it.
-    async fn end_change(
-        self: &Arc<Self>,
-        both: &View,
-        members: Vec<String>,
-        progress: impl Fn(ChangeStep) + Send + Sync,
-    ) -> Result<()> {
-        let wait = self.options(both).drain_time() + self.node_timeout;
+    /// Chooses an epoch that is later than all that the old and the new members have seen.
+    async fn next_epoch(&self, before: &View, both: &View) -> u64 {
+        let key = &members_key();
+        let reads = both.nodes().into_iter().map(|node| self.record_at(node, key));
+        let mut latest = before.membership.epoch;
+        for snapshot in join_all(reads).await.into_iter().filter_map(Result::ok) {
+            latest = latest.max(snapshot.record.fence);
+        }
+        // One step is left free. A node that refuses a write stores it under its next fence, and that must not use up the epoch.
+        let earliest = (latest + 2 * EPOCH_STEP).max(self.fence_clock());
+        earliest - earliest % EPOCH_STEP
+    }
+
+    /// Makes the nodes promise to take no earlier epoch than that of `both`. The promise is an empty entry with a fence just below
+    /// that epoch, because a node takes only fences that are later than its last one.
+    async fn get_promise(self: &Arc<Self>, both: &View) -> Result<()> {
+        let promise = Acquire {
+            id: RequestId::new(self.env.bits()),
+            ttl: Duration::from_secs(1),
+            meta: Bytes::new(),
+            fence: both.membership.epoch - HALF_STEP,
+            ..both.membership.to_acquire()
+        };
+        self.write(Write { entry: &promise, replaces: None, send_to: both, needed: &both.majority() }).await
+    }
+
+    /// Waits until nothing depends on the old members alone, copies the notes, and writes the new members.
+    async fn end_change(self: &Arc<Self>, change: Change, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
+        let Change { both, new_members } = change;
+        let wait = self.options(&both).drain_time() + self.node_timeout;
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;
-        let after =
-            self.resolve(Membership::new(both.membership.epoch + 4, vec![members], both.membership.weights.clone()))?;
-        self.copy_notes(both, &after).await.map_err(|error| {
+
+        let epoch = both.membership.epoch + HALF_STEP;
+        let after = self.view_of(Membership::new(epoch, vec![new_members], both.membership.weights.clone()))?;
+        self.copy_notes(&both, &after).await.map_err(|error| {
             let message = format!(
                 "the notes of jobs could not be copied to the new members: {error}. Finish or undo the change later"
             );
             Error::with_source(error.kind(), message, error)
         })?;
-        let written = self.env.now();
-        // Former members get them as well, for the clients that still ask them.
-        self.write(&after.membership.entry(), Some(&both.membership), both, &after.majority()).await?;
-        self.follow(View { read_at: Some(written), ..after });
+
+        let written_at = self.env.now();
+        self.write(Write {
+            entry: &after.membership.to_acquire(),
+            replaces: Some(&both.membership),
+            // Former members get the entry as well, for the clients that still ask them.
+            send_to: &both,
+            needed: &after.majority(),
+        })
+        .await?;
+        self.follow(View { read_at: Some(written_at), ..after });
         progress(ChangeStep::Done);
         Ok(())
     }
 
-    /// Refuses to take a member away that works while another one stays that does not: holds would come to depend on that one.
+    /// Refuses to remove a member that works while a faulty member stays, because holds would come to depend on the faulty one.
+    /// This only concerns a ring, and a quorum that shrinks.
     async fn check_staying(&self, both: &View) -> Result<()> {
-        let (old, new) = (&both.groups[0], &both.groups[1]);
+        let old = &both.groups[0];
+        let new = &both.groups[1];
         if !self.is_ring && new.len() >= old.len() {
             return Ok(());
         }
-        let fault = async |node: usize| match self.record_at(node, &members_key()).await {
-            Ok(seen) => (self.trust(node, seen.now, Duration::ZERO) == Trust::None).then(|| self.has_no_vote(node)),
-            Err(error) => Some(error),
-        };
-        let faults = join_all(old.iter().copied().map(fault)).await;
-        let (staying, leaving): (Vec<_>, Vec<_>) = old.iter().zip(faults).partition(|(node, _)| new.contains(node));
-        let faults: Vec<Error> = staying.into_iter().filter_map(|(_, fault)| fault).collect();
-        if faults.is_empty() || leaving.iter().all(|(_, fault)| fault.is_some()) {
-            return Ok(());
+        let checks = old.iter().copied().map(|node| async move { (node, self.check_can_vote(node).await) });
+        let mut faults_of_staying = Vec::new();
+        let mut working_member_leaves = false;
+        for (node, check) in join_all(checks).await {
+            let stays = new.contains(&node);
+            match check {
+                Err(fault) if stays => faults_of_staying.push(fault),
+                Ok(()) if !stays => working_member_leaves = true,
+                _ => {}
+            }
         }
-        let what = "the members were not changed, because locks would be lost to a member that does not work. Wait for that one, \
-                    or replace it first";
-        Err(with_reasons(what, &faults))
+        if working_member_leaves && !faults_of_staying.is_empty() {
+            let what = "the members were not changed, because locks would be lost to a member that does not work. Wait for that one, \
+                        or replace it first";
+            return Err(with_reasons(what, &faults_of_staying));
+        }
+        Ok(())
     }
 
-    /// Has a new member vote at once. It had no holds before, so it cannot have forgotten one.
+    /// Fails unless the node answers and has a vote.
+    async fn check_can_vote(&self, node: usize) -> Result<()> {
+        let snapshot = self.record_at(node, &members_key()).await?;
+        if self.has_vote(node, snapshot.now) { Ok(()) } else { Err(self.no_vote_error(node)) }
+    }
+
+    /// Lets a new member vote at once. It had no holds before, so it cannot have forgotten one.
     async fn admit(self: &Arc<Self>, node: usize) -> Result<()> {
         self.clear_notes(node).await?;
-        self.query(node, |store| async move { store.mark(true).await }).await?;
-        match self.trust(node, self.env.wall(), Duration::ZERO) {
-            Trust::None => Err(self.cannot_vote()),
-            _ => Ok(()),
-        }
+        let is_certainly_new = true;
+        self.query(node, |store| async move { store.mark(is_certainly_new).await }).await?;
+        if self.has_vote(node, self.env.wall()) { Ok(()) } else { Err(self.unknown_uptime_error()) }
     }
 
-    /// Writes an entry to the record of the members at those nodes, in place of the membership `before`. Enough nodes have to take
-    /// it under its own fence.
-    async fn write(
-        self: &Arc<Self>,
-        entry: &Acquire,
-        before: Option<&Membership>,
-        nodes: &View,
-        enough: &Voters,
-    ) -> Result<()> {
-        let (key, op) = (&members_key(), &Op::Acquire(entry.clone()));
-        let replies = nodes.nodes().into_iter().map(|node| async move { (node, self.apply_at(node, key, op).await) });
-        let (mut written, mut outdated, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+    /// Writes an entry to the nodes' records of the members. A node has taken the entry only if it stores it under the entry's own
+    /// fence. A node that has seen a later epoch gives it another fence.
+    async fn write(self: &Arc<Self>, write: Write<'_>) -> Result<()> {
+        let Write { entry, replaces, send_to, needed } = write;
+        let key = &members_key();
+        let op = &Op::Acquire(entry.clone());
+        let replies = send_to.nodes().into_iter().map(|node| async move { (node, self.apply_at(node, key, op).await) });
+        let mut taken_by = Vec::new();
+        let mut removals = Vec::new();
+        let mut errors = Vec::new();
         for (node, reply) in join_all(replies).await {
-            match reply {
-                Ok(Reply { outcome: Outcome::Held { fence, .. }, .. }) if fence == entry.fence => written.push(node),
+            match reply.map(|reply| reply.outcome) {
+                Ok(Outcome::Held { fence, .. }) if fence == entry.fence => taken_by.push(node),
                 Ok(_) => {
-                    outdated.push((node, remove(entry.id)));
+                    removals.push((node, remove_entry(entry.id)));
                     errors.push(self.node(node).objection("somebody else changes the members"));
                 }
                 Err(error) => errors.push(error),
             }
         }
-        let is_enough = enough.agree(|node| written.contains(&node));
-        if let Some(before) = before.filter(|_| is_enough) {
-            outdated.extend(written.into_iter().map(|node| (node, remove(before.id()))));
+        let is_taken = needed.agree(|node| taken_by.contains(&node));
+        if is_taken && let Some(replaced) = replaces {
+            for node in taken_by {
+                removals.push((node, remove_entry(replaced.id())));
+            }
         }
-        self.release_later(key, outdated);
-        match is_enough {
-            true => Ok(()),
-            false => Err(with_reasons("too few nodes took the new members", &errors)),
+        self.release_later(key, removals);
+        if is_taken { Ok(()) } else { Err(with_reasons("too few nodes took the new members", &errors)) }
+    }
+}
+
+/// The membership during a change to `new_members`, whose epoch is not chosen yet; `None` if there is nothing to change.
+fn joint_membership(before: &Membership, new_members: &Vec<String>) -> Result<Option<Membership>> {
+    let no_epoch_yet = 0;
+    match before.groups.as_slice() {
+        [old_members] if old_members == new_members => Ok(None),
+        [old_members] => {
+            let weights = inherit_weights(&before.weights, old_members, new_members);
+            Ok(Some(Membership::new(no_epoch_yet, vec![old_members.clone(), new_members.clone()], weights)))
+        }
+        // The caller finishes or undoes a change that is under way.
+        groups if groups.contains(new_members) => {
+            Ok(Some(Membership::new(no_epoch_yet, groups.to_vec(), before.weights.clone())))
+        }
+        _ => Err(unavailable(format!(
+            "another change of members is under way or was interrupted: {before}. Wait until it ends, or finish or undo it"
+        ))),
+    }
+}
+
+/// Adds weights for the members that join: the first of them gets the weight of the first member that leaves, and so on.
+fn inherit_weights(weights: &BTreeMap<String, u32>, old: &[String], new: &[String]) -> BTreeMap<String, u32> {
+    let leaving = old.iter().filter(|name| !new.contains(name));
+    let joining = new.iter().filter(|name| !old.contains(name));
+    let mut all_weights = weights.clone();
+    for (predecessor, successor) in leaving.zip(joining) {
+        if let Some(weight) = weights.get(predecessor) {
+            all_weights.insert(successor.clone(), *weight);
         }
     }
+    all_weights
 }

@@ -28,7 +28,10 @@ struct Member {
 /// The membership in an entry, if the first release wrote it.
 pub(super) fn read(entry: &Entry) -> Option<Parts> {
     let Stored { epoch, groups } = serde_json::from_slice(&entry.meta).ok()?;
+    if epoch != entry.fence {
+        return None;
+    }
     let weights = groups.iter().flatten().map(|member| (member.name.clone(), member.weight)).collect();
-    let groups = groups.into_iter().map(|group| group.into_iter().map(|member| member.name).collect()).collect();
-    (epoch == entry.fence).then_some(Parts { epoch, groups, weights })
+    let names_of = |group: Vec<Member>| group.into_iter().map(|member| member.name).collect();
+    Some(Parts { epoch, groups: groups.into_iter().map(names_of).collect(), weights })
 }

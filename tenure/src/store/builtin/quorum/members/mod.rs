@@ -17,17 +17,17 @@
 //! `change.rs` changes the members, and `options.rs` has the options that all clients share. `stored.rs` says how the
 //! nodes store both, and `legacy.rs` reads the members of the first release.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all, try_join};
 use tokio::sync::oneshot;
 use tracing::Level;
 
-use self::stored::{Membership, is_reserved, lasts, members_key, options_key, remove};
-use super::node::{Node, Trust, no_opener};
+use self::stored::{Membership, is_reserved, members_key, needs_extension, options_key, remove_entry};
+use super::node::{Node, no_opener};
 use super::voters::{Group, Voters, votes_needed};
-use super::{Inner, Quorum, unavailable};
+use super::{Inner, Quorum, unavailable, write_lock};
 use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
@@ -48,8 +48,9 @@ pub(super) struct View {
     pub(super) membership: Membership,
     /// The same groups, by the numbers of the nodes.
     pub(super) groups: Vec<Vec<usize>>,
+    /// When this client asked the nodes for them; `None` if it has not yet.
     pub(super) read_at: Option<Moment>,
-    /// No node knows any members.
+    /// Whether the quorum seems new, because no node knows any members.
     pub(super) is_new: bool,
     /// The nodes that have no vote.
     pub(super) without_vote: Vec<usize>,
@@ -71,9 +72,38 @@ pub(super) enum Agreement {
 }
 
 impl Agreement {
+    /// Whether the nodes have options, be they those of this client or others.
+    fn is_stored(&self) -> bool {
+        !matches!(self, Self::NotStored)
+    }
+
+    /// Fails if the nodes refuse the options of this client.
     pub(super) fn check(&self) -> Result<()> {
         if let Self::Refused(error) = self { Err(error.clone()) } else { Ok(()) }
     }
+}
+
+/// Why a client writes its members to the nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Registration {
+    /// The user has called [`Quorum::init`], and so promises that the nodes have never granted a lock.
+    Init,
+    /// No node knows any members. The nodes may be new, or may have lost their data.
+    FirstUse,
+}
+
+/// The quorum's own records at one node.
+struct OwnRecords {
+    members: Snapshot,
+    options: Snapshot,
+}
+
+/// A node that has other members than this client for the same epoch.
+struct Dissenter {
+    node: usize,
+    /// The node's clock.
+    now: Micros,
+    membership: Membership,
 }
 
 impl View {
@@ -95,18 +125,30 @@ impl View {
         self.groups.len() > 1
     }
 
-    fn have_votes(&self, voters: &Voters) -> bool {
+    /// The first group. While the members change, those are the ones from before the change.
+    pub(super) fn old_members(&self) -> &[usize] {
+        &self.groups[0]
+    }
+
+    /// Whether enough of those voters have a vote.
+    fn enough_can_vote(&self, voters: &Voters) -> bool {
         voters.agree(|node| !self.without_vote.contains(&node))
     }
 
-    /// Voters of whom `votes` of each group's size have to agree.
+    /// The members as voters. `votes` gets the size of a group, and returns how many of its members have to agree.
     pub(super) fn voters(&self, votes: impl Fn(usize) -> usize) -> Voters {
         let group = |members: &Vec<usize>| Group { members: members.clone(), votes: votes(members.len()) };
         Voters(self.groups.iter().map(group).collect())
     }
 
+    /// Voters that need a majority of each group.
     pub(super) fn majority(&self) -> Voters {
         self.voters(|members| votes_needed(members, Permits::ALL))
+    }
+
+    /// Voters that need every member.
+    pub(super) fn all_members(&self) -> Voters {
+        self.voters(|members| members)
     }
 
     /// Every member, once.
@@ -132,13 +174,14 @@ impl Quorum {
     /// When the future is dropped, some of the nodes may have a vote already. Call it again.
     pub async fn init(&self) -> Result<()> {
         let inner = &self.0;
-        let view = inner.read_members(Duration::ZERO).await?;
+        let view = inner.read_members().await?;
         if let Some(conflict) = &view.conflict {
             return Err(conflict.clone());
         }
-        let all = view.voters(|members| members);
+        let all = view.all_members();
         view.options.check()?;
-        if !view.is_new && view.have_votes(&all) {
+        let is_ready = !view.is_new && view.enough_can_vote(&all);
+        if is_ready {
             return inner.store_options(&view).await;
         }
         for (node, names) in inner.scan_all(&all).await? {
@@ -149,42 +192,49 @@ impl Quorum {
                 )));
             }
         }
-        let view = inner.register(true).await?;
-        match view.have_votes(&all) {
-            true => inner.store_options(&view).await,
-            false => Err(inner.cannot_vote()),
+        let view = inner.register(Registration::Init).await?;
+        if !view.enough_can_vote(&all) {
+            return Err(inner.unknown_uptime_error());
         }
+        inner.store_options(&view).await
     }
 }
 
 impl Inner {
-    /// The nodes that decide about a request for that lock. The members are read again if they are old.
-    pub(super) async fn voters_now(self: &Arc<Self>, key: &Key, limit: u32) -> Result<Voters> {
+    /// The nodes that must grant a lock with so many `permits`. This reads the members again if they are old, and fails if the
+    /// quorum cannot grant locks to this client.
+    pub(super) async fn checked_voters(self: &Arc<Self>, key: &Key, permits: u32) -> Result<Voters> {
         let mut view = self.fresh_view().await?;
         view.options.check()?;
         if view.is_new {
-            view = self.register(false).await?;
+            view = self.register(Registration::FirstUse).await?;
         }
-        let mut voters = self.granting(&view, key, limit);
-        if !view.have_votes(&voters) {
-            view = self.read_members(READ_AGAIN).await?;
-            voters = self.granting(&view, key, limit);
+        let mut voters = self.voters_for_grant(&view, key, permits);
+        if !view.enough_can_vote(&voters) {
+            // The nodes may have got their votes since this client last asked.
+            view = self.read_members_if_older_than(READ_AGAIN).await?;
+            voters = self.voters_for_grant(&view, key, permits);
         }
-        match &view.conflict {
-            // The lock on changes must be available, because a change solves the conflict.
-            Some(conflict) if !is_reserved(key) => Err(conflict.clone()),
-            _ if view.have_votes(&voters) => self.store_options(&view).await.map(|()| voters),
-            // Nothing was sent to the nodes, so `init` finds them unused.
-            _ => Err(unavailable(format!(
+        // The quorum's own lock on changes stays available during a conflict, because a change of members solves the conflict.
+        if let Some(conflict) = &view.conflict
+            && !is_reserved(key)
+        {
+            return Err(conflict.clone());
+        }
+        if !view.enough_can_vote(&voters) {
+            // No request for a lock was sent to the nodes, so `init` still finds them unused.
+            return Err(unavailable(format!(
                 "this quorum cannot grant locks yet: a node that is new or lost its data has no vote for {:?}. If nobody has \
                  used this quorum yet, run `tenure quorum init`",
                 self.longest_ttl
-            ))),
+            )));
         }
+        self.store_options(&view).await?;
+        Ok(voters)
     }
 
     /// The error if a node that is certainly new has no vote.
-    pub(super) fn cannot_vote(&self) -> Error {
+    pub(super) fn unknown_uptime_error(&self) -> Error {
         unavailable(format!(
             "the nodes do not say how long they have been running, so they have no vote for {:?}. Allow their user +info and \
              +config|get",
@@ -196,228 +246,327 @@ impl Inner {
     pub(super) async fn fresh_view(self: &Arc<Self>) -> Result<Arc<View>> {
         let view = self.view();
         let age = view.read_at.map(|read_at| self.env.now() - read_at);
-        if age.is_none_or(|age| age >= self.members_ttl) {
-            return self.read_members(self.members_ttl).await;
+        match age {
+            Some(age) if age < self.members_ttl => {
+                self.refresh_if_due(&view, age);
+                Ok(view)
+            }
+            _ => self.read_members_if_older_than(self.members_ttl).await,
         }
-        // The members are read again in the background, so that no request waits for them. Former members may be stopped as
-        // soon as a change has ended, so a client must notice that soon.
-        let due = if view.is_changing() { READ_AGAIN.min(self.members_ttl / 2) } else { self.members_ttl / 2 };
-        if age >= Some(due) && self.reading.try_lock().is_ok() {
-            let inner = self.clone();
-            self.executor.spawn(async move { _ = inner.read_members_now(due).await });
-        }
-        Ok(view)
     }
 
-    /// Reads the members, unless somebody began to do so less than `age` ago, or after this call. So on a slow network the callers
-    /// that wait together share one reading.
+    /// Reads the members in the background well before they are too old, so that no request has to wait for them.
+    fn refresh_if_due(self: &Arc<Self>, view: &View, age: Duration) {
+        let mut interval = self.members_ttl / 2;
+        if view.is_changing() {
+            // Former members may be stopped as soon as a change has ended, so a client must notice that soon.
+            interval = interval.min(READ_AGAIN);
+        }
+        if age < interval {
+            return;
+        }
+        let another_task_reads = self.reading.try_lock().is_err();
+        if another_task_reads {
+            return;
+        }
+        let inner = self.clone();
+        self.executor.spawn(async move {
+            let _ = inner.read_members_in_this_task(interval).await;
+        });
+    }
+
+    /// Reads the members, unless another task began to do so after this call.
+    pub(super) async fn read_members(self: &Arc<Self>) -> Result<Arc<View>> {
+        self.read_members_if_older_than(Duration::ZERO).await
+    }
+
+    /// Reads the members, unless another task began to do so less than `max_age` ago, or after this call. So on a slow network the
+    /// callers that wait together share one reading.
     ///
-    /// This takes a task of its own. Renewals may wait for the reading, so a blocked caller must not hold it up. And if the caller
+    /// The reading runs in a task of its own. Renewals may wait for it, so a blocked caller must not hold it up. And if the caller
     /// has less time than a dead node takes, the node must count as failed all the same.
-    pub(super) async fn read_members(self: &Arc<Self>, age: Duration) -> Result<Arc<View>> {
-        let (inner, (result_to, result)) = (self.clone(), oneshot::channel());
-        self.executor.spawn(async move { _ = result_to.send(inner.read_members_now(age).await) });
-        result.await.unwrap_or_else(|_| Err(unavailable("the async runtime has ended")))
+    pub(super) async fn read_members_if_older_than(self: &Arc<Self>, max_age: Duration) -> Result<Arc<View>> {
+        let inner = self.clone();
+        let (sender, receiver) = oneshot::channel();
+        self.executor.spawn(async move {
+            let _ = sender.send(inner.read_members_in_this_task(max_age).await);
+        });
+        receiver.await.unwrap_or_else(|_| Err(unavailable("the async runtime has ended")))
     }
 
-    fn read_members_now(self: &Arc<Self>, age: Duration) -> BoxFuture<'_, Result<Arc<View>>> {
+    fn read_members_in_this_task(self: &Arc<Self>, max_age: Duration) -> BoxFuture<'_, Result<Arc<View>>> {
         Box::pin(async move {
-            let called = self.env.now();
+            let called_at = self.env.now();
             let _reading = self.reading.lock().await;
-            let mut view = self.view();
-            if view.read_at.is_some_and(|read_at| self.env.now() - read_at < age || read_at > called) {
-                return Ok(view);
+            let view = self.view();
+            if let Some(read_at) = view.read_at {
+                let age = self.env.now() - read_at;
+                if age < max_age || read_at > called_at {
+                    return Ok(view);
+                }
             }
-            let read = |store: Arc<dyn Store>| async move {
-                let records = try_join(store.read(&members_key()), store.read(&options_key())).await?;
-                // The marker tells each client later when the node lost its data. A client that may only read leaves it to others.
-                store
-                    .mark(false)
-                    .await
-                    .or_else(|error| if error.kind() == ErrorKind::Denied { Ok(()) } else { Err(error) })?;
-                Ok(records)
-            };
-            let ask = |node| async move {
-                let limit = || self.limit_at(node, || Permits::ALL);
-                self.node(node).query_to_the_end(&self.env, limit, |store| Box::pin(read(store))).await
-            };
-            loop {
-                let asked_at = self.env.now();
-                let (records, enough) = self.gather_any(&view.majority(), ask).await;
-                let (snapshots, options): (Vec<_>, Vec<_>) =
-                    records.into_iter().map(|(node, (members, options))| ((node, members), (node, options))).unzip();
-                let entries = snapshots.iter().flat_map(|(_, snapshot)| &snapshot.record.holders);
-                let latest = entries.filter_map(Membership::read).max_by_key(|known| known.epoch);
-                let is_new = latest.is_none();
-                if let Some(later) = latest.filter(|latest| latest.epoch > view.membership.epoch) {
-                    // The members that it names have to be asked, too. The former ones may be gone.
-                    view = Arc::new(self.resolve(later)?);
-                    continue;
-                }
-                enough?;
-                if !self.would_know(&view, &snapshots) {
-                    return Err(unavailable(
-                        "too few members have kept their memory since this client last read the members, so they may have forgotten \
-                     a change. Start the nodes that are away, or restart the client with the present members in its URL",
-                    ));
-                }
-                if !is_new {
-                    self.spread(&view.membership, &snapshots).await;
-                }
-                let options = self.learn_options(&view, &options).await;
-                return self
-                    .learn(View { read_at: Some(asked_at), is_new, options, ..View::clone(&view) }, &snapshots)
-                    .await;
-            }
+            self.ask_for_members(view).await
         })
+    }
+
+    /// Asks the members in `view` for the latest members and the options, and uses those from now on.
+    async fn ask_for_members(&self, mut view: Arc<View>) -> Result<Arc<View>> {
+        loop {
+            let asked_at = self.env.now();
+            let gathered = self.gather_any(&view.majority(), |node| self.own_records_at(node)).await;
+            let mut members_records = Vec::new();
+            let mut options_records = Vec::new();
+            for (node, records) in gathered.answers {
+                members_records.push((node, records.members));
+                options_records.push((node, records.options));
+            }
+
+            let latest = latest_membership(&members_records);
+            let is_new = latest.is_none();
+            if let Some(latest) = latest
+                && latest.epoch > view.membership.epoch
+            {
+                // The members have changed, so the new ones have to be asked. Too few answers are no error yet, because the
+                // former members may be gone.
+                view = Arc::new(self.view_of(latest)?);
+                continue;
+            }
+            if let Some(too_few_answers) = gathered.error {
+                return Err(too_few_answers);
+            }
+            if !self.would_know_of_change(&view, &members_records) {
+                return Err(unavailable(
+                    "too few members have kept their memory since this client last read the members, so they may have forgotten \
+                     a change. Start the nodes that are away, or restart the client with the present members in its URL",
+                ));
+            }
+
+            if !is_new {
+                self.spread(&view.membership, &members_records).await;
+            }
+            let options = self.learn_options(&view, &options_records).await;
+            let confirmed = View { read_at: Some(asked_at), is_new, options, ..View::clone(&view) };
+            return self.learn(confirmed, &members_records).await;
+        }
+    }
+
+    async fn own_records_at(&self, node: usize) -> Result<OwnRecords> {
+        let limit = || self.time_limit(node);
+        self.node(node).query_to_the_end(&self.env, limit, |store| Box::pin(read_and_mark(store))).await
     }
 
     /// Writes the members to nodes that were away or forgot them, and to those that would soon forget them.
     async fn spread(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
         let mut writes = Vec::new();
-        for (node, Snapshot { record, now }) in snapshots {
-            // The first release gave its entries other ids.
-            let is_same = |entry: &&Entry| {
-                entry.id == membership.id() || Membership::read(entry).is_some_and(|known| known == *membership)
+        for (node, snapshot) in snapshots {
+            let id = match entry_of(membership, snapshot) {
+                None => membership.id(),
+                Some(entry) if needs_extension(entry, snapshot.now) => entry.id,
+                Some(_) => continue,
             };
-            let known = record.holders.iter().find(is_same);
-            if known.is_none_or(|entry| !lasts(entry, *now)) {
-                let op =
-                    Op::Acquire(Acquire { id: known.map_or(membership.id(), |entry| entry.id), ..membership.entry() });
-                writes.push(async move { self.apply_at(*node, &members_key(), &op).await });
-            }
+            let op = Op::Acquire(Acquire { id, ..membership.to_acquire() });
+            writes.push(async move { self.apply_at(*node, &members_key(), &op).await });
         }
         join_all(writes).await;
     }
 
-    /// Whether these nodes would know of a change since the members were last read: a majority has forgotten nothing since
-    /// then, or all members have answered.
-    fn would_know(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> bool {
+    /// Whether the nodes that answered would know of a change since the members were last read. They would if a majority has
+    /// forgotten nothing since then, or if all members have answered.
+    fn would_know_of_change(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> bool {
         let Some(read_at) = view.read_at else { return true };
         let age = self.env.now() - read_at;
-        let answer = |node: usize| snapshots.iter().find(|(other, _)| *other == node).map(|(_, snapshot)| snapshot.now);
-        // Their clocks may run faster by a hundredth.
-        let has_kept = |node, now| self.node(node).trust(now, age + age / 100, Duration::ZERO) > Trust::None;
-        view.majority().agree(|node| answer(node).is_some_and(|now| has_kept(node, now)))
-            || view.nodes().into_iter().all(|node| answer(node).is_some())
+        // The clocks of the nodes may run faster by a hundredth.
+        let age_at_nodes = age + age / 100;
+        let answer_of = |node: usize| snapshots.iter().find(|(other, _)| *other == node).map(|(_, snapshot)| snapshot);
+        let has_forgotten_nothing = |node: usize| {
+            answer_of(node).is_some_and(|snapshot| self.node(node).has_kept_data_for(age_at_nodes, snapshot.now))
+        };
+        let all_have_answered = view.nodes().into_iter().all(|node| answer_of(node).is_some());
+        view.majority().agree(has_forgotten_nothing) || all_have_answered
     }
 
-    /// Uses those members from now on, unless this client knows later ones.
+    /// Uses those members from now on, unless this client knows later ones. Returns the members that it uses.
     pub(super) fn follow(&self, view: View) -> Arc<View> {
-        let mut present = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut present = write_lock(&self.view);
+        if view.membership.epoch > present.membership.epoch {
+            let members = view.membership.to_string();
+            env::log(Level::INFO, move || tracing::info!(%members, "the members have changed"));
+        }
         if view.membership.epoch >= present.membership.epoch {
-            if view.membership.epoch > present.membership.epoch {
-                let members = view.membership.to_string();
-                env::log(Level::INFO, move || tracing::info!(%members, "the members have changed"));
-            }
             *present = Arc::new(view);
         }
         present.clone()
     }
 
-    /// Finds the nodes of a membership. A member that is new to this client gets the next number.
-    pub(super) fn resolve(&self, membership: Membership) -> Result<View> {
-        let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
-        let mut number = |name: &String| {
-            if let Some(number) = nodes.iter().position(|node| *node.name == **name) {
-                return Ok(number);
+    /// Makes a view of a membership, by finding the number of each member.
+    pub(super) fn view_of(&self, membership: Membership) -> Result<View> {
+        let mut nodes = write_lock(&self.nodes);
+        let mut groups = Vec::new();
+        for names in &membership.groups {
+            let mut numbers = Vec::new();
+            for name in names {
+                numbers.push(self.find_or_add_node(&mut nodes, name)?);
             }
-            let opener = self.opener.clone().ok_or_else(|| no_opener(name))?;
-            nodes.push(Arc::new(Node::new(name, None, Some(opener), self.listeners.clone(), self.executor)));
-            Ok(nodes.len() - 1)
-        };
-        let groups = membership.groups.iter().map(|group| group.iter().map(&mut number).collect());
-        let groups = groups.collect::<Result<_>>()?;
+            groups.push(numbers);
+        }
         Ok(View::new(membership, groups))
+    }
+
+    /// The number of the node with that name. A node that is new to this client gets the next number.
+    fn find_or_add_node(&self, nodes: &mut Vec<Arc<Node>>, name: &str) -> Result<usize> {
+        if let Some(number) = nodes.iter().position(|node| &*node.name == name) {
+            return Ok(number);
+        }
+        let opener = self.opener.clone().ok_or_else(|| no_opener(name))?;
+        let not_opened_yet = None;
+        nodes.push(Arc::new(Node::new(name, not_opened_yet, Some(opener), self.listeners.clone(), self.executor)));
+        Ok(nodes.len() - 1)
     }
 
     // -- a quorum that is new, and nodes that lost their data ---------------------------------------------------------
 
     /// Writes the members of a new quorum to each of them. All have to take them: a node that did not could be the only one
-    /// that another client names. In a ring a majority is enough, because one dead store must not stop the others.
-    async fn register(&self, is_new: bool) -> Result<Arc<View>> {
+    /// that another client names. At the first use of a ring a majority is enough, because one dead store must not stop the others.
+    async fn register(&self, reason: Registration) -> Result<Arc<View>> {
         let _reading = self.reading.lock().await;
         let view = self.view();
-        if !view.is_new && !is_new {
+        if reason == Registration::FirstUse && !view.is_new {
+            // Another task has found or written the members while this one waited for the mutex.
             return Ok(view);
         }
-        let (key, entry) = (&members_key(), &Op::Acquire(view.membership.entry()));
-        let all = if self.is_ring && !is_new { view.majority() } else { view.voters(|members| members) };
-        let incomplete = |error: Error| {
-            let message = format!(
-                "a quorum that is new, or whose nodes lost their data, grants locks once all nodes have answered: {error}. If a \
-                 node is gone for good, remove it from the URL of every client, then run `tenure quorum add` with a new one"
-            );
-            Error::with_source(error.kind(), message, error)
+        let needed = match reason {
+            Registration::FirstUse if self.is_ring => view.majority(),
+            _ => view.all_members(),
         };
-        // No node takes the members before all have answered: otherwise a client that names fewer nodes would be refused.
-        self.ask_all(&all, |store| async move { store.mark(is_new).await }).await.map_err(incomplete)?;
-        let write = |store: Arc<dyn Store>| async move {
-            store.apply(key, entry).await?;
+        // No node takes the members before all have answered. Otherwise a client that names fewer nodes would be refused.
+        let is_certainly_new = reason == Registration::Init;
+        let mark = |store: Arc<dyn Store>| async move { store.mark(is_certainly_new).await };
+        self.ask_all(&needed, mark).await.map_err(registration_error)?;
+
+        let key = &members_key();
+        let add_members = &Op::Acquire(view.membership.to_acquire());
+        let write_and_read = |store: Arc<dyn Store>| async move {
+            store.apply(key, add_members).await?;
             store.read(key).await
         };
-        let snapshots = self.ask_all(&all, write).await.map_err(incomplete)?;
+        let snapshots = self.ask_all(&needed, write_and_read).await.map_err(registration_error)?;
         self.learn(View { is_new: false, ..View::clone(&view) }, &snapshots).await
     }
 
-    /// Uses those members from now on, which the nodes have told.
+    /// Adds to the view what the nodes' records of the members show, and uses it from now on.
     async fn learn(&self, mut view: View, snapshots: &[(usize, Snapshot)]) -> Result<Arc<View>> {
-        view.conflict = self.compare(&view, snapshots).await?;
-        let has_no_vote = |(node, now): &(usize, Micros)| self.trust(*node, *now, Duration::ZERO) == Trust::None;
-        let times = snapshots.iter().map(|(node, snapshot)| (*node, snapshot.now));
-        view.without_vote = times.clone().filter(has_no_vote).map(|(node, _)| node).collect();
-        // The nodes answered within `node_timeout` of each other.
-        let latest = self.agreed_clock(times.clone().map(|(_, now)| now)) + micros(self.retention + self.node_timeout);
-        view.ahead = times.filter(|(_, now)| *now > latest).map(|(node, _)| node).collect();
+        self.settle_conflicts(&mut view, snapshots).await?;
+
+        let without_vote = snapshots.iter().filter(|(node, snapshot)| !self.has_vote(*node, snapshot.now));
+        view.without_vote = without_vote.map(|(node, _)| *node).collect();
+
+        let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
+        // The nodes answered within `node_timeout` of each other, so their times may differ by that much more.
+        let latest_allowed = agreed_time + micros(self.retention + self.node_timeout);
+        let ahead = snapshots.iter().filter(|(_, snapshot)| snapshot.now > latest_allowed);
+        view.ahead = ahead.map(|(node, _)| *node).collect();
         Ok(self.follow(view))
     }
 
-    /// Compares the members that the nodes know with those of this client. It fails if no majority knows the same ones.
+    /// Deals with nodes that have other members than this client, and sets `view.conflict`. It fails if there is such a node, and no
+    /// majority has the members of this client.
     ///
     /// A node that lost its data takes the members of the first client that comes, also of one with a wrong URL. While the node
     /// has no vote, it has granted nothing to such clients, and this client writes its members over theirs. Once the node has
     /// a vote, this client takes no new locks, and keeps those that it holds.
-    async fn compare(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Result<Option<Error>> {
+    async fn settle_conflicts(&self, view: &mut View, snapshots: &[(usize, Snapshot)]) -> Result<()> {
         let ours = &view.membership;
-        let known = snapshots.iter().flat_map(|(node, snapshot)| {
-            let memberships = snapshot.record.holders.iter().filter_map(Membership::read);
-            memberships.filter(|known| known.epoch == ours.epoch).map(|known| (*node, snapshot.now, known))
-        });
-        let (same, others): (Vec<_>, Vec<_>) = known.partition(|(.., known)| known.is_like(ours));
-        let is_known = view.majority().agree(|node| same.iter().any(|(other, ..)| *other == node));
-        let mut conflict = None;
-        for (node, now, other) in others {
-            let name = &self.node(node).name;
-            if !is_known {
+        let (agreeing, dissenters) = compare_members(ours, snapshots);
+        let majority_agrees = view.majority().agree(|node| agreeing.contains(&node));
+        view.conflict = None;
+        for dissenter in dissenters {
+            let name = &self.node(dissenter.node).name;
+            let other = &dissenter.membership;
+            if !majority_agrees {
                 return Err(invalid(format!(
                     "this client names the nodes {ours}, but {name} belongs to the quorum {other}. Name {other}, or change the \
                      members with `tenure quorum`"
                 )));
             }
-            if self.may_take_back(node, now, ours, &other) {
+            if self.may_overwrite(&dissenter, ours) {
                 // The new entry has the id of the old one, which has to go first.
-                for op in [Op::Release(remove(ours.id())), Op::Acquire(ours.entry())] {
-                    let _ = self.apply_at(node, &members_key(), &op).await;
+                for op in [Op::Release(remove_entry(ours.id())), Op::Acquire(ours.to_acquire())] {
+                    let _ = self.apply_at(dissenter.node, &members_key(), &op).await;
                 }
             } else {
-                conflict = Some(invalid(format!(
+                view.conflict = Some(invalid(format!(
                     "{name} lost its data and now belongs to the quorum {other}, which may have granted locks. Stop the clients \
                      that name {other}, then run `tenure quorum remove {name}`"
                 )));
             }
         }
-        Ok(conflict)
+        Ok(())
     }
 
-    /// Whether the node has no vote for as long as anybody may use the other members that it knows, and those cannot decide
-    /// without it.
-    fn may_take_back(&self, node: usize, now: Micros, ours: &Membership, other: &Membership) -> bool {
-        let then = now + micros(self.members_ttl + self.node_timeout);
-        let is_ours = |name: &&String| ours.groups.iter().flatten().any(|our| our == *name);
-        let can_decide = |group: &Vec<String>| {
-            let others = group.len() - group.iter().filter(is_ours).count();
-            others >= votes_needed(group.len(), Permits::ALL)
+    /// Whether this client may write its members over those of the dissenter. That is safe if the other quorum cannot grant a lock:
+    /// the dissenter has no vote for as long as a client may still use its members, and those cannot decide without our nodes.
+    fn may_overwrite(&self, dissenter: &Dissenter, ours: &Membership) -> bool {
+        let last_use = dissenter.now + micros(self.members_ttl + self.node_timeout);
+        if self.has_vote(dissenter.node, last_use) {
+            return false;
+        }
+        let is_ours = |name: &String| ours.groups.iter().any(|group| group.contains(name));
+        let needs_our_nodes = |group: &Vec<String>| {
+            let foreign_nodes = group.iter().filter(|name| !is_ours(name)).count();
+            foreign_nodes < votes_needed(group.len(), Permits::ALL)
         };
-        self.trust(node, then, Duration::ZERO) == Trust::None && !other.groups.iter().all(can_decide)
+        dissenter.membership.groups.iter().any(needs_our_nodes)
     }
+}
+
+/// Reads the quorum's own records at a node, and writes the node's marker if it has none. The marker shows each later client
+/// when the node lost its data.
+async fn read_and_mark(store: Arc<dyn Store>) -> Result<OwnRecords> {
+    let (members, options) = try_join(store.read(&members_key()), store.read(&options_key())).await?;
+    let is_certainly_new = false;
+    match store.mark(is_certainly_new).await {
+        Ok(()) => {}
+        // A client that may only read leaves the marker to others.
+        Err(error) if error.kind() == ErrorKind::Denied => {}
+        Err(error) => return Err(error),
+    }
+    Ok(OwnRecords { members, options })
+}
+
+/// The membership with the latest epoch that any of the nodes has.
+fn latest_membership(snapshots: &[(usize, Snapshot)]) -> Option<Membership> {
+    let entries = snapshots.iter().flat_map(|(_, snapshot)| &snapshot.record.holders);
+    entries.filter_map(Membership::from_entry).max_by_key(|membership| membership.epoch)
+}
+
+/// The entry with that membership in a node's record.
+fn entry_of<'a>(membership: &Membership, snapshot: &'a Snapshot) -> Option<&'a Entry> {
+    // The first release gave its entries other ids, so those are found by their content.
+    let has_same_content = |entry: &Entry| Membership::from_entry(entry).is_some_and(|stored| stored == *membership);
+    snapshot.record.holders.iter().find(|entry| entry.id == membership.id() || has_same_content(entry))
+}
+
+/// Returns the nodes that have our members for our epoch, and the nodes that have others for it.
+fn compare_members(ours: &Membership, snapshots: &[(usize, Snapshot)]) -> (Vec<usize>, Vec<Dissenter>) {
+    let mut agreeing = Vec::new();
+    let mut dissenters = Vec::new();
+    for (node, snapshot) in snapshots {
+        let memberships = snapshot.record.holders.iter().filter_map(Membership::from_entry);
+        for membership in memberships.filter(|membership| membership.epoch == ours.epoch) {
+            if membership.has_same_members(ours) {
+                agreeing.push(*node);
+            } else {
+                dissenters.push(Dissenter { node: *node, now: snapshot.now, membership });
+            }
+        }
+    }
+    (agreeing, dissenters)
+}
+
+fn registration_error(error: Error) -> Error {
+    let message = format!(
+        "a quorum that is new, or whose nodes lost their data, grants locks once all nodes have answered: {error}. If a \
+         node is gone for good, remove it from the URL of every client, then run `tenure quorum add` with a new one"
+    );
+    Error::with_source(error.kind(), message, error)
 }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::stored::{entry, lasts, options_key, remove};
+use super::stored::{add_entry, needs_extension, options_key, remove_entry};
 use super::{Agreement, View};
 use crate::base::error::{Result, invalid};
 use crate::record::{Acquire, Entry, Op, RequestId};
 use crate::store::builtin::quorum::{ChangeStep, Inner, Quorum, unavailable};
 use crate::store::shared::{Snapshot, Store};
 
-/// The entry with the options. All clients use the same id, so a node keeps the options that came first.
+/// The id of the entry with the options. All clients use the same id, so a node keeps the options that came first.
 const OPTIONS: RequestId = RequestId::new(1);
 
 /// How much longer than planned a change of the options may take.
@@ -26,6 +26,7 @@ const SPARE: Duration = Duration::from_secs(60);
 /// Returns the options in a node's URL that choose a part of its server, such as `prefix=shop`, by the node's name.
 pub(crate) type PlaceOf = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
+/// The options that all clients must share, as the nodes store them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Options {
     is_ring: bool,
@@ -38,7 +39,7 @@ pub(crate) struct Options {
 
 impl Options {
     fn read(snapshot: &Snapshot) -> Option<Self> {
-        serde_json::from_slice(&stored(snapshot)?.meta).ok()
+        serde_json::from_slice(&options_entry(snapshot)?.meta).ok()
     }
 
     /// After this time nothing is left of the clients that have stopped reading the members: no hold, and no fence to remember.
@@ -47,32 +48,42 @@ impl Options {
         (self.members_ttl + self.longest_ttl + self.retention).mul_f64(1.02)
     }
 
-    /// These options where the client's are different.
+    /// Describes each of these stored options for which the client has another value.
     fn differences(&self, client: &Self) -> Vec<String> {
-        let texts = |options: &Self| {
-            [
-                if options.is_ring { "ring:" } else { "redlock:" }.to_owned(),
-                format!("longest_ttl={:?}", options.longest_ttl),
-                format!("members_ttl={:?}", options.members_ttl),
-                format!("retention={:?}", options.retention),
-            ]
+        let mut differences = Vec::new();
+        let mut compare = |stored: String, own: String| {
+            if stored != own {
+                differences.push(format!("{stored} (this client: {own})"));
+            }
         };
-        let places = self.places.iter().filter_map(|(node, place)| {
-            Some((format!("{node}?{place}"), format!("{node}?{}", client.places.get(node)?)))
-        });
-        let pairs = texts(self).into_iter().zip(texts(client)).chain(places);
-        pairs
-            .filter(|(stored, own)| stored != own)
-            .map(|(stored, own)| format!("{stored} (this client: {own})"))
-            .collect()
+        for (stored, own) in self.texts().into_iter().zip(client.texts()) {
+            compare(stored, own);
+        }
+        for (node, stored_place) in &self.places {
+            if let Some(own_place) = client.places.get(node) {
+                compare(format!("{node}?{stored_place}"), format!("{node}?{own_place}"));
+            }
+        }
+        differences
+    }
+
+    /// All options but the places, as in a URL.
+    fn texts(&self) -> [String; 4] {
+        let scheme = if self.is_ring { "ring:" } else { "redlock:" };
+        [
+            scheme.to_owned(),
+            format!("longest_ttl={:?}", self.longest_ttl),
+            format!("members_ttl={:?}", self.members_ttl),
+            format!("retention={:?}", self.retention),
+        ]
     }
 }
 
-fn stored(snapshot: &Snapshot) -> Option<&Entry> {
+fn options_entry(snapshot: &Snapshot) -> Option<&Entry> {
     snapshot.record.holders.iter().find(|entry| entry.id == OPTIONS)
 }
 
-/// Whether a change of the options is under way. Each has an entry of its own.
+/// Whether a change of the options is under way. Each change adds an entry of its own to the record, which pauses all clients.
 fn is_paused(snapshot: &Snapshot) -> bool {
     snapshot.record.holders.iter().any(|entry| entry.id != OPTIONS)
 }
@@ -93,44 +104,68 @@ impl Quorum {
     /// When the future is dropped, locks may be refused until a minute after the change would have ended. Call it again.
     pub async fn set_options(&self, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         let inner = &self.0;
-        let view = inner.read_members(Duration::ZERO).await?;
+        let view = inner.read_members().await?;
         let ours = inner.options(&view);
-        let snapshots = inner.write_at_all(&view, &[]).await?;
+        let snapshots = inner.read_options_at_all(&view).await?;
         let stored = snapshots.iter().filter_map(|(_, snapshot)| Options::read(snapshot));
-        let wait =
-            stored.filter(|stored| !stored.differences(&ours).is_empty()).map(|stored| stored.drain_time()).max();
-        let Some(wait) = wait.map(|wait| wait + inner.node_timeout) else { return inner.store_options(&view).await };
+        let different = stored.filter(|stored| !stored.differences(&ours).is_empty());
+        let Some(drain_time) = different.map(|stored| stored.drain_time()).max() else {
+            // No node has other options, so no client has to be paused.
+            return inner.store_options(&view).await;
+        };
+        let wait = drain_time + inner.node_timeout;
 
-        let (pause, begun) = (RequestId::new(inner.env.bits()), inner.env.now());
-        inner.write_at_all(&view, &[Op::Acquire(Acquire { ttl: wait + SPARE, ..entry(pause, &()) })]).await?;
+        // Pause all clients, and wait until nothing is left of what they were granted.
+        let pause_id = RequestId::new(inner.env.bits());
+        let paused_at = inner.env.now();
+        let pause = Acquire { ttl: wait + SPARE, ..add_entry(pause_id, &()) };
+        inner.write_options_at_all(&view, &[Op::Acquire(pause)]).await?;
         progress(ChangeStep::Paused { wait_ms: wait.as_millis() as u64 });
         inner.env.sleep(wait).await;
-        // A quorum that becomes a ring, or the reverse, has its notes at other nodes.
+        // A quorum that becomes a ring, or the reverse, needs its notes at other nodes.
         inner.copy_notes(&view, &view).await?;
-        if inner.env.now() - begun > wait + SPARE / 2 {
+        let pause_expires_soon = inner.env.now() - paused_at > wait + SPARE / 2;
+        if pause_expires_soon {
             return Err(unavailable("the options were not changed, because this process was held up. Try again"));
         }
-        inner.write_at_all(&view, &[Op::Release(remove(OPTIONS)), Op::Acquire(entry(OPTIONS, &ours))]).await?;
-        inner.write_at_all(&view, &[Op::Release(remove(pause))]).await?;
-        inner.read_members(Duration::ZERO).await?.options.check()
+
+        // Replace the options, and end the pause.
+        let replacement = [Op::Release(remove_entry(OPTIONS)), Op::Acquire(add_entry(OPTIONS, &ours))];
+        inner.write_options_at_all(&view, &replacement).await?;
+        inner.write_options_at_all(&view, &[Op::Release(remove_entry(pause_id))]).await?;
+        inner.read_members().await?.options.check()
     }
 }
 
 impl Inner {
+    /// The options of this client.
     pub(crate) fn options(&self, view: &View) -> Options {
-        let Self { is_ring, longest_ttl, members_ttl, retention, .. } = *self;
-        let place = |name: &String| Some((name.clone(), self.place_of.as_ref()?(name)));
-        let places = view.membership.groups.iter().flatten().filter_map(place).collect();
-        Options { is_ring, longest_ttl, members_ttl, retention, places }
+        let mut places = BTreeMap::new();
+        if let Some(place_of) = &self.place_of {
+            for name in view.membership.groups.iter().flatten() {
+                places.insert(name.clone(), place_of(name));
+            }
+        }
+        Options {
+            is_ring: self.is_ring,
+            longest_ttl: self.longest_ttl,
+            members_ttl: self.members_ttl,
+            retention: self.retention,
+            places,
+        }
     }
 
-    /// Compares the options that the nodes told with those of this client. If they are the same, the other nodes get them too.
+    /// Compares the options at the nodes with those of this client. If a majority has the same ones, this writes them to the nodes
+    /// that lack them or would soon forget them.
     pub(super) async fn learn_options(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Agreement {
         let agreement = self.compare_options(view, snapshots);
         if let Agreement::Same = agreement {
-            let (key, op, mut writes) = (options_key(), Op::Acquire(entry(OPTIONS, &self.options(view))), Vec::new());
+            let key = options_key();
+            let op = Op::Acquire(add_entry(OPTIONS, &self.options(view)));
+            let mut writes = Vec::new();
             for (node, snapshot) in snapshots {
-                if stored(snapshot).is_none_or(|entry| !lasts(entry, snapshot.now)) {
+                let needs_write = options_entry(snapshot).is_none_or(|entry| needs_extension(entry, snapshot.now));
+                if needs_write {
                     writes.push(self.apply_at(*node, &key, &op));
                 }
             }
@@ -144,45 +179,58 @@ impl Inner {
             return Agreement::Refused(unavailable("somebody changes the options of the quorum. Wait until that ends"));
         }
         let ours = self.options(view);
-        let differences =
-            snapshots.iter().filter_map(|(node, snapshot)| Some((*node, Options::read(snapshot)?.differences(&ours))));
-        let differences: BTreeMap<usize, Vec<String>> = differences.collect();
-        if view.majority().agree(|node| differences.get(&node).is_some_and(Vec::is_empty)) {
+        let mut differences_by_node = BTreeMap::new();
+        for (node, snapshot) in snapshots {
+            if let Some(stored) = Options::read(snapshot) {
+                differences_by_node.insert(*node, stored.differences(&ours));
+            }
+        }
+        let has_our_options = |node| differences_by_node.get(&node).is_some_and(Vec::is_empty);
+        if view.majority().agree(has_our_options) {
             return Agreement::Same;
         }
-        // One node is enough: the others may have lost their data while a hold under these options lasts.
-        let Some(different) = differences.values().find(|different| !different.is_empty()) else {
+        // One node with other options is enough to refuse. The rest may have lost their data while a hold under those options lasts.
+        let Some(differences) = differences_by_node.values().find(|differences| !differences.is_empty()) else {
             return Agreement::NotStored;
         };
         Agreement::Refused(invalid(format!(
             "these nodes are used with {}. Clients that disagree could both hold a lock. Use the same options, or change them \
              for all clients with `tenure quorum set-options`",
-            different.join(", ")
+            differences.join(", ")
         )))
     }
 
     /// Checks that the nodes have the options of this client, and writes them if they have none.
     pub(crate) async fn store_options(&self, view: &View) -> Result<()> {
-        if !matches!(view.options, Agreement::NotStored) {
+        if view.options.is_stored() {
             return view.options.check();
         }
         let _reading = self.reading.lock().await;
-        let view = self.view();
-        if !matches!(view.options, Agreement::NotStored) {
-            return view.options.check();
+        // Another task may have stored them while this one waited for the mutex.
+        let latest_view = self.view();
+        if latest_view.options.is_stored() {
+            return latest_view.options.check();
         }
-        let ops = &[Op::Acquire(entry(OPTIONS, &self.options(&view)))];
-        let snapshots = Box::pin(self.ask_all(&view.majority(), |store| write(store, ops))).await?;
-        let options = self.compare_options(&view, &snapshots);
-        self.follow(View { options: options.clone(), ..View::clone(&view) });
-        match options {
+        let ops = &[Op::Acquire(add_entry(OPTIONS, &self.options(&latest_view)))];
+        let snapshots = Box::pin(self.ask_all(&latest_view.majority(), |store| write(store, ops))).await?;
+        let agreement = self.compare_options(&latest_view, &snapshots);
+        self.follow(View { options: agreement.clone(), ..View::clone(&latest_view) });
+        match agreement {
+            Agreement::Same => Ok(()),
+            Agreement::Refused(error) => Err(error),
             Agreement::NotStored => Err(unavailable("too few nodes took the options of the quorum. Try again")),
-            options => options.check(),
         }
     }
 
-    async fn write_at_all(&self, view: &View, ops: &[Op]) -> Result<Vec<(usize, Snapshot)>> {
-        self.ask_all(&view.voters(|members| members), |store| write(store, ops)).await
+    /// Reads the record of the options at each member. All members must answer.
+    async fn read_options_at_all(&self, view: &View) -> Result<Vec<(usize, Snapshot)>> {
+        let no_ops = &[];
+        self.write_options_at_all(view, no_ops).await
+    }
+
+    /// Applies the operations to the record of the options at each member, and returns the records. All members must answer.
+    async fn write_options_at_all(&self, view: &View, ops: &[Op]) -> Result<Vec<(usize, Snapshot)>> {
+        self.ask_all(&view.all_members(), |store| write(store, ops)).await
     }
 }
 

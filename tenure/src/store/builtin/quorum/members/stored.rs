@@ -22,6 +22,7 @@ const WEIGHTED: &str = "weighted: ";
 /// What the names of the quorum's own records begin with.
 const RESERVED: &str = "\u{1}tenure/";
 
+/// Whether the key names one of the quorum's own records, and not a user's lock.
 pub(crate) fn is_reserved(name: &Key) -> bool {
     name.as_str().starts_with(RESERVED)
 }
@@ -43,11 +44,14 @@ pub(super) fn options_key() -> Key {
 
 /// The name of the record that counts a lock's drawn fences. A hash keeps it short; two locks may share a counter.
 pub(crate) fn counter_key(lock: &Key, members: usize) -> Key {
-    Key::new(format!("{RESERVED}drawn/{members}/{:x}", preference(lock.as_str(), ""))).expect("it is short")
+    let no_node = "";
+    let hash = preference(lock.as_str(), no_node);
+    Key::new(format!("{RESERVED}drawn/{members}/{hash:x}")).expect("it is short")
 }
 
-/// The operation that adds an entry to such a record. If the record has an entry with that id, it only extends that one.
-pub(crate) fn entry(id: RequestId, value: &impl Serialize) -> Acquire {
+/// The operation that adds an entry with that value to one of the quorum's own records. If the record has an entry with that id,
+/// the operation only extends that one.
+pub(crate) fn add_entry(id: RequestId, value: &impl Serialize) -> Acquire {
     Acquire {
         id,
         permits: Permits::SHARED,
@@ -62,13 +66,13 @@ pub(crate) fn entry(id: RequestId, value: &impl Serialize) -> Acquire {
 }
 
 /// The release that removes an entry from the record.
-pub(crate) fn remove(id: RequestId) -> Release {
+pub(crate) fn remove_entry(id: RequestId) -> Release {
     Release { id, tombstone: Duration::ZERO, fence: 0 }
 }
 
-/// Whether an entry need not be extended yet.
-pub(super) fn lasts(entry: &Entry, now: Micros) -> bool {
-    entry.until > now + micros(REMEMBERED / 2)
+/// Whether an entry has used up half of its time, so that its reader should extend it.
+pub(super) fn needs_extension(entry: &Entry, now: Micros) -> bool {
+    entry.until <= now + micros(REMEMBERED / 2)
 }
 
 /// The members in one epoch.
@@ -84,24 +88,28 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Those members, with the weights that concern them.
+    /// The epoch before the first change.
+    pub(crate) const FIRST_EPOCH: u64 = 0;
+
+    /// Those members. It keeps only the weights that belong to a member and are not 1.
     pub(crate) fn new(epoch: u64, groups: Vec<Vec<String>>, mut weights: BTreeMap<String, u32>) -> Self {
-        weights.retain(|name, weight| *weight != 1 && groups.iter().any(|group| group.contains(name)));
+        let is_member = |name: &String| groups.iter().any(|group| group.contains(name));
+        weights.retain(|name, weight| *weight != 1 && is_member(name));
         Self { epoch, groups, weights }
     }
 
-    /// Its fence in the record. Zero would be no fence.
+    /// Its fence in the record: the epoch, but at least 1, because zero would be no fence.
     fn fence(&self) -> u64 {
         self.epoch.max(1)
     }
 
     /// The id of its entry in the record.
     pub(crate) fn id(&self) -> RequestId {
-        RequestId::new(self.fence().into())
+        RequestId::new(u128::from(self.fence()))
     }
 
-    /// The membership that an entry of the record has.
-    pub(crate) fn read(entry: &Entry) -> Option<Self> {
+    /// The membership in an entry of the record; `None` if the entry has none that counts.
+    pub(crate) fn from_entry(entry: &Entry) -> Option<Self> {
         let Ok(mut membership) = serde_json::from_slice::<Self>(&entry.meta) else {
             return legacy::read(entry).map(|old| Self::new(old.epoch, old.groups, old.weights));
         };
@@ -110,25 +118,28 @@ impl Membership {
                 *name = name.strip_prefix(WEIGHTED)?.to_owned();
             }
         }
-        let is_right = membership.id() == entry.id && (membership.epoch == 0 || membership.epoch == entry.fence);
-        is_right.then_some(membership)
+        // A node refuses an outdated epoch by storing the entry under a later fence.
+        let is_accepted = membership.epoch == Self::FIRST_EPOCH || membership.epoch == entry.fence;
+        if is_accepted && membership.id() == entry.id { Some(membership) } else { None }
     }
 
     /// The operation that adds it to the record of a node.
-    pub(crate) fn entry(&self) -> Acquire {
+    pub(crate) fn to_acquire(&self) -> Acquire {
         let mut stored = self.clone();
         if !self.weights.is_empty() {
-            stored.groups.iter_mut().flatten().for_each(|name| name.insert_str(0, WEIGHTED));
+            for name in stored.groups.iter_mut().flatten() {
+                name.insert_str(0, WEIGHTED);
+            }
         }
-        Acquire { fence: self.fence(), ..entry(self.id(), &stored) }
+        Acquire { fence: self.fence(), ..add_entry(self.id(), &stored) }
     }
 
     /// Whether both have the same members and weights, in any order.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
-        self.sorted() == other.sorted() && self.weights == other.weights
+    pub(super) fn has_same_members(&self, other: &Self) -> bool {
+        self.sorted_groups() == other.sorted_groups() && self.weights == other.weights
     }
 
-    fn sorted(&self) -> Vec<BTreeSet<&String>> {
+    fn sorted_groups(&self) -> Vec<BTreeSet<&String>> {
         self.groups.iter().map(|group| group.iter().collect()).collect()
     }
 }

@@ -1,0 +1,130 @@
+//! Copying a hold to the nodes that lack it, in the background.
+//!
+//! A grant or a renewal returns as soon as enough nodes agree. If only a bare majority kept the hold, a single clock that jumps
+//! would let in a second holder. So the other nodes get a copy, under the same fence and for the same time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::ask::Pending;
+use super::requests::State;
+use super::votes::Grant;
+use crate::base::backoff::Backoff;
+use crate::base::env::Moment;
+use crate::base::key::Key;
+use crate::record::RequestId;
+use crate::store::builtin::quorum::Inner;
+
+/// The pauses before a node that failed is sent a copy again: the first and the longest.
+const COPY_AGAIN: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+
+/// A hold after one grant or renewal.
+struct Hold {
+    key: Key,
+    id: RequestId,
+    until: Moment,
+    /// All nodes that should have it.
+    nodes: Vec<usize>,
+}
+
+/// Which attempt to copy a hold this is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    Later,
+}
+
+/// The copies that one attempt has to make.
+struct Missing {
+    /// The nodes that need a copy.
+    nodes: Vec<usize>,
+    is_lease: bool,
+}
+
+impl Inner {
+    /// Records that a majority holds the lock, and starts a task that copies the hold to the rest of the `nodes`. `pending` has the
+    /// operations of the grant or renewal that are still unanswered.
+    pub(super) fn record_hold(
+        self: &Arc<Self>,
+        key: &Key,
+        id: RequestId,
+        grant: Grant,
+        nodes: Vec<usize>,
+        mut pending: Pending,
+    ) {
+        let until = self.env.now() + grant.time_left();
+        let (first_attempt, first_attempt_ended) = oneshot::channel();
+        if let Some(request) = self.requests.lock().get(id) {
+            request.fence = grant.fence;
+            request.held_until = until;
+            request.home = None;
+            request.lost_rounds = 0;
+            request.first_copies = Some(first_attempt_ended);
+        }
+        let inner = self.clone();
+        let hold = Hold { key: key.clone(), id, until, nodes };
+        self.executor.spawn(async move {
+            // The caller gets its grant first. If it releases the lock at once, no further node is asked.
+            tokio::task::yield_now().await;
+            // The remaining answers show which nodes have the hold already.
+            while pending.next().await.is_some() {}
+            inner.copy_until_done(&hold, first_attempt).await;
+        });
+    }
+
+    /// Sends copies until all nodes have the hold, or it is renewed, released or lost. It drops `first_attempt` when each node has
+    /// been asked once, which wakes a caller that waits for that.
+    async fn copy_until_done(self: &Arc<Self>, hold: &Hold, first_attempt: oneshot::Sender<()>) {
+        let Some(missing) = self.missing_copies(hold, Attempt::First) else { return };
+        self.send_copies(hold, missing.nodes, hold.until - self.env.now()).await;
+        drop(first_attempt);
+
+        let mut backoff = COPY_AGAIN;
+        // The second attempt follows at once.
+        let mut pause = Duration::ZERO;
+        loop {
+            self.env.sleep(self.env.jitter(pause)).await;
+            let Some(missing) = self.missing_copies(hold, Attempt::Later) else { return };
+            let ttl = if missing.is_lease {
+                // Another process may have released the lease meanwhile, so a majority must vouch for it again.
+                self.ttl_for_copies(&hold.key, hold.id, &missing.nodes).await
+            } else {
+                Some(hold.until - self.env.now())
+            };
+            if let Some(ttl) = ttl {
+                self.send_copies(hold, missing.nodes, ttl).await;
+            }
+            pause = backoff.next_delay();
+        }
+    }
+
+    /// The copies that are still needed; `None` if all nodes have the hold, or it was renewed, was released or has expired.
+    fn missing_copies(&self, hold: &Hold, attempt: Attempt) -> Option<Missing> {
+        let mut requests = self.requests.lock();
+        let request = requests.get(hold.id)?;
+        // A renewal starts a task of its own.
+        let was_renewed = request.held_until != hold.until;
+        if request.is_over || was_renewed || self.env.now() >= hold.until {
+            return None;
+        }
+        let needs_copy = |node: &usize| match request.state(*node) {
+            State::Holder => false,
+            // A copy may be queued behind another request. For a lease, nothing else extends that entry in the queue.
+            State::Waiter => request.is_lease && attempt == Attempt::First,
+            State::Absent | State::Asked | State::Unknown => true,
+        };
+        let nodes: Vec<usize> = hold.nodes.iter().copied().filter(needs_copy).collect();
+        if nodes.is_empty() { None } else { Some(Missing { nodes, is_lease: request.is_lease }) }
+    }
+
+    /// Sends a copy that lasts for `ttl` to each of those nodes, and waits for their answers.
+    async fn send_copies(self: &Arc<Self>, hold: &Hold, nodes: Vec<usize>, ttl: Duration) {
+        let ops = match self.requests.lock().get(hold.id) {
+            Some(request) if !request.is_over => request.copy_to(nodes, ttl),
+            _ => return,
+        };
+        self.send(&hold.key, ops).all_answers().await;
+    }
+}

@@ -1,0 +1,107 @@
+//! Asking all voters the same question, and waiting until enough of them have answered.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::ask::SLOW;
+use crate::base::error::{Error, Result};
+use crate::store::builtin::quorum::Inner;
+use crate::store::builtin::quorum::node::too_few;
+use crate::store::builtin::quorum::voters::Voters;
+use crate::store::shared::Store;
+
+/// The answers of the nodes, however few.
+pub(crate) struct Gathered<T> {
+    /// Each with the number of its node, in the order of those numbers.
+    pub(crate) answers: Vec<(usize, T)>,
+    /// The error, if the answers are too few.
+    pub(crate) error: Option<Error>,
+}
+
+impl Inner {
+    /// Asks all voters, and returns each answer with the number of its node. It fails if too few nodes answer.
+    pub(crate) async fn ask_all<T, F: Future<Output = Result<T>>>(
+        &self,
+        voters: &Voters,
+        query: impl Fn(Arc<dyn Store>) -> F,
+    ) -> Result<Vec<(usize, T)>> {
+        self.ask_all_within(self.node_timeout, voters, query).await
+    }
+
+    /// Like [`ask_all`](Self::ask_all), but each node may take `least_limit` even if its usual time limit is shorter.
+    pub(crate) async fn ask_all_within<T, F: Future<Output = Result<T>>>(
+        &self,
+        least_limit: Duration,
+        voters: &Voters,
+        query: impl Fn(Arc<dyn Store>) -> F,
+    ) -> Result<Vec<(usize, T)>> {
+        let query = &query;
+        let ask = |node| async move {
+            let limit = least_limit.max(self.time_limit(node));
+            self.node(node).query(&self.env, limit, query).await
+        };
+        self.gather(voters, ask).await
+    }
+
+    /// Like [`ask_all`](Self::ask_all), for any way to ask a node. `ask` must have a time limit of its own.
+    pub(super) async fn gather<T, F: Future<Output = Result<T>>>(
+        &self,
+        voters: &Voters,
+        ask: impl Fn(usize) -> F,
+    ) -> Result<Vec<(usize, T)>> {
+        let gathered = self.gather_any(voters, ask).await;
+        match gathered.error {
+            Some(error) => Err(error),
+            None => Ok(gathered.answers),
+        }
+    }
+
+    /// Like [`gather`](Self::gather), but it also returns the answers if they are too few.
+    pub(crate) async fn gather_any<T, F: Future<Output = Result<T>>>(
+        &self,
+        voters: &Voters,
+        ask: impl Fn(usize) -> F,
+    ) -> Gathered<T> {
+        let nodes = voters.nodes();
+        let mut well_and_pending: BTreeSet<usize> =
+            nodes.iter().copied().filter(|node| self.node(*node).is_well()).collect();
+        let mut pending = FuturesUnordered::new();
+        for node in nodes {
+            let answer = ask(node);
+            pending.push(async move { (node, answer.await) });
+        }
+        let mut answers = Vec::new();
+        let mut errors = Vec::new();
+        loop {
+            let next = if are_enough(voters, &answers) {
+                // The other answers are optional. Nodes that failed lately get only a moment.
+                let limit = if well_and_pending.is_empty() { SLOW } else { 2 * self.node_timeout };
+                self.env.timeout(limit, pending.next()).await.flatten()
+            } else {
+                pending.next().await
+            };
+            let Some((node, answer)) = next else { break };
+            well_and_pending.remove(&node);
+            match answer {
+                Ok(answer) => answers.push((node, answer)),
+                Err(error) => errors.push((node, error)),
+            }
+        }
+        answers.sort_by_key(|(node, _)| *node);
+        let error = if are_enough(voters, &answers) { None } else { Some(too_few("answered", voters, &errors)) };
+        Gathered { answers, error }
+    }
+}
+
+/// Whether enough of the voters have given one of those answers.
+pub(super) fn are_enough<T>(voters: &Voters, answers: &[(usize, T)]) -> bool {
+    voters.agree(|node| has_answered(node, answers))
+}
+
+pub(super) fn has_answered<T>(node: usize, answers: &[(usize, T)]) -> bool {
+    answers.iter().any(|(other, _)| *other == node)
+}

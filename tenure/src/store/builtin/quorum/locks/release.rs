@@ -1,0 +1,215 @@
+//! Releasing a request at the nodes. If other processes may have worked on it, `lease.rs` first finds out what each node has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join;
+
+use super::ask::SLOW;
+use super::lease::{Survey, Verdict};
+use super::requests::{Request, State, longest_ttl_of};
+use super::votes::{Vote, waiter_or_none};
+use crate::base::env::Moment;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::key::Key;
+use crate::record::{Op, Outcome, Release, Reply, Role};
+use crate::store::builtin::quorum::Inner;
+use crate::store::builtin::quorum::members::READ_AGAIN;
+use crate::store::builtin::quorum::node::{Trust, with_reasons};
+use crate::store::builtin::quorum::voters::Voters;
+
+/// A release, and what this process knows about its request.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    key: &'a Key,
+    op: &'a Release,
+    /// Whether the request was granted.
+    is_holder: bool,
+    /// What the nodes have of the request, if they had to be asked for that.
+    survey: Option<&'a Survey>,
+}
+
+/// The nodes that a release was sent to, and their answers so far.
+struct Tally {
+    voters: Voters,
+    asked: Vec<usize>,
+    /// The nodes that had not answered the request's acquisition when the release was sent.
+    still_acquiring: Vec<usize>,
+    /// Whether this process knows that a majority held the lock until the release.
+    was_held: bool,
+    /// By the number of the node. A node confirms a release with `Vote::No`.
+    votes: Vec<Vote>,
+}
+
+impl Tally {
+    /// Whether enough nodes have confirmed the release, or never had the request.
+    fn is_released(&self) -> bool {
+        self.voters.agree(|node| matches!(self.votes[node], Vote::No(_)) || !self.asked.contains(&node))
+    }
+
+    /// Whether enough nodes are ready to grant the lock to the next request.
+    fn can_grant_next(&self, is_well: impl Fn(usize) -> bool) -> bool {
+        self.voters.agree(|node| match self.votes[node] {
+            vote @ Vote::No(_) => {
+                // If the release has overtaken the acquisition, that still takes the lock at this node for a moment.
+                let may_have_overtaken = self.still_acquiring.contains(&node) && vote.former_role() == Some(Role::None);
+                !may_have_overtaken
+            }
+            // A node that never had the request is free, but cannot grant the lock if it is down.
+            _ => !self.asked.contains(&node) && is_well(node),
+        })
+    }
+
+    /// The role that the request had until the release.
+    fn former_role(&self) -> Role {
+        let was_holder = |node: usize| match self.votes[node] {
+            // The node did not answer, but this process knows whether it had the lock.
+            Vote::Failed | Vote::Pending => self.was_held && self.asked.contains(&node),
+            vote => vote.former_role() == Some(Role::Holder),
+        };
+        if self.voters.before_change().agree(was_holder) { Role::Holder } else { waiter_or_none(&self.votes) }
+    }
+}
+
+impl Inner {
+    pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
+        // A request that this process does not know counts as a lease.
+        let mut is_lease = true;
+        let mut is_holder = op.fence > 0;
+        let mut knows_its_nodes = false;
+        if let Some(request) = self.requests.lock().get(op.id) {
+            if request.is_unsent {
+                request.is_over = true;
+                return Ok(Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 0 });
+            }
+            is_lease = request.is_lease;
+            is_holder = is_holder || request.is_granted();
+            knows_its_nodes = !request.nodes().is_empty();
+        }
+        if knows_its_nodes && !is_lease {
+            let (reply, _) = self.release_at_all(Target { key, op, is_holder, survey: None }).await?;
+            return Ok(reply);
+        }
+
+        if is_lease {
+            // Another process may have noticed a change of members before this one, and copied the lease to new members.
+            let _ = self.read_members_if_older_than(READ_AGAIN).await;
+        }
+        let mut survey = self.survey(key, op.id).await?;
+        let earlier_attempts = self.send(key, releases_of_earlier_attempts(&survey, op)).all_answers();
+        let target = Target { key, op, is_holder, survey: Some(&survey) };
+        let (_, released) = join(earlier_attempts, self.release_at_all(target)).await;
+        let (reply, votes) = released?;
+        survey.update_after_release(&votes);
+        if is_lease && survey.verdict() == Verdict::Unknown {
+            let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
+            return Err(with_reasons(what, &self.doubts(&survey)).with_kind(ErrorKind::NoReply));
+        }
+        Ok(Reply { outcome: Outcome::NotHeld { was: survey.role() }, ..reply })
+    }
+
+    /// Releases a request at all nodes that may have it. Returns the reply, and the answer of each node.
+    async fn release_at_all(self: &Arc<Self>, target: Target<'_>) -> Result<(Reply, Vec<Vote>)> {
+        let Target { key, op, .. } = target;
+        let view = self.view();
+        let permits = self.requests.lock().permits_of(op.id);
+        let voters = self.voters(&view, key, permits);
+        if target.is_holder {
+            self.end_rests_if_needed(&voters);
+        }
+        let (ops, mut tally) = self.prepare_release(target, voters);
+        let mut pending = self.send_releases(key, ops);
+        tally.votes = vec![Vote::Pending; self.node_count()];
+
+        let mut last_reply = None;
+        let mut errors = Vec::new();
+        loop {
+            // The next request should find the lock free at every node. But once enough nodes are free, nobody waits for a slow one.
+            let has_enough_answers = last_reply.is_some() && tally.can_grant_next(|node| self.node(node).is_well());
+            let answer = if has_enough_answers {
+                self.env.timeout(SLOW, pending.next()).await.flatten()
+            } else {
+                pending.next().await
+            };
+            let Some((node, reply)) = answer else { break };
+            // Trust only matters for a grant, and a release gets none.
+            tally.votes[node] = Vote::of(&reply, |_| Trust::Full);
+            match reply {
+                Ok(reply) => last_reply = Some(reply),
+                Err(error) => errors.push(error),
+            }
+        }
+
+        let has_succeeded = tally.is_released() || errors.is_empty();
+        match last_reply {
+            Some(reply) if has_succeeded => {
+                self.requests.lock().remove(op.id);
+                let outcome = Outcome::NotHeld { was: tally.former_role() };
+                Ok((Reply { outcome, ..reply }, tally.votes))
+            }
+            _ => {
+                let what = "too few nodes of the quorum answered to a release";
+                Err(with_reasons(what, &errors).with_kind(ErrorKind::NoReply))
+            }
+        }
+    }
+
+    /// Records that the request is over. Returns the release for each node that may have it, and a tally without votes.
+    fn prepare_release(&self, target: Target<'_>, voters: Voters) -> (Vec<(usize, Op)>, Tally) {
+        let op = target.op;
+        let mut requests = self.requests.lock();
+        let now = self.env.now();
+        let request = requests.entry(op.id, now, self.longest_ttl.max(op.tombstone));
+        request.is_over = true;
+
+        let mut asked = request.nodes();
+        // If another process may have made the request, this one does not know all nodes that have it.
+        let was_granted_here = request.held_until != Moment::default();
+        let may_be_at_any_node = target.survey.is_some() || !was_granted_here;
+        let wants_tombstones = !op.tombstone.is_zero();
+        if may_be_at_any_node || wants_tombstones {
+            asked.extend(voters.nodes());
+            asked.sort_unstable();
+            asked.dedup();
+        }
+
+        let lease_left = target.survey.map_or(Duration::ZERO, Survey::longest_left);
+        let release_at = |node: usize| Release {
+            id: request.id_at(node),
+            tombstone: op.tombstone.max(self.tombstone_at(node, request, lease_left)),
+            fence: op.fence.max(request.fence),
+        };
+        let ops = asked.iter().map(|node| (*node, Op::Release(release_at(*node)))).collect();
+        let still_acquiring = asked.iter().copied().filter(|node| request.state(*node) == State::Asked).collect();
+        let was_held = request.held_until > now;
+        (ops, Tally { voters, asked, still_acquiring, was_held, votes: Vec::new() })
+    }
+
+    /// For how long that node must refuse the request after its release, because an operation may still be on its way.
+    /// `lease_left` is the time that a lease had left, or zero.
+    fn tombstone_at(&self, node: usize, request: &Request, lease_left: Duration) -> Duration {
+        if request.may_arrive(node) {
+            // An operation of this process got no answer.
+            let longest_ttl = request.acquire.as_ref().map_or(self.longest_ttl, longest_ttl_of);
+            longest_ttl.max(lease_left)
+        } else if request.state(node) == State::Holder {
+            // The node has the lease. So another process only sends it a copy if its renewal meets this release.
+            lease_left.min(4 * self.node_timeout)
+        } else {
+            // The node lacks the lease. So another process may be sending it copies for as long as the lease would have lasted.
+            lease_left
+        }
+    }
+}
+
+/// The releases for all attempts that the survey has found, except for the latest one at each node.
+fn releases_of_earlier_attempts(survey: &Survey, op: &Release) -> Vec<(usize, Op)> {
+    let mut releases = Vec::new();
+    for (node, at_node) in &survey.answers {
+        let latest_first = at_node.entries.iter().rev();
+        for entry in latest_first.skip(1) {
+            releases.push((*node, Op::Release(Release { id: entry.id, ..op.clone() })));
+        }
+    }
+    releases
+}
