@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::shared::exit::{NO_SUBCOMMAND, USAGE};
@@ -39,64 +40,81 @@ pub(crate) struct Cli {
 
 /// Prints the help that was asked for, or what is wrong with the command line.
 pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
-    explain_word(&mut error);
-    let whole = error.render().to_string();
-    let text = with_short_words(&whole);
-    let json = std::env::args_os().take_while(|argument| argument != "--").any(|argument| argument == "--json");
+    explain_unexpected_word(&mut error);
+    let whole_text = error.render().to_string();
+    let short_text = with_short_words(&whole_text);
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        let _ = print(&text);
+        let _ = print(&short_text);
         return ExitCode::from(NO_SUBCOMMAND);
     }
-    if json && error.use_stderr() {
-        Output { json }.error(text.trim_end(), Some(USAGE));
-    } else if text != whole {
-        eprint!("{text}");
-    } else {
+    // clap also returns an error for `--help` and `--version`, but prints those to stdout.
+    let is_mistake = error.use_stderr();
+    if is_mistake && asks_for_json() {
+        Output { json: true }.error(short_text.trim_end(), Some(USAGE));
+    } else if short_text == whole_text {
+        // Nothing was cut, so clap can print the text itself, with its colors.
         let _ = error.print();
+    } else {
+        eprint!("{short_text}");
     }
-    ExitCode::from(if error.use_stderr() { USAGE } else { 0 })
+    if is_mistake { ExitCode::from(USAGE) } else { ExitCode::SUCCESS }
 }
 
-/// Explains an unexpected word. Most often it is the command to run, without `--` before it, or the URL of a store, without
-/// `--store` and with its password.
-fn explain_word(error: &mut clap::Error) {
+/// Whether `--json` is among our own arguments. This also works for a command line that clap has refused.
+fn asks_for_json() -> bool {
+    let mut own_arguments = std::env::args_os().take_while(|argument| argument != "--");
+    own_arguments.any(|argument| argument == "--json")
+}
+
+/// Adds a tip to an error about an unexpected word, and removes secrets from that word. Most often it is the command to run,
+/// without `--` before it, or the URL of a store, without `--store` and with its password.
+fn explain_unexpected_word(error: &mut clap::Error) {
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
-    let takes_command = usage.contains("-- <CMD>");
-    for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
-        let Some(ContextValue::String(word)) = error.get(kind) else { continue };
+    for context in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
+        let Some(ContextValue::String(word)) = error.get(context) else { continue };
         let is_ticket = word.starts_with('{');
-        let word = if is_ticket { "{…}".to_owned() } else { excerpt(&without_password(word)) };
+        let shown_word = if is_ticket { "{…}".to_owned() } else { excerpt(&without_password(word)) };
         let tip = match error.kind() {
             ErrorKind::UnknownArgument if is_ticket => {
                 Some("other users can read arguments, so give a ticket by TENURE_TICKET or --ticket-file".to_owned())
             }
-            ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand if word.contains("://") => {
+            ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand if shown_word.contains("://") => {
                 Some("write `--store` before the URL of a store".to_owned())
             }
-            ErrorKind::UnknownArgument if takes_command && !word.starts_with('-') => {
-                Some(format!("write `--` before the command: `-- {word} …`"))
+            ErrorKind::UnknownArgument => tip_for_unknown_argument(&usage, &shown_word),
+            ErrorKind::InvalidSubcommand => {
+                meant_subcommand(&usage, &shown_word).map(|meant| format!("did you mean {meant}?"))
             }
-            ErrorKind::UnknownArgument if takes_command => {
-                Some("`-h` lists the usual options. Those of your command belong after `--`".to_owned())
-            }
-            ErrorKind::UnknownArgument if usage.contains(" release ") && !word.starts_with('-') => Some(
-                "`release` needs the ticket of `acquire`. To free a lock by its name, use `tenure break NAME`"
-                    .to_owned(),
-            ),
-            ErrorKind::InvalidSubcommand => meant(&usage, &word).map(|meant| format!("did you mean {meant}?")),
             _ => None,
         };
         if let Some(tip) = tip {
             error.remove(ContextKind::SuggestedSubcommand);
-            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
         }
-        error.insert(kind, ContextValue::String(word));
+        error.insert(context, ContextValue::String(shown_word));
     }
 }
 
-/// The subcommand for a word that other tools have. `usage` is that of the command which lacks the word.
-fn meant(usage: &str, word: &str) -> Option<String> {
-    let parent = usage.split_whitespace().nth(2).filter(|word| !word.starts_with(['[', '<', '-']));
+/// `usage` is that of the subcommand which has refused `word`.
+fn tip_for_unknown_argument(usage: &str, word: &str) -> Option<String> {
+    let takes_command = usage.contains("-- <CMD>");
+    let is_option = word.starts_with('-');
+    if takes_command && is_option {
+        Some("`-h` lists the usual options. Those of your command belong after `--`".to_owned())
+    } else if takes_command {
+        Some(format!("write `--` before the command: `-- {word} …`"))
+    } else if usage.contains(" release ") && !is_option {
+        Some("`release` needs the ticket of `acquire`. To free a lock by its name, use `tenure break NAME`".to_owned())
+    } else {
+        None
+    }
+}
+
+/// Our subcommand for a `word` that other tools have. `usage` is that of the command which has refused the word.
+fn meant_subcommand(usage: &str, word: &str) -> Option<String> {
+    // In `Usage: tenure jobs [OPTIONS]`, the third word is the parent. In `Usage: tenure [OPTIONS]`, there is no parent.
+    let third_word = usage.split_whitespace().nth(2);
+    let parent = third_word.filter(|third_word| !third_word.starts_with(['[', '<', '-']));
     let meant = match (parent, word) {
         (None | Some("jobs"), "history" | "log" | "logs" | "show" | "info") => "`tenure jobs history NAME`",
         (None, "trigger" | "retry" | "pause" | "resume" | "forget") => &format!("`tenure jobs {word} NAME`"),

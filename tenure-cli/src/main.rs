@@ -26,6 +26,8 @@ mod subcommands;
 
 #[cfg(unix)]
 fn main() -> std::process::ExitCode {
+    use std::process::ExitCode;
+
     use clap::{CommandFactory, Parser};
 
     use crate::args::Cli;
@@ -35,9 +37,11 @@ fn main() -> std::process::ExitCode {
     use crate::shared::supervisor::watchdog;
     use crate::subcommands::completions;
 
+    // The first process of a container runs the subcommand in a child.
     if let Some(code) = init::run() {
         return code;
     }
+    // If a shell has asked us to complete an argument, this answers and exits.
     completions::answer(Cli::command);
     let mut arguments = std::env::args_os();
     match arguments.nth(1) {
@@ -51,14 +55,21 @@ fn main() -> std::process::ExitCode {
         Err(error) => return args::explain(error),
     };
     let out = Output { json: cli.json };
-    let run = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
-    let code = op_timeout::choose(cli.op_timeout).and_then(|()| tenure::block_on(run)).unwrap_or_else(|failure| {
-        let code = failure.code;
-        // A quorum or a ring has a limit of its own for each node.
-        let is_slow_group = failure.is_silent && Choice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
-        let advice = if is_slow_group { op_timeout::GROUP_ADVICE } else { op_timeout::ADVICE };
-        out.error(&op_timeout::with_advice(failure, advice), Some(code));
-        code
-    });
-    code.into()
+    let subcommand = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
+    let result = match op_timeout::choose(cli.op_timeout) {
+        Ok(()) => tenure::block_on(subcommand),
+        Err(failure) => Err(failure),
+    };
+    match result {
+        Ok(code) => ExitCode::from(code),
+        Err(failure) => {
+            let code = failure.code;
+            // A quorum or a ring has a time limit of its own for each node, so it needs other advice.
+            let is_slow_group =
+                failure.is_silent && Choice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
+            let advice = if is_slow_group { op_timeout::GROUP_ADVICE } else { op_timeout::ADVICE };
+            out.error(&op_timeout::with_advice(failure, advice), Some(code));
+            ExitCode::from(code)
+        }
+    }
 }

@@ -10,7 +10,8 @@ const REWRITE: &str = "TENURE_WRITE_DOCS=1 cargo test --bin tenure reference";
 
 #[test]
 fn the_reference_of_the_command_is_current() {
-    let (path, page) = (concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command.md"), page());
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command.md");
+    let page = page();
     if std::env::var_os("TENURE_WRITE_DOCS").is_some() {
         std::fs::write(path, &page).unwrap();
     }
@@ -31,69 +32,103 @@ fn page() -> String {
 
 /// Adds a command and its subcommands. Commands share some options and sections, so those in `written` are not explained again.
 fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<String>) {
+    let name = full_name(command);
     let usage = command.clone().render_usage().to_string().replace("Usage: ", "").replace(" [OPTIONS]", "");
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    // The subcommands of a subcommand need no heading.
-    if name(command).split(' ').count() <= 2 {
-        blocks.push(format!("## {}", name(command)));
+    // The subcommands of a subcommand, such as `tenure jobs pause`, need no heading.
+    let has_heading = name.split(' ').count() <= 2;
+    if has_heading {
+        blocks.push(format!("## {name}"));
     }
-    blocks.push(if usage == name(command) && blocks.last() == Some(&format!("## {usage}")) {
-        format!("{about}.")
+    let heading_shows_usage = has_heading && usage == name;
+    if heading_shows_usage {
+        blocks.push(format!("{about}."));
     } else {
-        format!("`{usage}`: {about}.")
-    });
+        blocks.push(format!("`{usage}`: {about}."));
+    }
 
-    let (mut new, mut repeated) = (Vec::new(), Vec::new());
-    for arg in command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help") {
-        let (option, meaning) = (spelling(arg), meaning(arg));
-        if written.insert(format!("{option} {meaning}")) {
-            new.push(format!("* {option}: {meaning}"));
-        } else if !arg.is_global_set() && !arg.is_positional() {
-            repeated.push(option);
+    let options = list_options(command, written);
+    if !options.is_empty() {
+        blocks.push(options.join("\n"));
+    }
+
+    let help = command.get_after_long_help().or(command.get_after_help());
+    let help = help.map(ToString::to_string).unwrap_or_default();
+    for section in sections(&help) {
+        let is_new = written.insert(section.to_owned());
+        if is_new {
+            blocks.push(paragraph(section));
         }
     }
-    if !repeated.is_empty() {
-        new.push(format!("* These options are explained above: {}", repeated.join(", ")));
-    }
-    if !new.is_empty() {
-        blocks.push(new.join("\n"));
-    }
-
-    let help = command.get_after_long_help().or(command.get_after_help()).map(ToString::to_string).unwrap_or_default();
-    blocks.extend(sections(&help).filter(|text| written.insert((*text).to_owned())).map(paragraph));
     for subcommand in command.get_subcommands().filter(|command| !command.is_hide_set()) {
         describe(subcommand, blocks, written);
     }
 }
 
-/// The paragraphs of a help text that stand under a heading, except for the examples. Other pages of the manual cover the rest.
-fn sections(help: &str) -> impl Iterator<Item = &str> {
-    let mut is_included = false;
-    help.split("\n\n").map(|text| text.trim_matches('\n')).filter(move |text| {
-        if !text.starts_with(' ') {
-            is_included = heading(text).is_some_and(|(heading, _)| heading != "Examples");
+/// A list item for each option that is not in `written` yet, and a last one that names the other options.
+fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String> {
+    let mut items = Vec::new();
+    let mut repeated = Vec::new();
+    for arg in command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help") {
+        let option = spelling(arg);
+        let meaning = meaning(arg);
+        let is_new = written.insert(format!("{option} {meaning}"));
+        if is_new {
+            items.push(format!("* {option}: {meaning}"));
+        } else if !arg.is_global_set() && !arg.is_positional() {
+            repeated.push(option);
         }
-        is_included
-    })
+    }
+    if !repeated.is_empty() {
+        items.push(format!("* These options are explained above: {}", repeated.join(", ")));
+    }
+    items
 }
 
-fn heading(text: &str) -> Option<(&str, &str)> {
+/// The paragraphs of a help text that stand under a heading, except for the examples. Other pages of the manual cover the rest.
+fn sections(help: &str) -> Vec<&str> {
+    let mut included = Vec::new();
+    let mut is_included = false;
+    for text in help.split("\n\n").map(|text| text.trim_matches('\n')) {
+        // An indented paragraph belongs to the heading before it.
+        if !text.starts_with(' ') {
+            is_included = split_heading(text).is_some_and(|(heading, _)| heading != "Examples");
+        }
+        if is_included {
+            included.push(text);
+        }
+    }
+    included
+}
+
+/// The heading of a paragraph, if it has one, and the text below it.
+fn split_heading(text: &str) -> Option<(&str, &str)> {
     text.split_once(":\n").filter(|(heading, _)| !heading.contains('\n') && !heading.starts_with(' '))
 }
 
-fn name(command: &Command) -> &str {
+fn full_name(command: &Command) -> &str {
     command.get_bin_name().unwrap_or(command.get_name())
 }
 
+/// All names of an option.
 fn spelling(arg: &Arg) -> String {
-    let short = arg.get_long().and(arg.get_short()).map(|short| format!("`-{short}`, ")).unwrap_or_default();
-    let aliases = arg.get_visible_aliases().unwrap_or_default();
-    let aliases = aliases.iter().map(|alias| format!(", `--{alias}`")).collect::<Vec<_>>().concat();
-    format!("{short}`{arg}`{aliases}")
+    let mut names = Vec::new();
+    // The text of `arg` itself has the long name if there is one, and else the short one.
+    if arg.get_long().is_some()
+        && let Some(short) = arg.get_short()
+    {
+        names.push(format!("`-{short}`"));
+    }
+    names.push(format!("`{arg}`"));
+    for alias in arg.get_visible_aliases().unwrap_or_default() {
+        names.push(format!("`--{alias}`"));
+    }
+    names.join(", ")
 }
 
 fn meaning(arg: &Arg) -> String {
-    let mut meaning = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    let help = arg.get_long_help().or(arg.get_help());
+    let mut meaning = help.map(ToString::to_string).unwrap_or_default();
     if arg.get_action().takes_values() {
         let values: Vec<_> = arg.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
         if !values.is_empty() {
@@ -108,7 +143,7 @@ fn meaning(arg: &Arg) -> String {
 
 /// A paragraph of a help text may begin with a heading. Prose is one line, and everything else keeps its layout.
 fn paragraph(text: &str) -> String {
-    match heading(text) {
+    match split_heading(text) {
         Some((heading, rest)) => format!("### {heading}\n\n{}", paragraph(rest)),
         None if !text.contains('\n') && text.ends_with(['.', ':']) => text.trim().replace(" ~", " \\~"),
         None => format!("```text\n{text}\n```"),
