@@ -47,5 +47,8 @@ pub(crate) fn unix_ms(time: SystemTime) -> u64 {
 
 /// RFC 3339, in UTC, with milliseconds.
 pub(crate) fn timestamp(time: SystemTime) -> String {
-    jiff::Timestamp::try_from(time).map_or_else(|_| "-".to_owned(), |time| format!("{time:.3}"))
+    match jiff::Timestamp::try_from(time) {
+        Ok(timestamp) => format!("{timestamp:.3}"),
+        Err(_) => "-".to_owned(),
+    }
 }

@@ -9,30 +9,45 @@ const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 
 /// `500ms`, `30s`, `5m`, `1h30m`; a number without a unit is seconds, as flock(1) has it.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let duration = match text.parse().map(Duration::try_from_secs_f64) {
-        Ok(Ok(seconds)) => seconds,
-        _ if text.contains(',') => parse_duration(text)?,
-        _ => parse_duration(text).map_err(|help| format!("{help}; a number alone is seconds"))?,
+    let duration = if let Some(seconds) = parse_seconds(text) {
+        seconds
+    } else if text.contains(',') {
+        parse_duration(text)?
+    } else {
+        parse_duration(text).map_err(|help| format!("{help}; a number alone is seconds"))?
     };
     if duration > LONGEST { Err("give at most 36500d".to_owned()) } else { Ok(duration) }
 }
 
+/// A number without a unit.
+fn parse_seconds(text: &str) -> Option<Duration> {
+    let seconds: f64 = text.parse().ok()?;
+    Duration::try_from_secs_f64(seconds).ok()
+}
+
 /// `1d 2h`, `3m 20s`, `4.2s`, `350ms`, `0.42ms`: the two largest units, which is as much as anybody reads.
 pub(crate) fn text(duration: Duration) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+
     let seconds = duration.as_secs();
-    let two = |large: u64, unit, small: u64, sub| match small {
-        0 => format!("{large}{unit}"),
-        _ => format!("{large}{unit} {small}{sub}"),
-    };
+    let tenths = duration.subsec_millis() / 100;
+    let is_below_10ms = (1..10_000).contains(&duration.as_micros());
     match seconds {
-        0 if (1..10_000).contains(&duration.subsec_micros()) => format!("{:.2}ms", duration.as_secs_f64() * 1e3),
+        0 if is_below_10ms => format!("{:.2}ms", duration.as_secs_f64() * 1e3),
         0 => format!("{}ms", duration.as_millis()),
-        1..10 if duration.subsec_millis() >= 100 => format!("{}.{}s", seconds, duration.subsec_millis() / 100),
-        1..60 => format!("{seconds}s"),
-        60..3600 => two(seconds / 60, 'm', seconds % 60, 's'),
-        3600..86_400 => two(seconds / 3600, 'h', seconds % 3600 / 60, 'm'),
-        _ => two(seconds / 86_400, 'd', seconds % 86_400 / 3600, 'h'),
+        1..10 if tenths > 0 => format!("{seconds}.{tenths}s"),
+        1..MINUTE => format!("{seconds}s"),
+        MINUTE..HOUR => two_units(seconds / MINUTE, 'm', seconds % MINUTE, 's'),
+        HOUR..DAY => two_units(seconds / HOUR, 'h', (seconds % HOUR) / MINUTE, 'm'),
+        DAY.. => two_units(seconds / DAY, 'd', (seconds % DAY) / HOUR, 'h'),
     }
+}
+
+/// `3m 20s`, or `3m` if the small part is zero.
+fn two_units(large: u64, large_unit: char, small: u64, small_unit: char) -> String {
+    if small == 0 { format!("{large}{large_unit}") } else { format!("{large}{large_unit} {small}{small_unit}") }
 }
 
 #[cfg(test)]

@@ -46,15 +46,17 @@ pub(crate) enum End {
 }
 
 impl End {
-    /// Dies of the same signal, or returns the exit code.
+    /// Ends our process with the same signal if that is INT, TERM or HUP. Otherwise it returns the exit code.
     ///
-    /// A shell ends its script if a command dies of Ctrl-C, and goes on if it exits. For systemd, a service that exits with 143
-    /// after TERM has failed. The first process of a container cannot die of its own signal.
+    /// The caller sees a difference between the two. A shell ends its script if a command dies of Ctrl-C, but goes on if the command
+    /// exits. For systemd, a service that exits with 143 after TERM has failed.
     pub(crate) fn imitate(self) -> u8 {
         match self {
             Self::Code(code) => code,
             Self::Signal(signal) => {
-                if [SIGINT, SIGTERM, SIGHUP].contains(&signal) && std::process::id() != 1 {
+                // The first process of a container cannot die of its own signal.
+                let is_first_process = std::process::id() == 1;
+                if [SIGINT, SIGTERM, SIGHUP].contains(&signal) && !is_first_process {
                     let _ = emulate_default_handler(signal);
                 }
                 signalled(signal)

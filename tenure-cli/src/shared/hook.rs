@@ -42,21 +42,29 @@ pub(crate) async fn run(
     mut next_signal: impl AsyncFnMut() -> Signal,
 ) -> Result<(), String> {
     let mut hook = start(name, failed, prepare).map_err(|error| format!("cannot start it: {error}"))?;
-    let (group, give_up) = (Pid::from_raw(hook.id() as i32), clock::now() + LIMIT);
-    // In its first moment, the hook has no group of its own yet.
-    let send = |signal: Signal| _ = killpg(group, signal).or_else(|_| kill(group, signal));
+    let pid = Pid::from_raw(hook.id() as i32);
+    let give_up_at = clock::now() + LIMIT;
     loop {
         if let Some(status) = hook.try_wait().map_err(|error| error.to_string())? {
             return if status.success() { Ok(()) } else { Err(Ending::from(status).to_string()) };
         }
-        if clock::now() >= give_up {
-            send(Signal::SIGKILL);
+        if clock::now() >= give_up_at {
+            send_to_hook(pid, Signal::SIGKILL);
             let _ = hook.wait();
             return Err(format!("it had not ended after {}", duration::text(LIMIT)));
         }
         if let Some(signal) = clock::timeout(POLL, next_signal()).await {
-            send(signal);
+            send_to_hook(pid, signal);
         }
+    }
+}
+
+/// Signals the hook's process group, which has the id of the hook's process.
+fn send_to_hook(pid: Pid, signal: Signal) {
+    let sent_to_group = killpg(pid, signal);
+    if sent_to_group.is_err() {
+        // In its first moment, the hook has no group of its own yet.
+        let _ = kill(pid, signal);
     }
 }
 
@@ -71,6 +79,7 @@ fn start(
         .env("TENURE_SLOT", slot_name(failed.slot))
         .env("TENURE_ATTEMPT", failed.attempt.to_string())
         .env("TENURE_ATTEMPTS", failed.attempts.to_string())
+        // A variable cannot contain a NUL.
         .env("TENURE_CAUSE", failed.cause.replace('\0', " "))
         .stdin(Stdio::null())
         .spawn()

@@ -41,7 +41,8 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
         let listen_for = |kind| signal(kind).map_err(|error| Failure::system("cannot listen for signals", error));
-        let (interrupt, terminate) = (listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?);
+        let interrupt = listen_for(SignalKind::interrupt())?;
+        let terminate = listen_for(SignalKind::terminate())?;
         let listener = TcpListener::bind(address).await.map_err(|error| cannot_listen(address, &error))?;
         let address = listener.local_addr().map_err(|error| Failure::system("cannot read the port", error))?;
         Ok(Self { listener, address, interrupt, terminate })
@@ -54,18 +55,24 @@ impl Server {
         limit: Duration,
         reads: impl Future<Output = Infallible>,
     ) {
-        let (mut connections, mut reads) = (FuturesUnordered::new(), pin!(reads));
-        let limit = limit + 2 * CLIENT_TIMEOUT;
+        let mut connections = FuturesUnordered::new();
+        let mut reads = pin!(reads);
+        // The client also needs time to send its request, and to read the response.
+        let connection_limit = limit + 2 * CLIENT_TIMEOUT;
         loop {
             tokio::select! {
                 biased;
                 _ = self.interrupt.recv() => return,
                 _ = self.terminate.recv() => return,
                 never = &mut reads => match never {},
+                // This drives all open connections, and removes one that has ended.
                 Some(_) = connections.next() => {}
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
-                    Ok((stream, _)) => connections.push(clock::timeout(limit, serve_connection(stream, &answer))),
-                    // For example because of too many open files. Try again soon.
+                    Ok((stream, _)) => {
+                        let connection = serve_connection(stream, &answer);
+                        connections.push(clock::timeout(connection_limit, connection));
+                    }
+                    // We may have too many open files, for example, so we try again soon.
                     Err(_) => clock::sleep(Duration::from_millis(100)).await,
                 },
             }
@@ -76,15 +83,15 @@ impl Server {
 async fn serve_connection(stream: TcpStream, answer: &impl AsyncFn(Request) -> Response) {
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(LONGEST_REQUEST);
-    // Clients that keep their connections would use up the limit.
+    // Clients that keep their connections would use up all `CONNECTIONS`.
     server.keep_alive(false).half_close(true);
-    let answer = service_fn(|request| async move { Ok::<_, Infallible>(answer(request).await) });
-    let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+    let service = service_fn(|request| async move { Ok::<_, Infallible>(answer(request).await) });
+    let _ = server.serve_connection(TokioIo::new(stream), service).await;
 }
 
-pub(crate) fn respond(kind: &'static str, body: impl Into<Bytes>) -> Response {
+pub(crate) fn respond(content_type: &'static str, body: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Full::new(body.into()));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 

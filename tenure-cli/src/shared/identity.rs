@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::unistd::{Uid, User};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure::Holder;
 
 /// The program in the metadata of a lock across several steps.
@@ -20,7 +20,7 @@ pub(crate) const LONGEST_PURPOSE: usize = 256;
 pub(crate) fn metadata(command: &OsStr, purpose: Option<&str>) -> String {
     let mut metadata = json!({ "host": host(), "pid": std::process::id(), "purpose": self::purpose(purpose) });
     for (name, value) in details(command) {
-        metadata[name] = value.into();
+        metadata[name] = Value::String(value);
     }
     metadata.to_string()
 }
@@ -33,35 +33,55 @@ pub(crate) fn details(command: &OsStr) -> [(&'static str, String); 2] {
 
 /// The purpose that was given, or else the link to the CI job that runs us.
 pub(crate) fn purpose(given: Option<&str>) -> Option<String> {
-    given.map(str::to_owned).or_else(|| without_credentials(&job_link()?))
+    match given {
+        Some(purpose) => Some(purpose.to_owned()),
+        None => without_credentials(&job_link()?),
+    }
 }
 
 /// The page of the running job in GitLab, of the workflow run in GitHub Actions, or of the build in Jenkins.
 fn job_link() -> Option<String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     if variable("GITHUB_ACTIONS").is_some() {
-        let [server, repository, run] = ["GITHUB_SERVER_URL", "GITHUB_REPOSITORY", "GITHUB_RUN_ID"].map(variable);
-        Some(format!("{}/{}/actions/runs/{}", server?, repository?, run?))
+        let server = variable("GITHUB_SERVER_URL")?;
+        let repository = variable("GITHUB_REPOSITORY")?;
+        let run = variable("GITHUB_RUN_ID")?;
+        Some(format!("{server}/{repository}/actions/runs/{run}"))
     } else if variable("GITLAB_CI").is_some() {
         variable("CI_JOB_URL")
+    } else if variable("JENKINS_URL").is_some() {
+        variable("BUILD_URL")
     } else {
-        variable("JENKINS_URL").and(variable("BUILD_URL"))
+        None
     }
 }
 
 /// The link without user, password, `;parameters`, query and fragment; `None` if it is no short web link, or may still have a password.
 fn without_credentials(link: &str) -> Option<String> {
-    let (scheme, rest) = link.split_once("://").filter(|(scheme, _)| ["http", "https"].contains(scheme))?;
-    let (authority, rest) = rest.split_at(rest.find(['/', ';', '?', '#']).unwrap_or(rest.len()));
-    let (host, path) = (authority.rsplit('@').next()?, rest.split([';', '?', '#']).next()?);
-    // If a password contains a slash, its end looks like a path.
-    Some(format!("{scheme}://{host}{path}")).filter(|link| !rest.contains('@') && link.len() <= LONGEST_PURPOSE)
+    let (scheme, after_scheme) = link.split_once("://")?;
+    if !["http", "https"].contains(&scheme) {
+        return None;
+    }
+    // The authority is `user:password@host:port`.
+    let authority_end = after_scheme.find(['/', ';', '?', '#']).unwrap_or(after_scheme.len());
+    let (authority, after_authority) = after_scheme.split_at(authority_end);
+    // If a password contains a slash, its end looks like a path with an `@` in it.
+    if after_authority.contains('@') {
+        return None;
+    }
+    let host = authority.rsplit('@').next()?;
+    let path = after_authority.split([';', '?', '#']).next()?;
+    let safe_link = format!("{scheme}://{host}{path}");
+    (safe_link.len() <= LONGEST_PURPOSE).then_some(safe_link)
 }
 
 /// The name of the user that we run as.
 pub(crate) fn user() -> String {
     let uid = Uid::effective();
-    User::from_uid(uid).ok().flatten().map_or_else(|| uid.to_string(), |user| user.name)
+    match User::from_uid(uid) {
+        Ok(Some(user)) => user.name,
+        Ok(None) | Err(_) => uid.to_string(),
+    }
 }
 
 /// The machine's name.
@@ -78,8 +98,10 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn of(holder: &Holder) -> Self {
-        // The library does not parse metadata that is too long, so neither do we.
-        let parsed = holder.pid.and_then(|_| serde_json::from_slice(&holder.meta).ok());
-        parsed.unwrap_or_default()
+        // The library finds no pid in metadata that is too long to parse. We do not parse such metadata either.
+        if holder.pid.is_none() {
+            return Self::default();
+        }
+        serde_json::from_slice(&holder.meta).unwrap_or_default()
     }
 }

@@ -7,6 +7,7 @@
 //! | `process/`, `supervisor/` | start a command, and supervise it while its lock is held |
 //! | `attempt.rs`, `hook.rs` | announce a job's attempt, and run `--on-failure` |
 //! | `lease/` | the ticket and the term of a lease |
+//! | `schema/` | compares the tables of a store with those that it should have |
 //! | `view/` | locks and jobs as text and as JSON |
 //! | `reader.rs`, `http.rs` | read a whole store again and again, and serve it |
 //! | `exit.rs`, `output.rs`, `help.rs`, `lock_names.rs` | exit codes, printing, help texts, and names for a shell to complete |

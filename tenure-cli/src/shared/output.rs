@@ -1,12 +1,14 @@
 //! Printing: results on stdout and messages on stderr, as text for people or as JSON for programs.
 
 use std::fmt::Write as _;
-use std::io::{ErrorKind, IsTerminal, Write as _, stderr, stdout};
+use std::io::{self, ErrorKind, IsTerminal, Write as _, stderr, stdout};
 use std::iter::once;
 
 use serde::Serialize;
 
 use crate::shared::exit::{Failure, Result};
+
+const CLEAR_REST_OF_SCREEN: &str = "\x1b[J";
 
 /// Whether people or programs read our output.
 #[derive(Clone, Copy, Debug)]
@@ -47,28 +49,42 @@ impl Output {
 /// Writes `text` to stdout, and a line end unless it has one or ends with a terminal sequence. Exits if nobody reads any
 /// more, as in `tenure ls | head -1`.
 pub(crate) fn print(text: &str) -> Result<()> {
-    let end = if text.ends_with('\n') || text.ends_with("\x1b[J") { "" } else { "\n" };
-    let mut out = stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.write_all(end.as_bytes())).and_then(|()| out.flush()) {
+    match write_with_line_end(text) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
         Err(error) => Err(Failure::system("cannot write to stdout", error)),
     }
 }
 
+fn write_with_line_end(text: &str) -> io::Result<()> {
+    let is_ended = text.ends_with('\n') || text.ends_with(CLEAR_REST_OF_SCREEN);
+    let mut out = stdout().lock();
+    out.write_all(text.as_bytes())?;
+    if !is_ended {
+        out.write_all(b"\n")?;
+    }
+    out.flush()
+}
+
 /// `text` with all characters escaped that could control a terminal or reverse the reading direction. Names and metadata come
 /// from anybody who can write to the store.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
-        match c {
-            _ if c.is_control() => shown.extend(c.escape_default()),
-            '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}' => {
-                shown.extend(c.escape_unicode());
-            }
-            c => shown.push(c),
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() {
+            shown.extend(character.escape_default());
+        } else if is_invisible_formatting(character) {
+            shown.extend(character.escape_unicode());
+        } else {
+            shown.push(character);
         }
-        shown
-    })
+    }
+    shown
+}
+
+/// Whether the character has no width, separates lines, or changes the reading direction.
+fn is_invisible_formatting(character: char) -> bool {
+    matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
 /// The longest text from the store that is shown whole, in characters.
@@ -99,14 +115,15 @@ fn cut(text: &str, characters: usize) -> String {
 /// One line of JSON. Also escapes the control characters that JSON allows (DEL and C1).
 pub(crate) fn json(value: &impl Serialize) -> String {
     let plain = serde_json::to_string(value).expect("only text and numbers are printed here");
-    plain.chars().fold(String::with_capacity(plain.len()), |mut shown, c| {
-        if c.is_control() {
-            let _ = write!(shown, "\\u{:04x}", u32::from(c));
+    let mut shown = String::with_capacity(plain.len());
+    for character in plain.chars() {
+        if character.is_control() {
+            let _ = write!(shown, "\\u{:04x}", u32::from(character));
         } else {
-            shown.push(c);
+            shown.push(character);
         }
-        shown
-    })
+    }
+    shown
 }
 
 pub(crate) const BOLD: u8 = 1;
@@ -117,27 +134,42 @@ pub(crate) const YELLOW: u8 = 33;
 
 /// `text` for stdout in that style, if it is a terminal and NO_COLOR is not set.
 pub(crate) fn paint(style: u8, text: &str) -> String {
-    let is_plain = !stdout().is_terminal() || std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    if is_plain { text.to_owned() } else { format!("\x1b[{style}m{text}\x1b[0m") }
+    let has_no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    if stdout().is_terminal() && !has_no_color { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
 }
 
 /// Rows under a header. Each column is as wide as its widest cell.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
-    let width = |column: usize| once(&header).chain(rows).map(|row| printable(&row[column]).chars().count()).max();
-    let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
-    let line = |row: &Vec<String>| {
-        let cells: Vec<String> =
-            row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}", printable(cell))).collect();
-        cells.join("  ").trim_end().to_owned() + "\n"
-    };
-    once(paint(BOLD, &line(&header))).chain(rows.iter().map(line)).collect()
+    let mut widths = vec![0; header.len()];
+    for row in once(&header).chain(rows) {
+        for (column, width) in widths.iter_mut().enumerate() {
+            let cell_width = printable(&row[column]).chars().count();
+            *width = cell_width.max(*width);
+        }
+    }
+    let mut table = paint(BOLD, &table_line(&header, &widths));
+    for row in rows {
+        table += &table_line(row, &widths);
+    }
+    table
+}
+
+fn table_line(row: &[String], widths: &[usize]) -> String {
+    let cells: Vec<String> =
+        row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", printable(cell))).collect();
+    cells.join("  ").trim_end().to_owned() + "\n"
 }
 
 /// A line `name value` for each value that is known.
 pub(crate) fn fields<const N: usize>(fields: [(&str, Option<String>); N]) -> String {
-    let known = fields.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    known.map(|(name, value)| format!("  {name:8} {}\n", printable(&value))).collect()
+    let mut lines = String::new();
+    for (name, value) in fields {
+        if let Some(value) = value {
+            lines += &format!("  {name:8} {}\n", printable(&value));
+        }
+    }
+    lines
 }
 
 /// `text` for a terminal that cuts long lines instead of wrapping them, so that it can be redrawn in place.

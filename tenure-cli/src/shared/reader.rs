@@ -13,11 +13,12 @@ use crate::shared::output::Output;
 use crate::shared::store::{Choice, op_timeout};
 use crate::shared::{clock, duration};
 
-/// After a read, the store is left alone for this many times as long as the read took.
-const REST: u32 = 4;
+/// After a read, the store may rest. The rest lasts this many times as long as the read took.
+const REST_FACTOR: u32 = 4;
 /// The pause between two pings during a read.
 const PING_PAUSE: Duration = Duration::from_secs(1);
-/// Pings find a store that is down. So this only has to end a request that hangs while others are answered.
+/// The limit for one answer. It can be long, because the pings notice a store that is down. It only has to end a request that
+/// hangs while others are answered.
 const OP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What to read, and how often.
@@ -62,7 +63,7 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Fails for wrong options and a wrong URL. A store that is down may come back.
+    /// Fails for wrong options and a wrong URL. It only reports a store that is down, because that may come back.
     pub(crate) async fn open(store: &'a Choice, plan: Plan<'a>, out: Output) -> Result<Self> {
         if plan.timeout.is_zero() {
             return Err(Failure::usage("--timeout must not be zero: give 8s or so"));
@@ -82,27 +83,38 @@ impl<'a> Reader<'a> {
         self.client.clone()
     }
 
+    /// Reads the store once, and reports when the store goes down or comes back.
     pub(crate) async fn read<L: From<LockInfo>>(&mut self) -> Sample<L> {
         let began = clock::now();
-        let client = within(self.plan.timeout, self.connect()).await;
-        // A store that cannot be reached has done no work, and needs no rest.
-        let rest = if client.is_ok() { REST } else { 0 };
-        let contents = async { self.read_while_up(client?).await }.await;
+        let connected = within(self.plan.timeout, self.connect()).await;
+        let was_reached = connected.is_ok();
+        let contents = match connected {
+            Ok(client) => self.read_while_up(client).await,
+            Err(failure) => Err(failure),
+        };
         let took = clock::now() - began;
-        match (&contents, std::mem::replace(&mut self.is_down, contents.is_err())) {
-            (Err(failure), false) => self.out.error(&format!("cannot read the store: {}", failure.message), None),
-            (Ok(_), true) => self.out.say("the store is back"),
+
+        let was_down = self.is_down;
+        self.is_down = contents.is_err();
+        match &contents {
+            Err(failure) if !was_down => self.out.error(&format!("cannot read the store: {}", failure.message), None),
+            Ok(_) if was_down => self.out.say("the store is back"),
             _ => {}
         }
         if self.is_down {
             // A SQLite file that was replaced only works after it is opened again.
             self.client = None;
         }
-        Sample { contents, began, took, next_read: began + took + self.plan.pause.max(rest * took) }
+
+        // A store that cannot be reached has done no work, and needs no rest.
+        let rest = if was_reached { REST_FACTOR * took } else { Duration::ZERO };
+        let pause = self.plan.pause.max(rest);
+        Sample { contents, began, took, next_read: began + took + pause }
     }
 
+    /// Reads the store, and pings it meanwhile. The first ping that fails ends the read.
     async fn read_while_up<L: From<LockInfo>>(&self, client: Client) -> Result<Contents<L>> {
-        let pings = async {
+        let ping_until_down = async {
             loop {
                 clock::sleep(PING_PAUSE).await;
                 within(self.plan.timeout, ping(&client)).await?;
@@ -111,38 +123,49 @@ impl<'a> Reader<'a> {
         tokio::select! {
             biased;
             contents = self.contents(&client) => contents,
-            down = pings => down,
+            error = ping_until_down => error,
         }
     }
 
     /// A client whose store has just answered.
     async fn connect(&mut self) -> Result<Client> {
         if let Some(client) = &self.client {
-            return ping(client).await.map(|()| client.clone());
+            ping(client).await?;
+            return Ok(client.clone());
         }
         let store = self.store.open_to_monitor().await?.store().clone();
-        Ok(self.client.insert(Client::builder(store).op_timeout(op_timeout::or(OP_TIMEOUT)).build()?).clone())
+        let client = Client::builder(store).op_timeout(op_timeout::or(OP_TIMEOUT)).build()?;
+        self.client = Some(client.clone());
+        Ok(client)
     }
 
+    /// Fails if the store is down. If the store only cannot list its locks or its jobs, the error is in that part of the contents.
     async fn contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {
-        let (mut locks, mut skipped) = (Ok(Vec::new()), 0);
-        if let Some(most) = self.plan.max_locks {
-            let mut found = 0;
-            let wanted = |name: &str| {
-                let is_match = matches(self.plan.pattern, name);
-                found += usize::from(is_match);
-                is_match && found <= most
+        let mut locks = Ok(Vec::new());
+        let mut skipped = 0;
+        if let Some(max_locks) = self.plan.max_locks {
+            // The listing offers us each name. We count all names that match, but only accept the first `max_locks` of them.
+            let mut matching_names = 0;
+            let count_and_accept = |name: &str| {
+                if !matches(self.plan.pattern, name) {
+                    return false;
+                }
+                matching_names += 1;
+                matching_names <= max_locks
             };
-            let locks_of_users = client.list_matching(wanted).try_filter(|lock| ready(!receipt::is_probe(lock)));
+            let listing = client.list_matching(count_and_accept);
+            let locks_of_users = listing.try_filter(|lock| ready(!receipt::is_probe(lock)));
             locks = match locks_of_users.map_ok(L::from).try_collect().await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => Err(error.into()),
-                listed => Ok(listed?),
+                Ok(listed) => Ok(listed),
+                Err(error) if error.kind() == ErrorKind::Unsupported => Err(Failure::from(error)),
+                Err(error) => return Err(Failure::from(error)),
             };
-            skipped = found.saturating_sub(most);
+            skipped = matching_names.saturating_sub(max_locks);
         }
         let jobs = match self.jobs(client).await {
-            Err(error) if error.is_transient() => return Err(error.into()),
-            jobs => jobs.map_err(Failure::from),
+            Ok(jobs) => Ok(jobs),
+            Err(error) if error.is_transient() => return Err(Failure::from(error)),
+            Err(error) => Err(Failure::from(error)),
         };
         Ok(Contents { locks, skipped, jobs })
     }
@@ -150,6 +173,7 @@ impl<'a> Reader<'a> {
     async fn jobs(&self, client: &Client) -> tenure::Result<Vec<JobInfo>> {
         let mut jobs = if self.plan.jobs { client.jobs().await? } else { Vec::new() };
         jobs.retain(|job| matches(self.plan.pattern, &job.name));
+        // `false` sorts before `true`, so the troubled jobs come first.
         jobs.sort_by_key(|job| !is_troubled(job));
         Ok(jobs)
     }
@@ -168,22 +192,26 @@ async fn ping(client: &Client) -> Result<()> {
     }
 }
 
+/// The result of `request`, or an error after `limit`.
 async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
-    let no_answer = || Err(Failure::new(STORE, format!("no answer within {}", duration::text(limit))));
-    clock::timeout(limit, request).await.unwrap_or_else(no_answer)
+    match clock::timeout(limit, request).await {
+        Some(result) => result,
+        None => Err(Failure::new(STORE, format!("no answer within {}", duration::text(limit)))),
+    }
 }
 
 /// Whether `name` matches `pattern`, in which `*` matches any text.
 fn matches(pattern: &str, name: &str) -> bool {
-    let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
-    let Some(mut name) = name.strip_prefix(head) else { return false };
-    let mut parts = rest.split('*').collect::<Vec<_>>();
-    let tail = parts.pop().unwrap_or_default();
-    for part in parts {
-        let Some(at) = name.find(part) else { return false };
-        name = &name[at + part.len()..];
+    let Some((prefix, after_first_star)) = pattern.split_once('*') else { return pattern == name };
+    let mut middle_parts: Vec<&str> = after_first_star.split('*').collect();
+    let suffix = middle_parts.pop().unwrap_or_default();
+
+    let Some(mut unmatched) = name.strip_prefix(prefix) else { return false };
+    for part in middle_parts {
+        let Some((_, after_part)) = unmatched.split_once(part) else { return false };
+        unmatched = after_part;
     }
-    name.ends_with(tail)
+    unmatched.ends_with(suffix)
 }
 
 #[cfg(test)]

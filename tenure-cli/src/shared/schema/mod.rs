@@ -21,10 +21,14 @@ impl Difference {
 
 /// The first differences in one line.
 pub(crate) fn text(differences: &[Difference]) -> String {
-    let (first, more) = differences.split_at(differences.len().min(4));
-    let first: Vec<&str> = first.iter().map(|difference| difference.found.as_str()).collect();
-    first.join(", ")
-        + &if more.is_empty() { String::new() } else { format!(", and there are {} more differences", more.len()) }
+    const MOST_SHOWN: usize = 4;
+    let shown: Vec<&str> = differences.iter().take(MOST_SHOWN).map(|difference| difference.found.as_str()).collect();
+    let mut line = shown.join(", ");
+    let left_out = differences.len() - shown.len();
+    if left_out > 0 {
+        line += &format!(", and there are {left_out} more differences");
+    }
+    line
 }
 
 /// The fixes for the differences, without duplicates.

@@ -11,8 +11,9 @@ const MIGRATE: &str = "run `tenure migrate` as the owner of the tables, unless a
 const REPAIR: &str = "let the restore end, or repeat it with --clean. Only if you cannot, run `tenure migrate --repair` as the owner of \
                       the tables, which brings back no rows";
 
-/// The [`Schema`] of a name. Postgres may put quotes around each name that it prints, so this reads the catalogs themselves.
-const FOUND: &str = r#"
+/// Gives the schema with the name `$1`, as the JSON of a [`Schema`]. Postgres may put quotes around each name that it prints,
+/// so this reads the catalogs themselves.
+const READ_SCHEMA: &str = r#"
     WITH space AS (SELECT oid FROM pg_namespace WHERE nspname = $1),
          ours AS (SELECT * FROM pg_class WHERE relnamespace = (TABLE space) AND starts_with(relname, 'tenure_'))
     SELECT json_build_object(
@@ -58,30 +59,35 @@ impl Table {
     fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
+
+    fn position(&self, name: &str) -> Option<usize> {
+        self.columns.iter().position(|column| column.name == name)
+    }
 }
 
 /// The differences of the schema that the URL leads to. Of an earlier version's schema, it only compares the tables that are there.
 pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Difference>> {
-    let (locks, _) = server.lock_tables().await?;
-    let found = read(server, &locks.schema).await?;
+    let (lock_tables, _) = server.lock_tables().await?;
+    let found = read(server, &lock_tables.schema).await?;
     let expected = expected();
 
     let mut differences = Vec::new();
     for table in &expected.tables {
-        match found.tables.iter().find(|found| found.name == table.name) {
-            Some(found) => differences.extend(compare(&locks.schema, table, found)),
-            None if locks.is_current => {
+        match found.tables.iter().find(|found_table| found_table.name == table.name) {
+            Some(found_table) => differences.extend(compare(&lock_tables.schema, table, found_table)),
+            None if lock_tables.is_current => {
                 differences.push(Difference::new(format!("the table {} is missing", table.name), MIGRATE));
             }
             None => {}
         }
     }
-    if !locks.is_current {
+    // The schema of an earlier version need not have our indexes and functions.
+    if !lock_tables.is_current {
         return Ok(differences);
     }
     for name in &expected.indexes {
         let difference = if found.invalid_indexes.contains(name) {
-            let fix = format!("run `REINDEX INDEX CONCURRENTLY {}.{name}`", quoted(&locks.schema));
+            let fix = format!("run `REINDEX INDEX CONCURRENTLY {}.{name}`", quoted(&lock_tables.schema));
             Difference::new(format!("the index {name} is invalid"), fix)
         } else if !found.indexes.contains(name) {
             Difference::new(format!("the index {name} is missing"), MIGRATE)
@@ -100,7 +106,7 @@ async fn read(server: &PostgresServer, schema: &str) -> Result<Schema> {
     let unreadable = |why: String| {
         Error::new(ErrorKind::Unavailable, format!("the schema of {} cannot be read: {why}", server.location()))
     };
-    let rows = PostgresClient::query(&mut server.clone(), FOUND, &[schema]).await;
+    let rows = PostgresClient::query(&mut server.clone(), READ_SCHEMA, &[schema]).await;
     let rows = rows.map_err(|error| unreadable(format!("{error:?}")))?;
     serde_json::from_str(&rows.concat()).map_err(|error| unreadable(error.to_string()))
 }
@@ -108,48 +114,59 @@ async fn read(server: &PostgresServer, schema: &str) -> Result<Schema> {
 /// The differences of one table.
 fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
     let table = &expected.name;
-    let full_name = format!("{}.{table}", quoted(schema));
-    // Without a timeout, the statement would keep all renewals waiting for as long as a backup runs.
-    let alter = |change: String| format!("run `SET lock_timeout = '500ms'; ALTER TABLE {full_name} {change}`");
-    let replace = format!(
-        "stop all clients, and restore {table} from a backup. Without a backup, run `DROP TABLE {full_name} CASCADE`, \
-         which loses its rows and grants, migrate, and grant the rights again"
-    );
-
+    let fixes = Fixes { table, full_name: format!("{}.{table}", quoted(schema)) };
     let mut differences = Vec::new();
     if !found.is_logged {
         differences.push(Difference::new(format!("the property LOGGED of {table} is missing"), MIGRATE));
     }
-    for Column { name, kind, is_key, .. } in &expected.columns {
-        let Some(column) = found.column(name) else {
-            differences.push(Difference::new(format!("the column {table}.{name} of type {kind} is missing"), &replace));
+    differences.extend(compare_columns(expected, found, &fixes));
+    differences.extend(compare_positions(expected, found, &fixes));
+    differences
+}
+
+/// The expected columns that are missing, have another type, or are not the key that they should be.
+fn compare_columns(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Difference> {
+    let table = &expected.name;
+    let mut differences = Vec::new();
+    for expected_column in &expected.columns {
+        let Column { name, kind, .. } = expected_column;
+        let Some(found_column) = found.column(name) else {
+            let what = format!("the column {table}.{name} of type {kind} is missing");
+            differences.push(Difference::new(what, fixes.replace_table()));
             continue;
         };
-        if column.kind != *kind {
-            let what = format!("the column {table}.{name} has the type {} instead of {kind}", column.kind);
+        if found_column.kind != *kind {
+            let what = format!("the column {table}.{name} has the type {} instead of {kind}", found_column.kind);
             let collation = if kind == "text" { r#" COLLATE "C""# } else { "" };
-            differences.push(Difference::new(
-                what,
-                alter(format!("ALTER {name} TYPE {kind}{collation} USING {name}::{kind}")),
-            ));
+            let fix = fixes.alter_table(&format!("ALTER {name} TYPE {kind}{collation} USING {name}::{kind}"));
+            differences.push(Difference::new(what, fix));
         }
-        if *is_key && !column.is_key {
+        if expected_column.is_key && !found_column.is_key {
             differences.push(Difference::new(format!("the primary key {table}.{name} is missing"), REPAIR));
         }
     }
+    differences
+}
 
-    // The functions write values by their position. They build whole rows of tenure_request, and the first columns of the others.
-    let places =
-        expected.columns.iter().filter_map(|column| found.columns.iter().position(|one| one.name == column.name));
-    let places: Vec<usize> = places.collect();
-    if !places.is_sorted() {
-        differences.push(Difference::new(format!("the columns of {table} are in another order"), &replace));
+/// A wrong order of the columns, and the additional columns that keep tenure from adding rows.
+///
+/// Our SQL functions write values by their position. They build whole rows of `tenure_request`, so that table must have no
+/// additional column. In the other tables they fill the first columns, so an additional column may follow ours.
+fn compare_positions(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Difference> {
+    let table = &expected.name;
+    let mut differences = Vec::new();
+    let our_positions: Vec<usize> = expected.columns.iter().filter_map(|column| found.position(&column.name)).collect();
+    if !our_positions.is_sorted() {
+        differences
+            .push(Difference::new(format!("the columns of {table} are in another order"), fixes.replace_table()));
     }
-    for (place, column) in found.columns.iter().enumerate() {
-        if expected.column(&column.name).is_some() {
+    for (position, column) in found.columns.iter().enumerate() {
+        let is_ours = expected.column(&column.name).is_some();
+        if is_ours {
             continue;
         }
-        let change = if table == "tenure_request" || places.iter().any(|ours| *ours > place) {
+        let is_before_one_of_ours = our_positions.iter().any(|ours| position < *ours);
+        let change = if table == "tenure_request" || is_before_one_of_ours {
             format!("DROP COLUMN {}", quoted(&column.name))
         } else if column.needs_value {
             format!("ALTER {} DROP NOT NULL", quoted(&column.name))
@@ -157,9 +174,31 @@ fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
             continue;
         };
         let what = format!("the additional column {table}.{} keeps tenure from adding rows", column.name);
-        differences.push(Difference::new(what, alter(change)));
+        differences.push(Difference::new(what, fixes.alter_table(&change)));
     }
     differences
+}
+
+/// Writes the advice for the differences of one table.
+struct Fixes<'a> {
+    table: &'a str,
+    /// The table's name with its schema, for SQL.
+    full_name: String,
+}
+
+impl Fixes<'_> {
+    fn alter_table(&self, change: &str) -> String {
+        // Without a timeout, the statement would keep all renewals waiting for as long as a backup runs.
+        format!("run `SET lock_timeout = '500ms'; ALTER TABLE {} {change}`", self.full_name)
+    }
+
+    fn replace_table(&self) -> String {
+        let Self { table, full_name } = self;
+        format!(
+            "stop all clients, and restore {table} from a backup. Without a backup, run `DROP TABLE {full_name} CASCADE`, \
+             which loses its rows and grants, migrate, and grant the rights again"
+        )
+    }
 }
 
 /// A name as an identifier in SQL.
@@ -167,26 +206,35 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// The schema that the migration creates.
+/// The schema that the migration creates. Its SQL has one line for each column, function and index.
 fn expected() -> Schema {
     let mut schema = Schema::default();
+    // The table whose columns the next lines define.
     let mut open_table: Option<Table> = None;
     for line in Postgres::MIGRATION.lines() {
-        let words: Vec<_> = line.split([' ', ',', '(', '\'']).filter(|word| !word.is_empty()).collect();
-        match (&words[..], &mut open_table) {
-            (["CREATE", "TABLE", .., name], _) => {
-                open_table = Some(Table { name: name.to_string(), is_logged: true, columns: Vec::new() });
+        let words: Vec<&str> = line.split([' ', ',', '(', '\'']).filter(|word| !word.is_empty()).collect();
+        if let ["CREATE", "TABLE", .., name] = words[..] {
+            open_table = Some(Table { name: name.to_owned(), is_logged: true, columns: Vec::new() });
+        } else if line.starts_with(')') {
+            if let Some(complete_table) = open_table.take() {
+                schema.tables.push(complete_table);
             }
-            _ if line.starts_with(')') => schema.tables.extend(open_table.take()),
-            ([name, kind, ..], Some(table)) => table.columns.push(Column {
-                name: name.to_string(),
-                kind: kind.to_string(),
+        } else if let Some(table) = &mut open_table
+            && let [name, kind, ..] = words[..]
+        {
+            table.columns.push(Column {
+                name: name.to_owned(),
+                kind: kind.to_owned(),
                 is_key: line.contains("PRIMARY KEY"),
                 needs_value: line.contains("NOT NULL"),
-            }),
-            (["CREATE", "OR", "REPLACE", "FUNCTION", name, ..], _) => schema.functions.push(name.to_string()),
-            ([name, ..], _) if name.starts_with("tenure_request_") => schema.indexes.push(name.to_string()),
-            _ => {}
+            });
+        } else if let ["CREATE", "OR", "REPLACE", "FUNCTION", name, ..] = words[..] {
+            schema.functions.push(name.to_owned());
+        } else if let [name, ..] = words[..]
+            && name.starts_with("tenure_request_")
+        {
+            // The migration lists its indexes in lines such as `('tenure_request_queue', …`.
+            schema.indexes.push(name.to_owned());
         }
     }
     schema

@@ -9,8 +9,42 @@ use tenure::internals::{SQLITE_SCHEMA, sqlite_explain};
 
 use super::Difference;
 
-/// Each table, and the column by which the latest of several rows with one name is known.
-const TABLES: [(&str, &str); 3] = [("record", "expires"), ("clock", "seen"), ("note", "version")];
+struct Table {
+    name: &'static str,
+    /// If a table without its key has several rows with one name, the latest row has the highest value in this column.
+    latest_by: &'static str,
+}
+
+const TABLES: [Table; 3] = [
+    Table { name: "record", latest_by: "expires" },
+    Table { name: "clock", latest_by: "seen" },
+    Table { name: "note", latest_by: "version" },
+];
+
+/// A difference, and how to repair it.
+struct Fault {
+    /// A phrase such as "the table clock is missing".
+    found: String,
+    /// The statements that repair it; `None` if only the user can.
+    repair: Option<String>,
+}
+
+/// The numbers in a file's header that say which program the file belongs to, and which format it has.
+#[derive(PartialEq, Eq)]
+struct Marks {
+    application_id: i64,
+    user_version: i64,
+}
+
+impl Marks {
+    const MISSING: Self = Self { application_id: 0, user_version: 0 };
+
+    fn of(file: &Connection) -> Result<Self> {
+        file.query_row("SELECT * FROM pragma_application_id, pragma_user_version", [], |row| {
+            Ok(Self { application_id: row.get(0)?, user_version: row.get(1)? })
+        })
+    }
+}
 
 /// Whether a difference can be the reason why the store does not open.
 pub(crate) fn may_explain(error: &tenure::Error) -> bool {
@@ -19,80 +53,111 @@ pub(crate) fn may_explain(error: &tenure::Error) -> bool {
 
 pub(crate) fn differences(path: &Path) -> tenure::Result<Vec<Difference>> {
     let faults = open(path).and_then(|file| faults(&file)).map_err(|error| sqlite_explain(path, error))?;
-    let difference = |(found, repair): (String, String)| {
-        let fix = if repair.is_empty() {
-            "stop all clients, drop the table with other columns, and run `tenure migrate`"
-        } else {
-            "run `tenure migrate`, unless a restore is still running"
+    let mut differences = Vec::new();
+    for fault in faults {
+        let fix = match fault.repair {
+            Some(_) => "run `tenure migrate`, unless a restore is still running",
+            None => "stop all clients, drop the table with other columns, and run `tenure migrate`",
         };
-        Difference::new(found, fix)
-    };
-    Ok(faults.into_iter().map(difference).collect())
+        differences.push(Difference::new(fault.found, fix));
+    }
+    Ok(differences)
 }
 
 /// Repairs all differences but those of columns.
 pub(crate) fn repair(path: &Path) -> tenure::Result<()> {
-    let repair = |mut file: Connection| {
-        if faults(&file)?.is_empty() {
-            return Ok(());
+    repair_file(path).map_err(|error| sqlite_explain(path, error))
+}
+
+fn repair_file(path: &Path) -> Result<()> {
+    let mut file = open(path)?;
+    if faults(&file)?.is_empty() {
+        return Ok(());
+    }
+    let transaction = file.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    // We look again, because others could change the file until the transaction began.
+    for fault in faults(&transaction)? {
+        if let Some(statements) = fault.repair {
+            transaction.execute_batch(&statements)?;
         }
-        let tx = file.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        faults(&tx)?.iter().try_for_each(|(_, repair)| tx.execute_batch(repair))?;
-        tx.commit()?;
-        file.execute_batch("PRAGMA journal_mode = WAL")
-    };
-    open(path).and_then(repair).map_err(|error| sqlite_explain(path, error))
+    }
+    transaction.commit()?;
+    file.execute_batch("PRAGMA journal_mode = WAL")
 }
 
 fn open(path: &Path) -> Result<Connection> {
     let file = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-    file.busy_timeout(Duration::from_secs(10)).map(|()| file)
+    file.busy_timeout(Duration::from_secs(10))?;
+    Ok(file)
 }
 
-/// Each difference, with the statements that repair it.
-fn faults(file: &Connection) -> Result<Vec<(String, String)>> {
-    let (id, schema) = SQLITE_SCHEMA;
+/// Compares the file with a model, which is a new database in memory.
+fn faults(file: &Connection) -> Result<Vec<Fault>> {
+    let (application_id, create_tables) = SQLITE_SCHEMA;
+    let set_application_id = format!("PRAGMA application_id = {application_id};");
     let model = Connection::open_in_memory()?;
-    let mark = format!("PRAGMA application_id = {id};");
-    model.execute_batch(&(mark.clone() + &schema.concat()))?;
-    let marks = |of: &Connection| {
-        of.query_row("SELECT * FROM pragma_application_id, pragma_user_version", [], |row| row.try_into())
-    };
-    let (found, expected): ((i64, i64), (i64, i64)) = (marks(file)?, marks(&model)?);
-    let columns = |of, table| text(of, "SELECT group_concat(name) FROM pragma_table_info(?1)", table);
-    let is_ours = |table| Result::<_>::Ok(columns(file, table)? == columns(&model, table)?);
+    model.execute_batch(&format!("{set_application_id}{}", create_tables.concat()))?;
+    let found_marks = Marks::of(file)?;
+    let expected_marks = Marks::of(&model)?;
 
     let mut faults = Vec::new();
-    if found == (0, 0) && is_ours("record")? && is_ours("clock")? {
-        // A dump in SQL has the tables, but not the file's header.
-        faults.push((
-            "the file's marks are missing, as after a restore from `.dump`".to_owned(),
-            format!("{mark} PRAGMA user_version = {}", expected.1),
-        ));
-    } else if found != expected {
-        return Ok(faults);
-    }
-    for (table, age) in TABLES {
-        let create = text(&model, "SELECT sql FROM sqlite_schema WHERE name = ?1", table)?.unwrap_or_default();
-        let key = text(file, "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk", table)?;
-        faults.push(match columns(file, table)? {
-            // The first job creates it.
-            None if table == "note" => continue,
-            None => (format!("the table {table} is missing"), create),
-            Some(_) if !is_ours(table)? => (format!("the table {table} has other columns"), String::new()),
-            Some(_) if key.as_deref() == Some("name") => continue,
-            Some(_) => (
-                format!("the primary key {table}.name is missing"),
-                format!(
-                    "ALTER TABLE {table} RENAME TO without_key; {create};
-                     INSERT OR REPLACE INTO {table} SELECT * FROM without_key ORDER BY {age}; DROP TABLE without_key"
-                ),
-            ),
+    // A dump in SQL has the tables, but not the file's header.
+    let is_restored_dump = found_marks == Marks::MISSING
+        && has_same_columns(file, &model, "record")?
+        && has_same_columns(file, &model, "clock")?;
+    if is_restored_dump {
+        faults.push(Fault {
+            found: "the file's marks are missing, as after a restore from `.dump`".to_owned(),
+            repair: Some(format!("{set_application_id} PRAGMA user_version = {}", expected_marks.user_version)),
         });
+    } else if found_marks != expected_marks {
+        // The file belongs to another program, or has another format. We leave it alone.
+        return Ok(Vec::new());
+    }
+    for table in &TABLES {
+        if let Some(fault) = fault_of_table(file, &model, table)? {
+            faults.push(fault);
+        }
     }
     Ok(faults)
 }
 
-fn text(file: &Connection, query: &str, table: &str) -> Result<Option<String>> {
-    file.query_row(query, [table], |row| row.get(0))
+fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Result<Option<Fault>> {
+    let Table { name, latest_by } = *table;
+    let create = query_text(model, "SELECT sql FROM sqlite_schema WHERE name = ?1", name)?.unwrap_or_default();
+    let primary_key = query_text(file, "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk", name)?;
+    let is_missing = columns(file, name)?.is_none();
+    if is_missing && name == "note" {
+        // The first job creates this table.
+        return Ok(None);
+    }
+    if is_missing {
+        return Ok(Some(Fault { found: format!("the table {name} is missing"), repair: Some(create) }));
+    }
+    if !has_same_columns(file, model, name)? {
+        return Ok(Some(Fault { found: format!("the table {name} has other columns"), repair: None }));
+    }
+    if primary_key.as_deref() == Some("name") {
+        return Ok(None);
+    }
+    // The rows go into a new table with the key. The latest row of each name comes last, and so replaces the others.
+    let rebuild = format!(
+        "ALTER TABLE {name} RENAME TO without_key; {create};
+                     INSERT OR REPLACE INTO {name} SELECT * FROM without_key ORDER BY {latest_by}; DROP TABLE without_key"
+    );
+    Ok(Some(Fault { found: format!("the primary key {name}.name is missing"), repair: Some(rebuild) }))
+}
+
+fn has_same_columns(file: &Connection, model: &Connection, table: &str) -> Result<bool> {
+    Ok(columns(file, table)? == columns(model, table)?)
+}
+
+/// The names of a table's columns, with commas between them; `None` if there is no such table.
+fn columns(database: &Connection, table: &str) -> Result<Option<String>> {
+    query_text(database, "SELECT group_concat(name) FROM pragma_table_info(?1)", table)
+}
+
+/// Runs a query that takes a table's name, and gives one text or NULL.
+fn query_text(database: &Connection, query: &str, table: &str) -> Result<Option<String>> {
+    database.query_row(query, [table], |row| row.get(0))
 }

@@ -14,7 +14,9 @@ use crate::shared::exit::{Failure, Result};
 /// The file for all users of the machine.
 const MACHINE: &str = "/etc/tenure/config.toml";
 /// The largest file, in bytes.
-const MAX: u64 = 1 << 20;
+const LARGEST: u64 = 1 << 20;
+/// The bit in the mode of a file that lets every user read it.
+const READABLE_BY_ALL: u32 = 0o004;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,7 +37,10 @@ pub(crate) struct Configured {
 
 /// The user's file in `folder`, and then the machine's.
 pub(super) fn files(folder: Option<PathBuf>) -> Vec<PathBuf> {
-    folder.map(|folder| folder.join("config.toml")).into_iter().chain([MACHINE.into()]).collect()
+    match folder {
+        Some(folder) => vec![folder.join("config.toml"), PathBuf::from(MACHINE)],
+        None => vec![PathBuf::from(MACHINE)],
+    }
 }
 
 /// Describes a file that gave no store, unless there is simply no such file.
@@ -43,18 +48,19 @@ pub(super) fn why_ignored(path: &Path) -> Option<String> {
     if path.exists() {
         return Some(format!("{} names no store", path.display()));
     }
-    let link = path.ancestors().find(|path| path.is_symlink() && !path.exists())?;
+    let link = path.ancestors().find(|ancestor| ancestor.is_symlink() && !ancestor.exists())?;
     Some(format!("{} is a link to nothing", link.display()))
 }
 
 /// The store of the first file that names one.
 ///
-/// Under systemd's `ProtectHome`, nobody can tell whether the user has a file. We only skip it for the machine's store, because
-/// the default store would make the lock local.
+/// If the user's folder is closed to us, as under systemd's `ProtectHome`, we cannot tell whether the user has a file. We skip that
+/// file if the machine's file names a store. Otherwise we fail, because the default store would make the lock local.
 pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
     let mut skipped = None;
     for path in files {
-        if path != Path::new(MACHINE) && is_in_closed_folder(&path) {
+        let is_users_file = path != Path::new(MACHINE);
+        if is_users_file && is_in_closed_folder(&path) {
             skipped = Some(path);
         } else if let Some(found) = read(&path)? {
             return Ok(Some(Configured { skipped, ..found }));
@@ -74,6 +80,8 @@ fn is_in_closed_folder(path: &Path) -> bool {
     path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
+/// The store in one file; `None` if there is no such file, or if it names no store.
+///
 /// A file that cannot be read is an error: if it were ignored, two commands could use two stores.
 fn read(path: &Path) -> Result<Option<Configured>> {
     let refused = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
@@ -86,21 +94,27 @@ fn read(path: &Path) -> Result<Option<Configured>> {
         Err(error) => return Err(refused(&error)),
     };
     let mut bytes = Vec::new();
-    if (&file).take(MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))? as u64 > MAX {
+    // One more byte shows whether the file is too large.
+    let length = (&file).take(LARGEST + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))?;
+    if length as u64 > LARGEST {
         return Err(refused(&"the file is larger than 1 MiB. It needs only one line: store = \"URL\""));
     }
     let text = String::from_utf8(bytes).map_err(|_| refused(&"the file is not UTF-8. Save it in that encoding"))?;
-    // The parser's own message quotes the line, which may contain a password.
-    let config: Config = toml::from_str(&text).map_err(|error| {
-        let line = 1 + error.span().map_or(0, |span| text[..span.start].matches('\n').count());
-        refused(&format!("line {line}: {}", super::without_password(error.message())))
-    })?;
+    let config: Config = toml::from_str(&text).map_err(|error| refused(&explain_syntax_error(&text, &error)))?;
     let Some(url) = config.store else { return Ok(None) };
     if super::is_relative_file(&url) {
         return Err(refused(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
     }
     let mode = file.metadata().map_err(|error| refused(&error))?.mode();
-    Ok(Some(Configured { url, path: path.to_owned(), is_public: mode & 0o004 != 0, skipped: None }))
+    let is_public = mode & READABLE_BY_ALL != 0;
+    Ok(Some(Configured { url, path: path.to_owned(), is_public, skipped: None }))
+}
+
+/// The parser's full message is not used, because it quotes the line, which may contain a password.
+fn explain_syntax_error(text: &str, error: &toml::de::Error) -> String {
+    let position = error.span().map_or(0, |span| span.start);
+    let line = 1 + text[..position].matches('\n').count();
+    format!("line {line}: {}", super::without_password(error.message()))
 }
 
 #[cfg(test)]

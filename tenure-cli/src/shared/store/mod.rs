@@ -32,20 +32,23 @@ pub(crate) struct Choice {
     is_pinned: bool,
 }
 
+/// Where the URL of a store comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
+    /// The option `--store`.
     Option,
+    /// The variable `TENURE_STORE`.
     Variable,
+    /// A configuration file.
     File {
         path: PathBuf,
+        /// Whether every user of the machine can read the file.
         is_public: bool,
         /// The user's own file, if its folder cannot be searched.
         skipped: Option<PathBuf>,
     },
-    /// `ignored` describes a file that exists and names no store.
-    Default {
-        ignored: Option<String>,
-    },
+    /// Nobody has chosen a store. `ignored` describes a configuration file that exists and names no store.
+    Default { ignored: Option<String> },
 }
 
 /// A store's URL without its password, and where it came from.
@@ -90,27 +93,32 @@ impl Choice {
         }
     }
 
-    /// The same without the SQLite file of this user.
+    /// The store if `--store` is not given.
+    pub(crate) fn configured_or_default() -> Result<Self> {
+        Self::of(None)
+    }
+
+    /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's. `None` if none of them names a store.
     pub(crate) fn configured(given: Option<&str>) -> Result<Option<Self>> {
         let variable = match std::env::var("TENURE_STORE") {
+            Ok(url) if url.is_empty() => None,
             Ok(url) => Some(url),
             Err(VarError::NotPresent) => None,
             Err(VarError::NotUnicode(_)) => return Err(Failure::usage("TENURE_STORE is not valid UTF-8: give a URL")),
         };
-        let (url, source) = match (given, variable) {
-            (Some(url), _) => (url.to_owned(), Source::Option),
-            (None, Some(url)) if !url.is_empty() => (url, Source::Variable),
-            (None, _) => match config::first(config_files().into_iter())? {
-                Some(Configured { url, path, is_public, skipped }) => (url, Source::File { path, is_public, skipped }),
-                None => return Ok(None),
-            },
+        let choice = if let Some(url) = given {
+            Self::new(url.to_owned(), Source::Option)
+        } else if let Some(url) = variable {
+            Self::new(url, Source::Variable)
+        } else if let Some(Configured { url, path, is_public, skipped }) = config::first(config_files().into_iter())? {
+            Self::new(url, Source::File { path, is_public, skipped })
+        } else {
+            return Ok(None);
         };
-        let choice = Self::new(url, source);
         if scheme(&choice.url) == "memory" {
-            return Err(choice.with_source(tenure::Error::new(ErrorKind::Invalid,
-                "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the processes of \
-                 one machine, or redis://HOST for those of several",
-            )).into());
+            let message = "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the \
+                           processes of one machine, or redis://HOST for those of several";
+            return Err(choice.invalid(message));
         }
         if let Source::File { .. } = choice.source {
             choice.check_url()?;
@@ -120,7 +128,8 @@ impl Choice {
 
     /// The SQLite file of this user, for when no store is configured.
     pub(crate) fn default_file() -> Result<Self> {
-        // CI gives an empty variable for a secret that is missing. Its author has not meant a local lock.
+        // If the variable is set here, it is empty. CI gives an empty variable for a secret that is missing, and the author of such
+        // a pipeline does not want a local lock.
         if std::env::var_os("TENURE_STORE").is_some() {
             return Err(Failure::usage(
                 "TENURE_STORE is empty, and no configuration file names a store. Set it to the store's URL, and check the \
@@ -128,11 +137,12 @@ impl Choice {
             ));
         }
         let ignored = config_files().iter().find_map(|path| config::why_ignored(path));
-        Ok(Self::new(format!("sqlite:{}", encoded(&default_path()?)), Source::Default { ignored }))
+        let url = format!("sqlite:{}", encoded(&default_path()?));
+        Ok(Self::new(url, Source::Default { ignored }))
     }
 
     fn check_url(&self) -> Result<()> {
-        Layout::of(&self.url).map_err(|error| self.with_source(error))?;
+        Layout::of(&self.url).map_err(|error| self.name_config_file(error))?;
         Ok(())
     }
 
@@ -142,11 +152,11 @@ impl Choice {
         self.check_url()?;
         for (option, path) in needed_files(&self.url) {
             if let Err(cause) = accessat(CWD, &path, Access::READ_OK, AtFlags::EACCESS) {
-                // A secret may be in the place of the path.
+                // The message leaves the path out, because the user may have written a secret in its place.
                 let message = format!(
                     "cannot read the file of {option} in the store's URL: {cause}. Name a file that this user can read"
                 );
-                return Err(self.with_source(tenure::Error::new(ErrorKind::Invalid, message)).into());
+                return Err(self.invalid(&message));
             }
         }
         Ok(())
@@ -167,9 +177,15 @@ impl Choice {
     }
 
     /// Names the configuration file in an error: the user may not know that there is one.
-    fn with_source(&self, error: tenure::Error) -> tenure::Error {
+    fn name_config_file(&self, error: tenure::Error) -> tenure::Error {
         let Source::File { path, .. } = &self.source else { return error };
         tenure::Error::with_source(error.kind(), format!("{error} (the store is from {})", path.display()), error)
+    }
+
+    /// The error for a URL that cannot be used.
+    fn invalid(&self, message: &str) -> Failure {
+        let error = tenure::Error::new(ErrorKind::Invalid, message.to_owned());
+        Failure::from(self.name_config_file(error))
     }
 
     /// Why the default store is used, although somebody seems to have meant another one.
@@ -179,7 +195,7 @@ impl Choice {
 
     /// For the default store: how to choose a shared store, or to choose this one on purpose.
     pub(crate) fn how_to_choose(&self) -> String {
-        // A string of JSON is also one of TOML.
+        // This puts the URL in quotes. A JSON string is also a valid TOML string.
         let url = output::json(&format!("{}?create=all", self.url));
         format!(
             "For a store that machines share, see `tenure --help`. To keep the local one and end this warning, write \
@@ -200,25 +216,28 @@ impl Choice {
 
     /// Whether it is a quorum or a ring.
     pub(crate) fn is_group(&self) -> bool {
-        matches!(&*scheme(&self.url).to_ascii_lowercase(), "redlock" | "redlocks" | "ring" | "rings")
+        let scheme = scheme(&self.url).to_ascii_lowercase();
+        matches!(scheme.as_str(), "redlock" | "redlocks" | "ring" | "rings")
     }
 
-    /// The default pause of a subcommand that reads the store again and again. A whole cluster shares its API server.
+    /// The default pause of a subcommand that reads the store again and again. It is five seconds on Kubernetes, because
+    /// the whole cluster shares the API server.
     pub(crate) fn read_interval(&self, usual: Duration) -> Duration {
         if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }
     }
 
+    /// The store as messages may show it.
     pub(crate) fn name(&self) -> StoreName {
         let (store, cluster) = match Layout::of(&self.url) {
             Ok(Layout::File(path)) => (format!("sqlite:{}", path.display()), None),
             Ok(Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) => {
-                let nodes: Vec<&str> = nodes.iter().map(Node::name).collect();
+                let node_names: Vec<&str> = nodes.iter().map(Node::name).collect();
                 let slashes = if self.url.contains("://") { "//" } else { "" };
-                (format!("{}:{slashes}{}", scheme(&self.url), nodes.join(",")), None)
+                (format!("{}:{slashes}{}", scheme(&self.url), node_names.join(",")), None)
             }
             Ok(Layout::Kubernetes) => kubernetes::describe(&self.url),
             Ok(_) => (without_secrets(&self.url), None),
-            // It may be a password in the wrong place.
+            // We do not show an invalid URL, because it may have a password in the wrong place.
             Err(_) => ("an invalid URL".to_owned(), None),
         };
         let store_from = match &self.source {
@@ -241,30 +260,44 @@ impl Choice {
     /// Opens the store to take locks, and creates a SQLite file that does not exist. Its folder is only created for the
     /// default store: a path that somebody typed may be misspelt.
     pub(crate) async fn open(&self) -> Result<Client> {
-        if !self.is_default() {
-            return Ok(open(&self.url).await.map_err(|error| self.with_source(error))?);
+        if self.is_default() {
+            return self.open_default_file().await;
         }
+        open(&self.url).await.map_err(|error| Failure::from(self.name_config_file(error)))
+    }
+
+    /// Opens the default store, and creates its file and its folder if they do not exist.
+    async fn open_default_file(&self) -> Result<Client> {
         let path = default_path()?;
         let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
-        open(&format!("{}?create=all", self.url)).await.map_err(|error| match std::error::Error::source(&error) {
-            Some(cause) if !folder.is_dir() => {
-                let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
-                Failure::new(STORE, format!("cannot create the folder {}: {cause}: {fix}", folder.display()))
-            }
-            _ => error.into(),
-        })
+        let error = match open(&format!("{}?create=all", self.url)).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+        if let Some(cause) = std::error::Error::source(&error)
+            && !folder.is_dir()
+        {
+            let fix = "give another file with --store sqlite:PATH or TENURE_STORE, or set XDG_STATE_HOME";
+            return Err(Failure::new(STORE, format!("cannot create the folder {}: {cause}: {fix}", folder.display())));
+        }
+        Err(Failure::from(error))
     }
 
     /// Opens the store to read it; `None` if it is a SQLite file that does not exist yet.
     pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
-        let url = self.sqlite().map(|(path, options)| format!("sqlite:{path}?{options}&create=false"));
-        match open(url.as_ref().unwrap_or(&self.url)).await {
-            Err(error) if url.is_some() && error.kind() == ErrorKind::Missing => Ok(None),
-            opened => opened.map(Some).map_err(|error| self.with_source(error)),
+        let sqlite = SqliteUrl::split(&self.url);
+        let url = match sqlite {
+            Some(SqliteUrl { path, options }) => format!("sqlite:{path}?{options}&create=false"),
+            None => self.url.clone(),
+        };
+        match open(&url).await {
+            Ok(client) => Ok(Some(client)),
+            Err(error) if sqlite.is_some() && error.kind() == ErrorKind::Missing => Ok(None),
+            Err(error) => Err(self.name_config_file(error)),
         }
     }
 
-    /// Opens the store to judge its health. A missing file must not pass for a store in which all is well.
+    /// Opens the store to judge its health. A missing file is an error here, because it must not look like a healthy store.
     pub(crate) async fn open_to_monitor(&self) -> Result<Client> {
         self.open_existing().await?.ok_or_else(|| {
             let fix = "Check the path. If the file was removed, restart the programs that use it";
@@ -277,8 +310,10 @@ impl Choice {
     /// A password from --store stays out of it: child processes inherit the environment, and logs often show it. Without the
     /// password the command fails with an error, while without the URL it would silently use another store.
     pub(crate) fn url_for_command(&self) -> Option<String> {
+        if self.is_pinned {
+            return Some(self.url.clone());
+        }
         match self.source {
-            _ if self.is_pinned => Some(self.url.clone()),
             Source::Default { .. } | Source::File { .. } => None,
             Source::Variable => Some(self.absolute_url()),
             Source::Option => Some(without_secrets(&self.absolute_url())),
@@ -287,18 +322,21 @@ impl Choice {
 
     /// The variables with which a `tenure` in a command or a hook uses our store.
     pub(crate) fn variables<'a>(&self) -> impl Iterator<Item = (&'a str, String)> {
-        let context = kubernetes::context_variable().map(|(name, value)| (name, value.to_owned()));
-        self.url_for_command().map(|url| ("TENURE_STORE", url)).into_iter().chain(context).chain(op_timeout::variable())
+        let store = self.url_for_command().map(|url| ("TENURE_STORE", url));
+        let kube_context = kubernetes::context_variable().map(|(name, value)| (name, value.to_owned()));
+        [store, kube_context, op_timeout::variable()].into_iter().flatten()
     }
 
     /// The URL, with its password, as it works in every folder.
     pub(crate) fn absolute_url(&self) -> String {
-        let relative = self.sqlite().filter(|(path, _)| !path.starts_with('/'));
-        let here = relative.and_then(|_| std::env::current_dir().ok()?.into_os_string().into_string().ok());
-        match here {
-            Some(here) => format!("sqlite:{}/{}", encoded(&here), self.url.trim_start_matches("sqlite:")),
-            None => with_absolute_files(&self.url, Path::new(".")),
+        if is_relative_file(&self.url)
+            && let Ok(working_directory) = std::env::current_dir()
+            && let Some(working_directory) = working_directory.to_str()
+        {
+            let path_and_options = self.url.trim_start_matches("sqlite:");
+            return format!("sqlite:{}/{path_and_options}", encoded(working_directory));
         }
+        with_absolute_files(&self.url, Path::new("."))
     }
 
     /// The same store for a daemon, which may outlive its working directory and any link to it.
@@ -309,41 +347,59 @@ impl Choice {
     pub(crate) fn resolved(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
-            // With TENURE_STORE, a command would no longer warn that no store is configured.
+            // A pinned URL reaches commands as TENURE_STORE, and then they do not warn that no store is configured. So the default
+            // store is only pinned if resolving has changed its URL.
             let is_pinned = !self.is_default() || url != self.url;
             return Self { url, source, is_pinned };
         }
-        Self::new(with_absolute_files(&self.url, folder.unwrap_or(Path::new("."))), source)
+        let url = with_absolute_files(&self.url, folder.unwrap_or(Path::new(".")));
+        Self::new(url, source)
     }
 
+    /// The URL of a SQLite file with an absolute path that has no links; `None` for other stores.
     fn resolved_sqlite(&self) -> Option<String> {
         let Ok(Layout::File(path)) = Layout::of(&self.url) else { return None };
+        let resolved_path = without_links(&path);
         // A URL must not end with a space.
-        let path = encoded(without_links(&path).to_str()?).replace(' ', "%20");
-        Some(match self.sqlite()? {
-            (_, "") => format!("sqlite:{path}"),
-            (_, options) => format!("sqlite:{path}?{options}"),
-        })
+        let encoded_path = encoded(resolved_path.to_str()?).replace(' ', "%20");
+        let options = SqliteUrl::split(&self.url)?.options;
+        if options.is_empty() {
+            Some(format!("sqlite:{encoded_path}"))
+        } else {
+            Some(format!("sqlite:{encoded_path}?{options}"))
+        }
     }
 
     /// Whether it is a quorum or a ring with a SQLite file whose path is relative.
     pub(crate) fn has_relative_nodes(&self) -> bool {
         Layout::of(&self.url).is_ok_and(|layout| has_relative_nodes(&layout))
     }
+}
 
-    /// The path and the options in a SQLite URL.
-    fn sqlite(&self) -> Option<(&str, &str)> {
-        let rest = self.url.strip_prefix("sqlite:")?;
-        Some(rest.split_once('?').unwrap_or((rest, "")))
+/// The parts of `sqlite:PATH?OPTIONS`, which are still encoded.
+#[derive(Clone, Copy)]
+struct SqliteUrl<'a> {
+    path: &'a str,
+    options: &'a str,
+}
+
+impl<'a> SqliteUrl<'a> {
+    /// `None` for the URL of another store.
+    fn split(url: &'a str) -> Option<Self> {
+        let rest = url.strip_prefix("sqlite:")?;
+        let (path, options) = rest.split_once('?').unwrap_or((rest, ""));
+        Some(Self { path, options })
     }
 }
 
 /// Resolves the part of the path that exists.
 fn without_links(path: &Path) -> PathBuf {
-    match (path.canonicalize(), path.parent(), path.file_name()) {
-        (Ok(resolved), ..) => resolved,
-        (Err(_), Some(parent), Some(name)) => without_links(parent).join(name),
-        (Err(_), ..) => path.to_owned(),
+    if let Ok(resolved) = path.canonicalize() {
+        return resolved;
+    }
+    match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => without_links(parent).join(name),
+        _ => path.to_owned(),
     }
 }
 
@@ -357,9 +413,10 @@ fn is_relative_file(url: &str) -> bool {
 }
 
 async fn open(url: &str) -> tenure::Result<Client> {
-    let store: Arc<dyn Store> = match is_kubernetes(url) {
-        true => Arc::new(op_timeout::connect(|| kubernetes::open(url)).await?),
-        false => op_timeout::connect(|| tenure::store::open(url)).await?,
+    let store: Arc<dyn Store> = if is_kubernetes(url) {
+        Arc::new(op_timeout::connect(|| kubernetes::open(url)).await?)
+    } else {
+        op_timeout::connect(|| tenure::store::open(url)).await?
     };
     op_timeout::client(store).build()
 }
@@ -374,13 +431,23 @@ fn scheme(url: &str) -> &str {
 
 /// Any word of a command line, as a message may quote it. It may be a store's URL in the wrong place.
 pub(crate) fn without_password(word: &str) -> String {
-    let is_url = word.contains("://") || word.contains(":?");
-    short(&match word.split_once(':') {
-        _ if is_url && Layout::of(word).is_ok() => without_secrets(word),
-        Some((scheme, _)) if is_url => format!("{scheme}://…"),
-        Some((user, rest)) if rest.contains('@') => format!("{user}:…"),
-        _ => word.split_once("password=").map_or_else(|| word.to_owned(), |(before, _)| format!("{before}password=…")),
-    })
+    let looks_like_url = word.contains("://") || word.contains(":?");
+    let safe_word = if looks_like_url && Layout::of(word).is_ok() {
+        without_secrets(word)
+    } else if looks_like_url {
+        // In an invalid URL, the password may be anywhere.
+        format!("{}://…", scheme(word))
+    } else if let Some((user, after_user)) = word.split_once(':')
+        && after_user.contains('@')
+    {
+        // The word looks like `user:password@host`.
+        format!("{user}:…")
+    } else if let Some((before_password, _)) = word.split_once("password=") {
+        format!("{before_password}password=…")
+    } else {
+        word.to_owned()
+    };
+    short(&safe_word)
 }
 
 /// A path, encoded for a URL.
@@ -388,10 +455,12 @@ fn encoded(path: &str) -> String {
     path.replace('%', "%25").replace('?', "%3F").replace('#', "%23").replace('\r', "%0D").replace('\n', "%0A")
 }
 
+/// The user's configuration file, and then the machine's.
 fn config_files() -> Vec<PathBuf> {
     config::files(user_folder("XDG_CONFIG_HOME", ".config"))
 }
 
+/// The path of the SQLite file that is the default store.
 fn default_path() -> Result<String> {
     let folder = user_folder("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
         Failure::usage(
@@ -410,17 +479,20 @@ fn user_folder(variable: &str, usual: &str) -> Option<PathBuf> {
 /// The XDG specification says that a relative path must be ignored.
 fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {
     let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
-    let folder = named.and_then(absolute).or_else(|| Some(home.and_then(absolute)?.join(usual)))?;
+    let folder = match named.and_then(absolute) {
+        Some(named) => named,
+        None => absolute(home?)?.join(usual),
+    };
     Some(folder.join("tenure"))
 }
 
 /// Opens the store to read it. A file that does not exist yet is as good as an empty one.
 pub(crate) async fn open_to_read(store: &Choice, out: Output) -> Result<Client> {
-    let client = store.open_existing().await?;
-    Ok(client.unwrap_or_else(|| {
-        out.say(&format!("{} does not exist yet", store.name().store));
-        Client::new(tenure::store::Memory::new())
-    }))
+    if let Some(client) = store.open_existing().await? {
+        return Ok(client);
+    }
+    out.say(&format!("{} does not exist yet", store.name().store));
+    Ok(Client::new(tenure::store::Memory::new()))
 }
 
 #[cfg(test)]
@@ -472,7 +544,7 @@ mod tests {
 
     #[test]
     fn the_command_gets_the_store_without_the_password() {
-        let told = |url: &str, by| Choice::new(url.to_owned(), by).url_for_command();
+        let url_for_command = |url: &str, by| Choice::new(url.to_owned(), by).url_for_command();
         for (url, expected) in [
             ("redis://db1", "redis://db1"),
             (
@@ -492,15 +564,19 @@ mod tests {
             ("etcd://al:hunter2@a,b:7000?prefix=app", "etcd://al@a,b:7000?prefix=app"),
             ("sqlite:/x@y/pass?create=true", "sqlite:/x@y/pass?create=true"),
         ] {
-            assert_eq!(told(url, Source::Option).as_deref(), Some(expected));
-            assert_eq!(told(url, Source::Variable).as_deref(), Some(url), "unchanged");
+            assert_eq!(url_for_command(url, Source::Option).as_deref(), Some(expected));
+            assert_eq!(url_for_command(url, Source::Variable).as_deref(), Some(url), "unchanged");
             let source = Source::File { path: PathBuf::new(), is_public: true, skipped: None };
             let is_public = Choice::new(url.to_owned(), source).public_password().is_some();
             assert_eq!(is_public, url.contains("hunter"), "{url}");
         }
         let here = std::env::current_dir().unwrap();
         let absolute = Some(format!("sqlite:{}/locks.db?create=true", here.display()));
-        assert_eq!(told("sqlite:locks.db?create=true", Source::Option), absolute);
-        assert_eq!(told("sqlite:locks.db?create=true", Source::Variable), absolute, "the command may go elsewhere");
+        assert_eq!(url_for_command("sqlite:locks.db?create=true", Source::Option), absolute);
+        assert_eq!(
+            url_for_command("sqlite:locks.db?create=true", Source::Variable),
+            absolute,
+            "the command may go elsewhere"
+        );
     }
 }

@@ -20,24 +20,36 @@ pub(crate) const ADVICE: &str = "raise --op-timeout";
 /// The advice for a user whose quorum or ring is slow.
 pub(crate) const GROUP_ADVICE: &str = "raise --op-timeout, and also node_timeout in the URL, as in ?node_timeout=10s";
 
+/// The limit that the user has given.
 static GIVEN: OnceLock<Duration> = OnceLock::new();
 
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let valid = Duration::from_millis(1)..=Duration::from_secs(600);
-    Some(duration::parse(text)?).filter(|limit| valid.contains(limit)).ok_or_else(|| "give 1ms to 10m".to_owned())
+    let limit = duration::parse(text)?;
+    if valid.contains(&limit) { Ok(limit) } else { Err("give 1ms to 10m".to_owned()) }
 }
 
 /// Takes the limit from the option, or else from the variable.
 pub(crate) fn choose(option: Option<Duration>) -> Result<()> {
-    let limit = match (option, std::env::var_os(VARIABLE)) {
-        (Some(limit), _) => limit,
-        (None, Some(text)) if !text.is_empty() => {
-            parse(&text.to_string_lossy()).map_err(|help| Failure::usage(format!("{VARIABLE} is invalid: {help}")))?
-        }
-        (None, _) => return Ok(()),
+    let given = match option {
+        Some(limit) => Some(limit),
+        None => read_variable()?,
     };
-    GIVEN.get_or_init(|| limit);
+    if let Some(limit) = given {
+        GIVEN.get_or_init(|| limit);
+    }
     Ok(())
+}
+
+/// The limit in [`VARIABLE`]; `None` if that is unset or empty.
+fn read_variable() -> Result<Option<Duration>> {
+    let text = std::env::var_os(VARIABLE).unwrap_or_default();
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let limit =
+        parse(&text.to_string_lossy()).map_err(|help| Failure::usage(format!("{VARIABLE} is invalid: {help}")))?;
+    Ok(Some(limit))
 }
 
 /// The limit that the user has given, or else `usual`.
@@ -58,12 +70,17 @@ pub(crate) fn client(store: Arc<dyn Store>) -> ClientBuilder {
 /// Connects to a server. If the user has given a limit, a silent server is tried again for that long.
 pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
     let give_up_at = clock::now() + or(Duration::ZERO);
-    connect_while(attempt, |error, took| may_be_slow(&error.clone().into(), took) && clock::now() < give_up_at).await
+    let tries_again = |error: &tenure::Error, took| {
+        let failure = Failure::from(error.clone());
+        may_be_slow(&failure, took) && clock::now() < give_up_at
+    };
+    connect_while(attempt, tries_again).await
 }
 
-/// Repeats an attempt to connect as long as `tries_again` says so, which gets the error and the time that the attempt took.
-/// A slow server needs several attempts: the library goes on
-/// listening after one has failed, and if a late answer comes, it gives the next one more time.
+/// Repeats an attempt to connect as long as `tries_again` says so. That gets the error, and the time that the attempt took.
+///
+/// A slow server needs several attempts: the library goes on listening after one has failed, and if a late answer comes, it gives
+/// the next attempt more time.
 pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
     mut tries_again: impl FnMut(&E, Duration) -> bool,
@@ -71,16 +88,20 @@ pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
     let mut backoff = RECONNECT;
     loop {
         let began = clock::now();
-        match attempt().await {
-            Err(error) if tries_again(&error, clock::now() - began) => {}
-            result => return result,
+        let error = match attempt().await {
+            Ok(connected) => return Ok(connected),
+            Err(error) => error,
+        };
+        let took = clock::now() - began;
+        if !tries_again(&error, took) {
+            return Err(error);
         }
         clock::sleep(backoff.next_delay()).await;
     }
 }
 
-/// Whether the store may only be slow: it was silent, or the attempt has taken too long for a refusal. The system's own timeouts, as
-/// for a host without a route, and a busy file have no other sign.
+/// Whether the store may only be slow: it was silent, or the attempt has taken too long for a refusal. The long time is our only
+/// sign of a busy file, and of the system's own timeouts, as for a host without a route.
 pub(crate) fn may_be_slow(failure: &Failure, took: Duration) -> bool {
     failure.is_silent || (failure.is_transient && took >= Duration::from_secs(1))
 }

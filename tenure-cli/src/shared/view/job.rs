@@ -127,8 +127,12 @@ impl From<&RunInfo> for RunJson {
 
 impl From<&PauseInfo> for PauseJson {
     fn from(pause: &PauseInfo) -> Self {
-        let (since, until) = (timestamp(pause.since), pause.until.map(timestamp));
-        Self { reason: pause.reason.clone(), host: pause.host.clone(), since, until }
+        Self {
+            reason: pause.reason.clone(),
+            host: pause.host.clone(),
+            since: timestamp(pause.since),
+            until: pause.until.map(timestamp),
+        }
     }
 }
 
@@ -176,7 +180,7 @@ pub(crate) fn newer_runs(gap: &Gap, runs: &[RunInfo]) -> usize {
 
 /// The first slot that an overdue job has not begun.
 pub(crate) fn overdue_since(job: &JobInfo) -> Option<SystemTime> {
-    job.next_slot.filter(|_| job.overdue && !job.blocked)
+    if job.overdue && !job.blocked { job.next_slot } else { None }
 }
 
 /// `crontab:4: manage.py clearsessions`.
@@ -186,12 +190,24 @@ pub(crate) fn source_text(job: &JobInfo) -> Option<String> {
 
 /// The slot that a retry would run now; `None` if we cannot read the stored schedule.
 ///
-/// The last run does not tell: the job may never have run, or have skipped slots since.
+/// The last run is not enough to find it: the job may never have run, or may have skipped slots since.
 pub(crate) fn latest_slot(job: &JobInfo) -> Option<SystemTime> {
-    let (when, zone) = job.schedule.rsplit_once(" in ").unwrap_or((&job.schedule, "UTC"));
-    let when = if when.starts_with("every ") { format!("@{when}") } else { when.to_owned() };
-    let schedule = Schedule::cron(&when, Some(zone)).ok().filter(|read| read.to_string() == job.schedule)?;
-    let (slot, _) = schedule.around(job.read_at.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64).ok()?;
-    Some(UNIX_EPOCH + Duration::from_micros(slot))
-        .max(job.last_run.as_ref().filter(|run| !run.triggered).map(|run| run.slot))
+    let schedule = parse_stored_schedule(&job.schedule)?;
+    let now_micros = job.read_at.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64;
+    let (slot_micros, _) = schedule.around(now_micros).ok()?;
+    let scheduled_slot = UNIX_EPOCH + Duration::from_micros(slot_micros);
+    match &job.last_run {
+        Some(run) if !run.triggered => Some(scheduled_slot.max(run.slot)),
+        _ => Some(scheduled_slot),
+    }
+}
+
+/// Reads a text such as `every 1h` or `30 1 * * * in Europe/Berlin`.
+fn parse_stored_schedule(stored: &str) -> Option<Schedule> {
+    let (when, zone) = stored.rsplit_once(" in ").unwrap_or((stored, "UTC"));
+    // As a cron expression, a period is written `@every 1h`.
+    let expression = if when.starts_with("every ") { format!("@{when}") } else { when.to_owned() };
+    let schedule = Schedule::cron(&expression, Some(zone)).ok()?;
+    // We only trust our reading if it gives the stored text again.
+    (schedule.to_string() == stored).then_some(schedule)
 }

@@ -72,13 +72,13 @@ impl<'a> From<&'a Holder> for HolderJson<'a> {
         let Program { user, program } = Program::of(holder);
         Self {
             id: holder.id.to_string(),
-            owner: holder.owner.clone().or_else(|| process(holder)),
+            owner: holder.owner.clone().or_else(|| host_and_pid(holder)),
             host: holder.host.as_deref(),
             pid: holder.pid,
             user,
             program,
             purpose: holder.purpose.as_deref(),
-            permits: (holder.permits != Permits::ALL).then_some(holder.permits),
+            permits: if holder.permits == Permits::ALL { None } else { Some(holder.permits) },
             since: holder.since.map(timestamp),
             until: holder.until.map(timestamp),
             fence: holder.fence.map(Fence::get),
@@ -88,24 +88,27 @@ impl<'a> From<&'a Holder> for HolderJson<'a> {
 }
 
 /// `host:pid`, if the holder's metadata says so.
-fn process(holder: &Holder) -> Option<String> {
+fn host_and_pid(holder: &Holder) -> Option<String> {
     Some(format!("{}:{}", holder.host.as_ref()?, holder.pid?))
 }
 
 /// A holder or waiter in a few words: `OWNER user@host:pid program (purpose)`, as far as they are known.
 pub(crate) fn who(holder: &Holder) -> String {
     let Program { user, program } = Program::of(holder);
-    let user = user.map(|user| format!("{user}@")).unwrap_or_default();
-    let process = process(holder).map(|process| format!("{user}{process}"));
+    let user_prefix = user.map(|user| format!("{user}@")).unwrap_or_default();
+    let process = host_and_pid(holder).map(|host_and_pid| format!("{user_prefix}{host_and_pid}"));
     let purpose = holder.purpose.as_ref().map(|purpose| format!("({purpose})"));
-    // The owner of its lease is a random name.
-    let owner = holder.owner.clone().filter(|_| program.as_deref() != Some(ACQUIRE));
-    let parts: Vec<String> = [owner, process, program, purpose].into_iter().flatten().collect();
-    match parts.as_slice() {
-        // Another library, or a program with metadata of its own.
-        [] if !holder.meta.is_empty() => brief(&String::from_utf8_lossy(&holder.meta)),
-        [] => holder.id.to_string(),
-        _ => brief(&parts.join(" ")),
+    // The owner of a lease from `tenure acquire` is a random name, which tells the reader nothing.
+    let is_lease = program.as_deref() == Some(ACQUIRE);
+    let owner = if is_lease { None } else { holder.owner.clone() };
+    let known_parts: Vec<String> = [owner, process, program, purpose].into_iter().flatten().collect();
+    if !known_parts.is_empty() {
+        brief(&known_parts.join(" "))
+    } else if !holder.meta.is_empty() {
+        // The holder uses another library, or has metadata of its own.
+        brief(&String::from_utf8_lossy(&holder.meta))
+    } else {
+        holder.id.to_string()
     }
 }
 
@@ -125,54 +128,66 @@ pub(crate) fn by(holders: &[String]) -> String {
 }
 
 fn kind(info: &LockInfo) -> &'static str {
-    match (info.limit, info.holders.first().or(info.waiters.first())) {
-        _ if info.unreadable.is_some() => "unreadable",
-        (Some(_), _) => "slots",
-        (None, None) => "free",
-        (None, Some(holder)) if holder.permits == Permits::ALL => "exclusive",
-        (None, Some(_)) => "shared",
+    if info.unreadable.is_some() {
+        return "unreadable";
+    }
+    if info.limit.is_some() {
+        return "slots";
+    }
+    let first_request = info.holders.first().or(info.waiters.first());
+    match first_request {
+        None => "free",
+        Some(request) if request.permits == Permits::ALL => "exclusive",
+        Some(_) => "shared",
     }
 }
 
-/// `permits` is the word for the permits of a semaphore.
-pub(crate) fn kind_text(info: &LockInfo, permits: &str) -> String {
+/// The kind of the lock, for people. A semaphore gives a text such as `2 of 5 slots`, where `slots` is the `word_for_permits`.
+pub(crate) fn kind_text(info: &LockInfo, word_for_permits: &str) -> String {
     if tenure::leader::Leader::of(info).is_some() {
         return "leader".to_owned();
     }
+    let Some(limit) = info.limit else { return kind(info).to_owned() };
     let in_use = info.holders.iter().map(|holder| holder.permits).fold(0, u32::saturating_add);
-    info.limit.map_or_else(|| kind(info).to_owned(), |limit| format!("{in_use} of {limit} {permits}"))
+    format!("{in_use} of {limit} {word_for_permits}")
 }
 
 /// A table with a row for each lock.
 pub(crate) fn list(locks: &[LockInfo]) -> String {
-    list_of_rows(&locks.iter().map(row).collect::<Vec<_>>(), locks.iter().any(|info| info.stale))
+    let rows: Vec<_> = locks.iter().map(row).collect();
+    let is_stale = locks.iter().any(|info| info.stale);
+    list_of_rows(&rows, is_stale)
 }
 
 pub(crate) fn list_of_rows(rows: &[Vec<String>], is_stale: bool) -> String {
     let header = ["NAME", "KIND", "HOLDERS", "WAITERS", "HELD FOR", "EXPIRES IN", "HELD BY"];
-    table(&header, rows) + &stale(is_stale)
+    table(&header, rows) + &warning_if_stale(is_stale)
 }
 
-fn stale(is_stale: bool) -> String {
+fn warning_if_stale(is_stale: bool) -> String {
     if is_stale { paint(RED, "read from a replica, which may lag behind") + "\n" } else { String::new() }
 }
 
+/// The cells of a lock in the table of [`list_of_rows`].
 pub(crate) fn row(info: &LockInfo) -> Vec<String> {
     let since = info.holders.iter().filter_map(|holder| holder.since).min();
     let until = info.holders.iter().filter_map(|holder| holder.until).max();
     let held_by = match info.holders.as_slice() {
+        // If the record cannot be read, this cell says why.
         [] => info.unreadable.as_deref().map(brief),
         [one] => Some(who(one)),
         [one, others @ ..] => Some(format!("{} and {}", who(one), count(others.len(), "other"))),
     };
+    let held_for = since.map(|since| between(since, info.read_at));
+    let expires_in = until.map(|until| between(info.read_at, until));
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     vec![
         info.name.clone(),
         kind_text(info, "slots"),
         info.holders.len().to_string(),
         info.waiters.len().to_string(),
-        or_dash(since.map(|since| between(since, info.read_at))),
-        or_dash(until.map(|until| between(info.read_at, until))),
+        or_dash(held_for),
+        or_dash(expires_in),
         or_dash(held_by),
     ]
 }
@@ -184,12 +199,19 @@ fn between(from: SystemTime, to: SystemTime) -> String {
 /// One lock with its holders and waiters.
 pub(crate) fn details(info: &LockInfo) -> String {
     let fence = if info.fence == Fence::NONE { "none remembered".to_owned() } else { info.fence.to_string() };
-    let about =
-        [("kind", Some(kind_text(info, "slots"))), ("fence", Some(fence)), ("read at", Some(timestamp(info.read_at)))];
-    let mut shown = paint(BOLD, &printable(&info.name)) + "\n" + &fields(about) + &stale(info.stale);
-    for (title, holders) in [("holder", &info.holders), ("waiter", &info.waiters)] {
-        for (holder, number) in holders.iter().zip(1..) {
-            shown += &(paint(BOLD, &format!("{title} {number}")) + "\n" + &holder_details(holder, info.read_at));
+    let mut shown = paint(BOLD, &printable(&info.name)) + "\n";
+    shown += &fields([
+        ("kind", Some(kind_text(info, "slots"))),
+        ("fence", Some(fence)),
+        ("read at", Some(timestamp(info.read_at))),
+    ]);
+    shown += &warning_if_stale(info.stale);
+    for (role, requests) in [("holder", &info.holders), ("waiter", &info.waiters)] {
+        for (index, request) in requests.iter().enumerate() {
+            let title = format!("{role} {}", index + 1);
+            shown += &paint(BOLD, &title);
+            shown += "\n";
+            shown += &holder_details(request, info.read_at);
         }
     }
     shown
@@ -198,14 +220,18 @@ pub(crate) fn details(info: &LockInfo) -> String {
 fn holder_details(holder: &Holder, read_at: SystemTime) -> String {
     let permits = if holder.permits == Permits::ALL { "all".to_owned() } else { holder.permits.to_string() };
     let meta = brief(&String::from_utf8_lossy(&holder.meta));
-    let expires = |until| format!("{} (in {})", timestamp(until), between(read_at, until));
+    let since = holder.since.map(|since| format!("{} ({} ago)", timestamp(since), between(since, read_at)));
+    let expires = match holder.until {
+        Some(until) => format!("{} (in {})", timestamp(until), between(read_at, until)),
+        None => "never".to_owned(),
+    };
     fields([
         ("who", Some(who(holder))),
         ("fence", holder.fence.map(|fence| fence.to_string())),
         ("permits", Some(permits)),
-        ("since", holder.since.map(|since| format!("{} ({} ago)", timestamp(since), between(since, read_at)))),
-        ("expires", Some(holder.until.map_or("never".to_owned(), expires))),
+        ("since", since),
+        ("expires", Some(expires)),
         ("id", Some(holder.id.to_string())),
-        ("metadata", Some(meta).filter(|meta| !meta.is_empty())),
+        ("metadata", if meta.is_empty() { None } else { Some(meta) }),
     ])
 }

@@ -15,48 +15,88 @@ use serde_json::Value;
 /// The longest token, in bytes.
 const MAX_TOKEN: u64 = 64 * 1024;
 
-/// An empty text counts as no setting. `kubectl config` writes such texts itself.
+/// Removes the settings that are empty texts, because kubectl takes them for no setting. `kubectl config` writes such texts itself.
 pub(super) fn without_empty_texts(mut file: Kubeconfig) -> Kubeconfig {
-    fn clean<T: Serialize + DeserializeOwned>(part: &mut T) {
-        let Ok(Value::Object(mut fields)) = serde_json::to_value(&*part) else { return };
-        fields.retain(|_, value| value != "");
-        if let Ok(cleaned) = serde_json::from_value(fields.into()) {
-            *part = cleaned;
-        }
+    if file.current_context.as_deref() == Some("") {
+        file.current_context = None;
     }
-    file.current_context.take_if(|name| name.is_empty());
-    file.contexts.iter_mut().for_each(|named| clean(&mut named.context));
-    file.clusters.iter_mut().for_each(|named| clean(&mut named.cluster));
-    file.auth_infos.iter_mut().for_each(|named| clean(&mut named.auth_info));
+    for named in &mut file.contexts {
+        remove_empty_texts(&mut named.context);
+    }
+    for named in &mut file.clusters {
+        remove_empty_texts(&mut named.cluster);
+    }
+    for named in &mut file.auth_infos {
+        remove_empty_texts(&mut named.auth_info);
+    }
     file
 }
 
-/// The settings of the current context. kube would compare NO_PROXY with the proxy's address instead of the server's.
+/// Goes through JSON, which lets us visit all fields of any type.
+fn remove_empty_texts<T: Serialize + DeserializeOwned>(settings: &mut T) {
+    let Ok(Value::Object(mut fields)) = serde_json::to_value(&*settings) else { return };
+    fields.retain(|_, value| value != "");
+    if let Ok(cleaned) = serde_json::from_value(Value::Object(fields)) {
+        *settings = cleaned;
+    }
+}
+
+/// The settings of the current context.
+///
+/// We choose the proxy ourselves, because kube would compare NO_PROXY with the proxy's address instead of the server's.
 pub(super) fn config(file: Kubeconfig) -> Result<Config, KubeconfigError> {
-    let context = file.contexts.iter().find(|named| Some(&named.name) == file.current_context.as_ref());
-    let name = context.and_then(|named| Some(&named.context.as_ref()?.cluster));
-    let cluster = file.clusters.iter().find(|named| Some(&named.name) == name);
-    let own_proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.clone());
+    let proxy_in_file = proxy_of_current_cluster(&file);
     let mut config = Config::try_from(file)?;
-    let proxy = own_proxy.or_else(|| proxy(&config.cluster_url, |name| std::env::var(name).ok()));
-    config.proxy_url = proxy.map(|url| url.parse()).transpose().map_err(KubeconfigError::ParseProxyUrl)?;
+    let chosen_proxy = proxy_in_file.or_else(|| proxy(&config.cluster_url, |name| std::env::var(name).ok()));
+    config.proxy_url = match chosen_proxy {
+        Some(url) => Some(url.parse().map_err(KubeconfigError::ParseProxyUrl)?),
+        None => None,
+    };
     Ok(config)
 }
 
-/// The proxy that the variables choose for a server.
+fn proxy_of_current_cluster(file: &Kubeconfig) -> Option<String> {
+    let context_name = file.current_context.as_ref()?;
+    let named_context = file.contexts.iter().find(|named| named.name == *context_name)?;
+    let cluster_name = &named_context.context.as_ref()?.cluster;
+    let named_cluster = file.clusters.iter().find(|named| named.name == *cluster_name)?;
+    named_cluster.cluster.as_ref()?.proxy_url.clone()
+}
+
+/// The proxy that the variables choose for a server. `variable` reads the environment.
 fn proxy(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let read =
-        |name: &str| [name, &name.to_lowercase()].into_iter().filter_map(&variable).find(|text| !text.is_empty());
-    let (name, port) = if has_tls(server) { ("HTTPS_PROXY", 443) } else { ("HTTP_PROXY", 80) };
-    let proxy = read(name).map(|url| if url.contains("://") { url } else { format!("http://{url}") })?;
-    let (host, port) = (server.host()?.trim_matches(['[', ']']), format!(":{}", server.port_u16().unwrap_or(port)));
-    let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-    // The matcher knows neither ports nor `*.`, and its `*` matches no IP address.
-    let list = read("NO_PROXY").unwrap_or_default().replace("*.", ".");
-    let hosts: Vec<&str> = list.split(',').map(|entry| entry.trim().trim_end_matches(&port)).collect();
-    // We only ask whether it would use a proxy, so any address will do.
-    let is_listed = Matcher::builder().all("http://proxy").no(hosts.join(",")).build().intercept(server).is_none();
-    (!is_local && !is_listed && !hosts.contains(&"*")).then_some(proxy)
+    let non_empty = |name: &str| variable(name).filter(|text| !text.is_empty());
+    let in_either_case = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_lowercase()));
+
+    let proxy = in_either_case(if has_tls(server) { "HTTPS_PROXY" } else { "HTTP_PROXY" })?;
+    let no_proxy = in_either_case("NO_PROXY").unwrap_or_default();
+    if is_local(server.host()?) || is_listed(server, &no_proxy) {
+        return None;
+    }
+    if proxy.contains("://") { Some(proxy) } else { Some(format!("http://{proxy}")) }
+}
+
+fn is_local(host: &str) -> bool {
+    // In a URL, an IPv6 address stands in brackets.
+    let host = host.trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Whether the server is in `no_proxy`, which is the value of NO_PROXY.
+fn is_listed(server: &Uri, no_proxy: &str) -> bool {
+    // hyper's matcher knows neither `*.` nor ports. So we turn `*.example.com` into `.example.com`, and remove the server's port.
+    let default_port = if has_tls(server) { 443 } else { 80 };
+    let port_suffix = format!(":{}", server.port_u16().unwrap_or(default_port));
+    let list = no_proxy.replace("*.", ".");
+    let hosts: Vec<&str> = list.split(',').map(|entry| entry.trim().trim_end_matches(&port_suffix)).collect();
+    // For the matcher, `*` would match no IP address.
+    if hosts.contains(&"*") {
+        return true;
+    }
+    // We only ask whether the matcher would use a proxy, so the proxy's address does not matter.
+    let matcher = Matcher::builder().all("http://proxy").no(hosts.join(",")).build();
+    let would_use_proxy = matcher.intercept(server).is_some();
+    !would_use_proxy
 }
 
 /// Chooses among the user's credentials. The error says why they cannot be used, and quotes none of them.
@@ -64,23 +104,39 @@ pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
     let login = &mut config.auth_info;
     if !has_tls(&config.cluster_url) {
         // kubectl sends no credentials without TLS, but it still impersonates.
-        (login.token, login.token_file, login.username, login.exec, login.auth_provider) = Default::default();
+        login.token = None;
+        login.token_file = None;
+        login.username = None;
+        login.exec = None;
+        login.auth_provider = None;
     }
+    // The token in a file wins over the one in the kubeconfig, which only stands in for it.
     if let Some(path) = &login.token_file {
-        match File::open(path).and_then(|file| read_to_string(file.take(MAX_TOKEN))) {
-            Ok(token) if !token.trim().is_empty() => login.token = Some(token.trim().into()),
-            _ if login.token.is_some() => {}
-            _ => return Err("its tokenFile is empty or cannot be read"),
+        if let Some(token) = read_token(path) {
+            login.token = Some(token.into());
+        } else if login.token.is_none() {
+            return Err("its tokenFile is empty or cannot be read");
         }
     }
+    // A client certificate wins over a credential plugin.
     let has_certificate = login.client_certificate.is_some() || login.client_certificate_data.is_some();
-    login.exec.take_if(|_| has_certificate);
-    // kube would panic.
+    if has_certificate {
+        login.exec = None;
+    }
+    // kube would panic at a control character in the token. The token's type hides its text, so we read that from JSON.
     let fields = serde_json::to_value(&*login).unwrap_or_default();
     if fields["token"].as_str().is_some_and(|token| token.contains(char::is_control)) {
         return Err("its token has a line break or another control character");
     }
     Ok(())
+}
+
+/// The token in a file; `None` if the file is empty or cannot be read.
+fn read_token(path: &str) -> Option<String> {
+    let file = File::open(path).ok()?;
+    let text = read_to_string(file.take(MAX_TOKEN)).ok()?;
+    let token = text.trim();
+    if token.is_empty() { None } else { Some(token.to_owned()) }
 }
 
 fn has_tls(server: &Uri) -> bool {

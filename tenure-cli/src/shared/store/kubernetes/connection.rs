@@ -19,15 +19,15 @@ use crate::shared::clock;
 use crate::shared::output::printable;
 
 /// The time for the first answer, as in the library.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// The time for a request, with the login that it may need.
-const REQUEST: Duration = Duration::from_secs(60);
+const REQUEST_LIMIT: Duration = Duration::from_secs(60);
 /// The shortest time between two logins.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 /// How long a token is used before its file is read again, as in the library.
-const FRESH: Duration = Duration::from_secs(60);
+const TOKEN_FILE_MAX_AGE: Duration = Duration::from_secs(60);
 /// How much longer than an operation a credential plugin may take.
-const PLUGIN: Duration = Duration::from_secs(15);
+const PLUGIN_EXTRA_TIME: Duration = Duration::from_secs(15);
 /// kube lacks some kinds of certificates and keys that kubectl has.
 const ADVICE: &str = "Check that `kubectl get leases` works. If it does, run `kubectl proxy`, and use \
                       kubernetes://NAMESPACE?server=http://127.0.0.1:8001";
@@ -39,64 +39,96 @@ static WAS_SILENT: AtomicBool = AtomicBool::new(false);
 struct Login {
     client: kube::Client,
     server: String,
-    at: Instant,
+    /// When we last tried to log in.
+    tried_at: Instant,
     has_token_file: bool,
     /// Whether kube renews the credentials within a request.
     has_plugin: bool,
 }
 
+/// Logs in, and returns the store after the server has answered a ping.
 pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
-    let first = log_in().await?;
-    let (login, runtime) = (Arc::new(Mutex::new(first.clone())), Handle::current());
-    let store = url.over(first.client.default_namespace(), move |request| {
-        let (sending, (mut reply, replied)) =
-            (clock::timeout(REQUEST, send(login.clone(), request)), oneshot::channel());
-        runtime.spawn(async move {
-            tokio::select! {
-                response = sending => drop(reply.send(response)),
-                () = given_up(&mut reply, first.has_plugin) => {}
+    let first_login = log_in().await?;
+    let has_plugin = first_login.has_plugin;
+    let latest_login = Arc::new(Mutex::new(first_login.clone()));
+    let runtime = Handle::current();
+    let send_request = move |request| send_in_task(&runtime, latest_login.clone(), request, has_plugin);
+    let store = url.over(first_login.client.default_namespace(), send_request)?;
+
+    let limit = if WAS_SILENT.load(Relaxed) { REQUEST_LIMIT / 2 } else { CONNECT_LIMIT };
+    match clock::timeout(limit, store.ping()).await {
+        Some(Ok(())) => Ok(store),
+        Some(Err(error)) => Err(error),
+        None => {
+            WAS_SILENT.store(true, Relaxed);
+            Err(silent(&first_login.server))
+        }
+    }
+}
+
+/// Starts a task on `runtime` that sends the request, and returns a future for the response. The task can outlive that future.
+fn send_in_task(
+    runtime: &Handle,
+    latest_login: Arc<Mutex<Login>>,
+    request: Request<Vec<u8>>,
+    has_plugin: bool,
+) -> impl Future<Output = Result<Response<Body>>> + use<> {
+    let sending = clock::timeout(REQUEST_LIMIT, send(latest_login, request));
+    let (mut sender, receiver) = oneshot::channel();
+    runtime.spawn(async move {
+        tokio::select! {
+            response = sending => {
+                let _ = sender.send(response);
             }
-        });
-        async { replied.await.ok().flatten().unwrap_or_else(|| Err(silent("of the kubeconfig"))) }
-    })?;
-    let limit = if WAS_SILENT.load(Relaxed) { REQUEST / 2 } else { CONNECT };
-    let answer = clock::timeout(limit, store.ping()).await;
-    WAS_SILENT.fetch_or(answer.is_none(), Relaxed);
-    answer.ok_or_else(|| silent(&first.server))??;
-    Ok(store)
+            () = given_up(&mut sender, has_plugin) => {}
+        }
+    });
+    async {
+        match receiver.await {
+            Ok(Some(response)) => response,
+            // The time limit has passed, or the task was dropped.
+            Ok(None) | Err(_) => Err(silent("of the kubeconfig")),
+        }
+    }
 }
 
 /// Ends when nobody waits for the reply. But a few such requests go on for a while: a credential plugin may take longer than an
 /// operation waits, and has to finish for the next one.
 async fn given_up<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
-    static PLACES: Semaphore = Semaphore::const_new(8);
+    /// Limits the number of requests that go on although nobody waits for them.
+    static ABANDONED_REQUESTS: Semaphore = Semaphore::const_new(8);
     reply.closed().await;
-    if has_plugin && let Ok(_place) = PLACES.try_acquire() {
-        clock::sleep(PLUGIN).await;
+    if has_plugin && let Ok(_permit) = ABANDONED_REQUESTS.try_acquire() {
+        clock::sleep(PLUGIN_EXTRA_TIME).await;
     }
 }
 
+/// Sends the request, and logs in again if the credentials have expired or are refused.
+///
 /// kube renews tokens that have an expiry, but neither certificates nor a token that somebody has replaced in the kubeconfig.
-async fn send(shared: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Response<Body>> {
-    let mut login = shared.lock().await.clone();
+async fn send(latest_login: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Response<Body>> {
+    let mut login = latest_login.lock().await.clone();
     if login.has_token_file {
-        // While somebody replaces the files, the old token still works.
-        login = recent(&shared, FRESH).await.unwrap_or(login);
+        // A new login may fail while somebody replaces the files. The old token still works then.
+        login = recent_login(&latest_login, TOKEN_FILE_MAX_AGE).await.unwrap_or(login);
     }
-    if login.client.valid_until().is_none_or(|end| SystemTime::from(end) > clock::wall()) {
+    let has_expired = login.client.valid_until().is_some_and(|end| SystemTime::from(end) <= clock::wall());
+    if !has_expired {
         let response = login.send(request.clone()).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
     }
-    recent(&shared, LOGIN_PAUSE).await?.send(request).await
+    let new_login = recent_login(&latest_login, LOGIN_PAUSE).await?;
+    new_login.send(request).await
 }
 
 /// Logs in again, unless that was tried within `max_age`.
-async fn recent(shared: &Mutex<Login>, max_age: Duration) -> Result<Login> {
-    let mut latest = shared.lock().await;
-    if clock::now() > latest.at + max_age {
-        latest.at = clock::now();
+async fn recent_login(latest_login: &Mutex<Login>, max_age: Duration) -> Result<Login> {
+    let mut latest = latest_login.lock().await;
+    if clock::now() > latest.tried_at + max_age {
+        // A login that fails counts, too.
+        latest.tried_at = clock::now();
         *latest = log_in().await?;
     }
     Ok(latest.clone())
@@ -108,48 +140,74 @@ impl Login {
     }
 }
 
-/// Building a client runs the kubeconfig's credential plugin, and blocks until that ends.
+/// Logs in on another thread: building a client runs the kubeconfig's credential plugin, and blocks until that ends.
 async fn log_in() -> Result<Login> {
-    let login = spawn_blocking(|| {
-        let config = kubeconfig::read()?;
-        let server = kubeconfig::server(&config) + if config.proxy_url.is_some() { " (behind a proxy)" } else { "" };
-        let (plugin, has_token_file) = (config.auth_info.exec.clone(), config.auth_info.token_file.is_some());
-        let has_plugin = plugin.is_some() || config.auth_info.auth_provider.is_some();
-        let client = kube::Client::try_from(config).map_err(|error| explain(&server, plugin.as_ref(), &error))?;
-        Ok(Login { client, server, at: clock::now(), has_token_file, has_plugin })
-    });
-    login.await.map_err(|error| unreachable("of the kubeconfig", &error.to_string()))?
+    match spawn_blocking(log_in_blocking).await {
+        Ok(login) => login,
+        Err(error) => Err(unreachable("of the kubeconfig", &error.to_string())),
+    }
 }
 
-/// kube's own texts would show a plugin's arguments, variables and output, and a proxy's password.
+fn log_in_blocking() -> Result<Login> {
+    let config = kubeconfig::read()?;
+    let mut server = kubeconfig::server(&config);
+    if config.proxy_url.is_some() {
+        server += " (behind a proxy)";
+    }
+    let plugin = config.auth_info.exec.clone();
+    let has_plugin = plugin.is_some() || config.auth_info.auth_provider.is_some();
+    let has_token_file = config.auth_info.token_file.is_some();
+    let client = kube::Client::try_from(config).map_err(|error| explain(&server, plugin.as_ref(), &error))?;
+    Ok(Login { client, server, tried_at: clock::now(), has_token_file, has_plugin })
+}
+
+/// Our own error for one of kube. kube's texts would show a plugin's arguments, variables and output, and a proxy's password.
 fn explain(server: &str, plugin: Option<&ExecConfig>, error: &kube::Error) -> Error {
-    let causes = || std::iter::successors(Some(error as &dyn std::error::Error), |&error| error.source());
-    let (kind, why) = match (causes().find_map(|cause| cause.downcast_ref::<AuthError>()), error) {
-        // A plugin also fails while its own server is down, and a standby has to outlast that.
-        (Some(AuthError::AuthExecRun { out, .. }), _) => {
-            let said = printable(String::from_utf8_lossy(&out.stderr).trim());
-            (ErrorKind::Unavailable, format!("its credential plugin failed ({}) {said:.300}", out.status))
+    if let Some(auth_error) = causes(error).find_map(|cause| cause.downcast_ref::<AuthError>()) {
+        return explain_auth_error(server, plugin, auth_error);
+    }
+    match error {
+        kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. } => {
+            cannot_log_in(server, ErrorKind::Invalid, "its proxy must begin with http://, https:// or socks5://")
         }
-        (Some(AuthError::AuthExecParse(_)), _) => {
-            (ErrorKind::Denied, "its credential plugin printed no credential".to_owned())
+        kube::Error::Service(_) | kube::Error::HyperError(_) => {
+            let root_cause = causes(error).last().unwrap_or(error);
+            unreachable(server, &root_cause.to_string())
         }
-        (Some(AuthError::AuthExecStart(cause)), _) => {
-            let program = plugin.and_then(|plugin| plugin.command.as_ref()?.split(' ').next()).unwrap_or("it");
-            let hint =
-                plugin.and_then(|plugin| plugin.install_hint.as_ref()).map(|hint| format!(": {:.300}", hint.trim()));
-            let why =
-                format!("its credential plugin does not start: {cause}. Install {program}{}", hint.unwrap_or_default());
-            (ErrorKind::Denied, why)
+        _ => cannot_log_in(server, ErrorKind::Invalid, &error.to_string()),
+    }
+}
+
+/// The error itself, its source, the source of that, and so on.
+fn causes(error: &kube::Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(Some(error as &dyn std::error::Error), |&cause| cause.source())
+}
+
+fn explain_auth_error(server: &str, plugin: Option<&ExecConfig>, error: &AuthError) -> Error {
+    match error {
+        AuthError::AuthExecRun { out, .. } => {
+            let stderr = printable(String::from_utf8_lossy(&out.stderr).trim());
+            let why = format!("its credential plugin failed ({}) {stderr:.300}", out.status);
+            // This counts as an outage: a plugin also fails while its own server is down, and a standby must keep waiting then.
+            cannot_log_in(server, ErrorKind::Unavailable, &why)
         }
-        (Some(error), _) => (ErrorKind::Unavailable, error.to_string()),
-        (None, kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. }) => {
-            (ErrorKind::Invalid, "its proxy must begin with http://, https:// or socks5://".to_owned())
+        AuthError::AuthExecParse(_) => {
+            cannot_log_in(server, ErrorKind::Denied, "its credential plugin printed no credential")
         }
-        (None, kube::Error::Service(_) | kube::Error::HyperError(_)) => {
-            return unreachable(server, &causes().last().unwrap_or(error).to_string());
+        AuthError::AuthExecStart(cause) => {
+            let command = plugin.and_then(|plugin| plugin.command.as_ref());
+            let program = command.and_then(|command| command.split(' ').next()).unwrap_or("it");
+            let mut why = format!("its credential plugin does not start: {cause}. Install {program}");
+            if let Some(hint) = plugin.and_then(|plugin| plugin.install_hint.as_ref()) {
+                why += &format!(": {:.300}", hint.trim());
+            }
+            cannot_log_in(server, ErrorKind::Denied, &why)
         }
-        (None, error) => (ErrorKind::Invalid, error.to_string()),
-    };
+        _ => cannot_log_in(server, ErrorKind::Unavailable, &error.to_string()),
+    }
+}
+
+fn cannot_log_in(server: &str, kind: ErrorKind, why: &str) -> Error {
     let why = why.trim_end_matches([' ', '.']);
     Error::new(kind, format!("cannot log in at {server} with the kubeconfig: {why}. {ADVICE}"))
 }

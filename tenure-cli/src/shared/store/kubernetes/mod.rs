@@ -40,29 +40,38 @@ pub(super) struct Cluster {
     pub(super) server: String,
 }
 
-/// The URL with the namespace that the pod or the kubeconfig adds. It names no files, because a secret may be in the place of one.
+/// The URL as messages show it, and the cluster if a kubeconfig has chosen one.
+///
+/// The URL gets the namespace of the pod or of the kubeconfig. It loses the options that name files, because the user may have
+/// written a secret in the place of a path.
 pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
     let given = without_secrets(url);
     let Ok(parsed) = KubernetesUrl::parse(url) else { return (given, None) };
     let is_shown = |option: &&str| option.starts_with("server=") || option.starts_with("skew=");
     let options = given.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
-    let complete = |namespace: String| {
-        format!("kubernetes://{}?{options}", parsed.namespace().unwrap_or(namespace)).trim_end_matches('?').to_owned()
+    let with_namespace = |default_namespace: String| {
+        let namespace = parsed.namespace().unwrap_or(default_namespace);
+        let url = format!("kubernetes://{namespace}?{options}");
+        url.trim_end_matches('?').to_owned()
     };
     #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
     if parsed.needs_kubeconfig()
         && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context()
     {
-        return (complete(namespace), Some(Cluster { context: name.unwrap_or_default(), server }));
+        let cluster = Cluster { context: name.unwrap_or_default(), server };
+        return (with_namespace(namespace), Some(cluster));
     }
-    (complete(String::new()), None)
+    (with_namespace(String::new()), None)
 }
 
 /// Warns if [`VARIABLE`] overrules the kubeconfig. Only the script's author knows which of the two is meant.
 #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 pub(crate) fn warn_if_overruled(url: &str, out: Output) {
-    let parsed = KubernetesUrl::parse(url).ok().filter(KubernetesUrl::needs_kubeconfig);
-    if let Some(message) = parsed.and_then(|parsed| kubeconfig::overruled(parsed.namespace().as_deref())) {
+    let Ok(parsed) = KubernetesUrl::parse(url) else { return };
+    if !parsed.needs_kubeconfig() {
+        return;
+    }
+    if let Some(message) = kubeconfig::overruled(parsed.namespace().as_deref()) {
         out.report(&serde_json::json!({ "event": "other-context", "message": message }), &message);
     }
 }
