@@ -13,48 +13,67 @@ use crate::shared::duration;
 use crate::shared::exit::{Failure, Result, STORE};
 use crate::shared::store::{Choice, op_timeout};
 
-/// How long `extend` and `release` try again while the store fails, and the pause between two tries.
-const OUTAGE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(250));
+/// How long `extend` and `release` try again while the store fails.
+const OUTAGE: Duration = Duration::from_secs(10);
+/// The pause between two tries.
+const PAUSE: Duration = Duration::from_millis(250);
 /// The default limit for an answer after the first try has failed. A store that has just accepted a connection may only be slow.
 const SLOW_REPLY: Duration = Duration::from_secs(8);
 
 /// Parses the value of `--for`.
 pub(crate) fn term(text: &str) -> Result<Duration, String> {
     let valid = Duration::from_millis(10)..=Duration::from_secs(7 * 86_400);
-    Some(duration::parse(text)?).filter(|term| valid.contains(term)).ok_or_else(|| "give 10ms to 7d".to_owned())
+    let term = duration::parse(text)?;
+    if valid.contains(&term) { Ok(term) } else { Err("give 10ms to 7d".to_owned()) }
 }
 
 /// Opens the store and does something there. It tries again through a short outage, such as a failover.
 pub(crate) async fn repeat<T>(store: &Choice, mut action: impl AsyncFnMut(&Client) -> tenure::Result<T>) -> Result<T> {
-    let Some(opened) = through_outage(async |_| store.open_existing().await).await? else {
+    let opened = through_outage(async |_| store.open_existing().await).await?;
+    let Some(opened) = opened else {
         let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
         return Err(Failure::new(STORE, message));
     };
-    // All tries share the store, which learns from late answers. Closing a client ends the wait for those, so all close at the end.
+    // Each try has a client of its own, with its own time limit. All clients share the store, which learns from late answers how
+    // slow the server is. Closing a client ends the wait for its late answers, so we only close the clients at the end.
     let mut clients = vec![opened.clone()];
-    let result = through_outage(async |is_first| {
-        let limit = op_timeout::or(if is_first { op_timeout::DEFAULT } else { SLOW_REPLY });
-        let client = Client::builder(opened.store().clone()).op_timeout(limit).build()?;
+    let try_action = async |which_try| {
+        let default_limit = match which_try {
+            Try::First => op_timeout::DEFAULT,
+            Try::Later => SLOW_REPLY,
+        };
+        let client = Client::builder(opened.store().clone()).op_timeout(op_timeout::or(default_limit)).build()?;
         let result = action(&client).await;
         clients.push(client);
         result
-    });
-    let result = result.await;
+    };
+    let result = through_outage(try_action).await;
     for client in clients.iter().rev() {
         client.close().await;
     }
-    Ok(result?)
+    result.map_err(Failure::from)
 }
 
-/// Tries again while the store fails, and at least once. The argument of `attempt` says whether this is the first try.
-async fn through_outage<T>(mut attempt: impl AsyncFnMut(bool) -> tenure::Result<T>) -> tenure::Result<T> {
-    let (give_up, mut is_first) = (clock::now() + OUTAGE.0, true);
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Try {
+    First,
+    Later,
+}
+
+/// Repeats `attempt` while the store fails, until [`OUTAGE`] has passed. It makes a second try however long the first has taken.
+async fn through_outage<T>(mut attempt: impl AsyncFnMut(Try) -> tenure::Result<T>) -> tenure::Result<T> {
+    let give_up_at = clock::now() + OUTAGE;
+    let mut which_try = Try::First;
     loop {
-        match attempt(is_first).await {
-            Err(error) if error.is_transient() && (is_first || clock::now() < give_up) => clock::sleep(OUTAGE.1).await,
+        let error = match attempt(which_try).await {
+            Err(error) if error.is_transient() => error,
             result => return result,
+        };
+        if which_try == Try::Later && clock::now() >= give_up_at {
+            return Err(error);
         }
-        is_first = false;
+        clock::sleep(PAUSE).await;
+        which_try = Try::Later;
     }
 }
 

@@ -14,14 +14,22 @@ use crate::shared::clock;
 use crate::shared::store::op_timeout;
 
 const PREFIX: &str = "released:";
+/// How long a receipt lasts.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// The request whose tombstone is the receipt.
 const ID: RequestId = RequestId::new(1);
 
+/// Leaves a receipt for the ticket's lease.
 pub(crate) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
-    apply(client, ticket, Op::Release(Release { id: ID, tombstone: KEPT, fence: 0 })).await.map(drop)
+    let release = Release { id: ID, tombstone: KEPT, fence: 0 };
+    apply(client, ticket, Op::Release(release)).await?;
+    Ok(())
 }
 
-/// Only a request shows a tombstone on every store: a quorum leaves them out of what it reads.
+/// Whether there is a receipt for the ticket's lease.
+///
+/// It sends the request [`ID`], which the store refuses if it has the tombstone. Reading the record would not work on a quorum,
+/// which leaves tombstones out of what it reads.
 pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
     let request = Acquire {
         id: ID,
@@ -34,8 +42,9 @@ pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
         meta: Default::default(),
         fence: 0,
     };
-    // If it is granted, it expires by itself. Its release could leave a tombstone on a quorum, which would pass for a receipt.
-    Ok(apply(client, ticket, Op::Acquire(request)).await? == Outcome::Refused(Refusal::AlreadyReleased))
+    // If the request is granted, we let it expire. A release could leave a tombstone on a quorum, which would look like a receipt.
+    let outcome = apply(client, ticket, Op::Acquire(request)).await?;
+    Ok(outcome == Outcome::Refused(Refusal::AlreadyReleased))
 }
 
 /// Whether this is no user's lock, but the request of [`exists`], which holds the record for a second if there is no receipt.
@@ -43,8 +52,12 @@ pub(crate) fn is_probe(lock: &LockInfo) -> bool {
     lock.name.starts_with(PREFIX) && lock.holders.iter().any(|holder| holder.id == ID)
 }
 
+/// Applies `op` to the record of the ticket's receipt.
 async fn apply(client: &Client, ticket: &Ticket, op: Op) -> Result<Outcome> {
     let key = Key::new(format!("{PREFIX}{}:{:.32}", ticket.fence(), ticket.owner()))?;
-    let silent = || because(Error::new(ErrorKind::NoReply, "the store does not answer"), Cause::Silent);
-    Ok(clock::timeout(op_timeout::or(SLOW_REPLY), client.store().apply(&key, &op)).await.ok_or_else(silent)??.outcome)
+    let limit = op_timeout::or(SLOW_REPLY);
+    let Some(reply) = clock::timeout(limit, client.store().apply(&key, &op)).await else {
+        return Err(because(Error::new(ErrorKind::NoReply, "the store does not answer"), Cause::Silent));
+    };
+    Ok(reply?.outcome)
 }

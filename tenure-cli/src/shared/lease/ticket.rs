@@ -14,29 +14,34 @@ use crate::shared::output::json;
 const VARIABLE: &str = "TENURE_TICKET";
 /// No ticket is longer, in bytes.
 const LONGEST: u64 = 8 * 1024;
+const ADVICE: &str =
+    "export what `tenure acquire` printed as TENURE_TICKET, with its quotes, or give --ticket-file PATH";
 
-/// Writes the ticket to the file, or else to stdout. With --json, stdout gets `about`.
+/// Writes the ticket to the file, or else to stdout. With --json, there is an `about`, and stdout gets that. It includes the
+/// ticket unless the file has it.
 pub(crate) fn give(ticket: &Ticket, file: Option<&Path>, about: Option<Value>) -> Result<()> {
     if let Some(path) = file {
         write(path, ticket)
             .map_err(|error| Failure::system(&format!("cannot write the ticket to {}", path.display()), error))?;
     }
-    let line = match (about, file) {
-        (None, Some(_)) => return Ok(()),
-        (None, None) => ticket.encode(),
-        (Some(about), Some(_)) => json(&about),
-        (Some(mut about), None) => {
-            about["ticket"] = ticket.encode().into();
+    let is_in_file = file.is_some();
+    let line = match about {
+        Some(mut about) => {
+            if !is_in_file {
+                about["ticket"] = Value::String(ticket.encode());
+            }
             json(&about)
         }
+        None if is_in_file => return Ok(()),
+        None => ticket.encode(),
     };
-    // `output::print` would take a closed pipe for a success.
+    // `output::print` would exit with 0 if the pipe is closed, although the ticket is lost then.
     writeln!(stdout(), "{line}").map_err(|error| Failure::system("cannot write the ticket to stdout", error))
 }
 
 fn write(path: &Path, ticket: &Ticket) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    // It may have existed. A device or a pipe keeps its permissions.
+    // A file that existed before may have other permissions. A device or a pipe keeps its permissions.
     if file.metadata()?.is_file() {
         file.set_permissions(Permissions::from_mode(0o600))?;
     }
@@ -45,30 +50,49 @@ fn write(path: &Path, ticket: &Ticket) -> io::Result<()> {
 
 /// The ticket in the file, or else in the environment.
 pub(crate) fn read(file: Option<&Path>) -> Result<Ticket> {
-    let mut text = String::new();
-    let source = file.map_or(VARIABLE.to_owned(), |path| path.display().to_string());
-    match file {
-        Some(_) if source.starts_with('{') => {
-            return Err(Failure::usage(format!("--ticket-file needs a path: {ADVICE}")));
-        }
-        Some(path) => {
-            let read = File::open(path).and_then(|file| file.take(LONGEST).read_to_string(&mut text));
-            read.map_err(|error| Failure::usage(format!("cannot read the ticket from {source}: {error}")))?;
-        }
-        None => text = std::env::var(VARIABLE).unwrap_or_default(),
-    }
+    let text = match file {
+        Some(path) => read_file(path)?,
+        None => std::env::var(VARIABLE).unwrap_or_default(),
+    };
     let text = text.trim();
-    Ticket::decode(text).ok().or_else(|| with_quotes_restored(text)).ok_or_else(|| {
-        let what = match text {
-            "" => "no ticket",
-            // Bash expands `export T={a,b}` to two assignments, so only the last field remains.
-            _ if !text.contains('"') && ["version:", "tombstone:"].iter().any(|field| text.contains(field)) => {
-                "a ticket whose quotes a shell has removed, and which is incomplete"
-            }
-            _ => "no valid ticket",
-        };
-        Failure::usage(format!("{source} has {what}: {ADVICE}"))
-    })
+    if let Some(ticket) = Ticket::decode(text).ok().or_else(|| with_quotes_restored(text)) {
+        return Ok(ticket);
+    }
+    let source = match file {
+        Some(path) => path.display().to_string(),
+        None => VARIABLE.to_owned(),
+    };
+    Err(Failure::usage(format!("{source} has {}: {ADVICE}", describe_invalid(text))))
+}
+
+/// The ticket in the environment.
+pub(crate) fn from_variable() -> Result<Ticket> {
+    read(None)
+}
+
+fn read_file(path: &Path) -> Result<String> {
+    let name = path.display().to_string();
+    // The user has given the ticket itself, which no message may show.
+    if name.starts_with('{') {
+        return Err(Failure::usage(format!("--ticket-file needs a path: {ADVICE}")));
+    }
+    let unreadable = |error: io::Error| Failure::usage(format!("cannot read the ticket from {name}: {error}"));
+    let file = File::open(path).map_err(unreadable)?;
+    io::read_to_string(file.take(LONGEST)).map_err(unreadable)
+}
+
+/// Says what is wrong with a text that is no ticket, and does not quote it.
+fn describe_invalid(text: &str) -> &'static str {
+    // Bash expands `export T={a,b}` to two assignments, so only the last field remains, which is `tombstone`.
+    let has_ticket_field = text.contains("version:") || text.contains("tombstone:");
+    let has_quotes = text.contains('"');
+    if text.is_empty() {
+        "no ticket"
+    } else if has_ticket_field && !has_quotes {
+        "a ticket whose quotes a shell has removed, and which is incomplete"
+    } else {
+        "no valid ticket"
+    }
 }
 
 /// Reads a ticket whose quotes a shell has removed, as happens in `eval`, `ssh` and `source`: `{version:1,store:redis,…}`.
@@ -77,22 +101,21 @@ fn with_quotes_restored(text: &str) -> Option<Ticket> {
     let mut fields = Map::new();
     // The name may contain commas and colons, so we read the fields after it from the end.
     for field in ["tombstone", "expires", "term_ms", "limit", "permits", "fence", "owner", "id"] {
-        let (before, value) = rest.rsplit_once(&format!(",{field}:"))?;
-        let value = if ["owner", "id"].contains(&field) { value.into() } else { value.parse().ok()? };
+        let (before, unquoted) = rest.rsplit_once(&format!(",{field}:"))?;
+        let is_text = field == "owner" || field == "id";
+        let value = if is_text { Value::from(unquoted) } else { unquoted.parse::<Value>().ok()? };
         fields.insert(field.to_owned(), value);
         rest = before;
     }
-    let (version, rest) = rest.split_once(",store:")?;
-    let (store, name) = rest.split_once(",name:")?;
-    let first = [("version", version.parse().ok()?), ("store", store.into()), ("name", name.into())];
-    fields.extend(first.map(|(field, value)| (field.to_owned(), value)));
-    serde_json::from_value(fields.into()).ok()
+    let (version, store_and_name) = rest.split_once(",store:")?;
+    let (store, name) = store_and_name.split_once(",name:")?;
+    fields.insert("version".to_owned(), version.parse::<Value>().ok()?);
+    fields.insert("store".to_owned(), Value::from(store));
+    fields.insert("name".to_owned(), Value::from(name));
+    serde_json::from_value(Value::Object(fields)).ok()
 }
 
 /// Whether this is the ticket of that holder.
 pub(crate) fn is_of(ticket: &Ticket, holder: &Holder) -> bool {
     holder.owner.as_deref() == Some(ticket.owner())
 }
-
-const ADVICE: &str =
-    "export what `tenure acquire` printed as TENURE_TICKET, with its quotes, or give --ticket-file PATH";

@@ -73,34 +73,33 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
     }
     let start = clock::now();
     let mut last_failure = None;
-    let mut is_reported = false;
-    let tries_again = |failure: &Failure, took| {
+    let mut has_reported_outage = false;
+    // This runs after each failed attempt, and returns whether to try again.
+    let after_failure = |failure: &Failure, took| {
         let waited = clock::now() - start;
-        let may_pass = if wait.is_some() {
-            failure.is_transient
-        } else {
-            op_timeout::may_be_slow(failure, took) && waited < SILENT_START
+        let tries_again = match wait {
+            Some(_) => failure.is_transient,
+            None => op_timeout::may_be_slow(failure, took) && waited < SILENT_START,
         };
-        if !may_pass {
+        if !tries_again {
             return false;
         }
         last_failure = Some(failure.message.clone());
-        if waited >= REPORT_AFTER && !is_reported {
-            is_reported = true;
+        if waited >= REPORT_AFTER && !has_reported_outage {
+            has_reported_outage = true;
             reporter.say(&Event::StoreDown { error: failure.message.clone() });
         }
         true
     };
     let limit = wait.unwrap_or(Duration::MAX).max(CONNECT);
-    let Some(opened) = clock::timeout(limit, op_timeout::connect_while(|| store.open(), tries_again)).await else {
+    let Some(opened) = clock::timeout(limit, op_timeout::connect_while(|| store.open(), after_failure)).await else {
         let limit = duration::text(limit);
         let why = last_failure.map(|message| format!(": {message}")).unwrap_or_default();
         return Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{why}")));
     };
     let client = opened?;
-    // A quorum opens even if its nodes are too slow. The client's events then report when it is back.
-    if is_reported && !matches!(clock::timeout(PING, client.store().ping()).await, Some(Err(_))) {
-        reporter.say(&Event::StoreUp);
+    if has_reported_outage {
+        report_if_back(&client, reporter).await;
     }
     if last_failure.is_some() {
         opened_after_outage(&client);
@@ -108,9 +107,22 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
     Ok(client)
 }
 
+/// Says that the store is back, unless a ping fails.
+///
+/// A quorum opens even if its nodes are too slow. The client's events then report later that it is back.
+async fn report_if_back(client: &Client, reporter: Reporter<'_>) {
+    let answer = clock::timeout(PING, client.store().ping()).await;
+    let still_fails = matches!(answer, Some(Err(_)));
+    if !still_fails {
+        reporter.say(&Event::StoreUp);
+    }
+}
+
 /// How much of the wait is left after connecting took `spent`.
 pub(crate) fn left(wait: Option<Duration>, spent: Duration) -> Option<Duration> {
-    wait.map(|wait| wait.saturating_sub(spent).max(wait.min(GRANT)))
+    let wait = wait?;
+    let at_least = wait.min(GRANT);
+    Some(wait.saturating_sub(spent).max(at_least))
 }
 
 /// The lock as the options describe it.
@@ -124,12 +136,43 @@ pub(crate) fn lock(client: &Client, request: &Request, ttl: Duration) -> LockBui
     builder.ttl(ttl).queue_ttl(queue_ttl(client, ttl))
 }
 
+/// How long a waiter stays in the queue without a sign of life.
+///
 /// A process that dies while it waits must not delay the others longer than one that dies while it holds.
 pub(crate) fn queue_ttl(client: &Client, ttl: Duration) -> Duration {
     ttl.min(default_queue_ttl(&**client.store()))
 }
 
-/// Reports the wait until `acquire` has the lock. `None` or a timeout say that the lock is busy.
+/// Why a wait has ended without the lock.
+enum Miss {
+    Busy,
+    /// A timeout also counts as an error here.
+    Error(tenure::Error),
+    /// A signal has told us to end.
+    Signal(Stop),
+}
+
+impl Miss {
+    /// Whether others have held the lock for the whole wait.
+    fn is_busy_or_timeout(&self) -> bool {
+        match self {
+            Self::Busy => true,
+            Self::Error(error) => error.is_timeout(),
+            Self::Signal(_) => false,
+        }
+    }
+}
+
+/// Sorts the outcome of an acquisition that has run in [`unless_signalled`].
+fn held_or_miss<T>(outcome: Result<tenure::Result<Option<T>>, Stop>) -> Result<T, Miss> {
+    match outcome.map_err(Miss::Signal)? {
+        Ok(Some(held)) => Ok(held),
+        Ok(None) => Err(Miss::Busy),
+        Err(error) => Err(Miss::Error(error)),
+    }
+}
+
+/// Reports the wait until `acquire` has the lock. If `acquire` gives `None` or a timeout, the lock is busy.
 pub(crate) async fn wait_for<T>(
     acquire: impl Future<Output = tenure::Result<Option<T>>>,
     client: &Client,
@@ -139,28 +182,39 @@ pub(crate) async fn wait_for<T>(
     signals: &mut Signals,
 ) -> Result<T, Stop> {
     let name = &request.name;
-    let acquired = tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        acquired = unless_signalled(signals, acquire) => acquired,
+        outcome = unless_signalled(signals, acquire) => outcome,
         never = waiting::report(client, request, reporter) => match never {},
     };
-    if let Ok(Ok(Some(held))) = acquired {
-        return Ok(held);
+    let miss = match held_or_miss(outcome) {
+        Ok(held) => return Ok(held),
+        Err(miss) => miss,
+    };
+
+    let extra_time = time_to_withdraw(client, &miss, request.wait());
+    // We ask for the holders before `withdraw` closes the client. A closed client would have to connect again.
+    let mut held_by = Vec::new();
+    if miss.is_busy_or_timeout()
+        && let Some(Ok(holders)) = clock::timeout(LAST_WORDS + extra_time, holders(client, name)).await
+    {
+        held_by = holders;
     }
-    let extra_time = time_to_withdraw(client, &acquired, request.wait());
-    // A closed client would have to connect again for this.
-    let is_busy = acquired.as_ref().is_ok_and(|result| result.as_ref().err().is_none_or(tenure::Error::is_timeout));
-    let held_by = if is_busy { clock::timeout(LAST_WORDS + extra_time, holders(client, name)).await } else { None };
-    let has_left = withdraw(client, ttl, extra_time, reporter, signals).await;
-    Err(match acquired? {
-        Err(error) if !error.is_timeout() => error.into(),
-        _ if has_left => {
-            reporter.say(&Event::Busy { held_by: held_by.and_then(Result::ok).unwrap_or_default() });
-            Stop::End(End::Code(request.busy_code))
+    let has_left_queue = withdraw(client, ttl, extra_time, reporter, signals).await;
+
+    match miss {
+        Miss::Signal(stop) => Err(stop),
+        Miss::Error(error) if !error.is_timeout() => Err(Stop::from(error)),
+        Miss::Busy | Miss::Error(_) => {
+            if !has_left_queue {
+                // The exit code for a busy lock would hide that the store has failed.
+                let message = format!("{name} was busy, and then the store stopped answering");
+                return Err(Stop::Failure(Failure::new(STORE, message)));
+            }
+            reporter.say(&Event::Busy { held_by });
+            Err(Stop::End(End::Code(request.busy_code)))
         }
-        // The exit code for a busy lock would hide that the store has failed.
-        _ => Failure::new(STORE, format!("{name} was busy, and then the store stopped answering")).into(),
-    })
+    }
 }
 
 /// Acquires the lock if it is free. A busy lock ends the subcommand in silence.
@@ -171,43 +225,56 @@ pub(crate) async fn if_free(
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> Result<Guard, Stop> {
-    let acquire = async {
-        match guard(lock, Some(Duration::ZERO), ttl / 2).await {
-            // The store may only be slow. Unlike a single attempt, a wait uses a late answer.
-            Err(error) if error.is_ambiguous() => match guard(lock, Some(ttl), ttl / 2).await {
-                Err(error) if error.is_timeout() => Ok(None),
-                acquired => acquired,
-            },
-            acquired => acquired,
-        }
+    let outcome = unless_signalled(signals, try_patiently(lock, ttl)).await;
+    let miss = match held_or_miss(outcome) {
+        Ok(guard) => return Ok(guard),
+        Err(miss) => miss,
     };
-    let acquired = unless_signalled(signals, acquire).await;
-    if !matches!(acquired, Ok(Ok(Some(_)))) {
-        withdraw(client, ttl, time_to_withdraw(client, &acquired, None), reporter, signals).await;
-    }
-    acquired??.ok_or(Stop::End(End::Code(0)))
+    let wait_of_user = None;
+    let extra_time = time_to_withdraw(client, &miss, wait_of_user);
+    withdraw(client, ttl, extra_time, reporter, signals).await;
+    Err(match miss {
+        Miss::Busy => Stop::End(End::Code(0)),
+        Miss::Error(error) => Stop::from(error),
+        Miss::Signal(stop) => stop,
+    })
 }
 
-/// How much time [`withdraw`] gets after a wait has ended without the lock.
-fn time_to_withdraw<T>(
-    client: &Client,
-    acquired: &Result<tenure::Result<T>, Stop>,
-    wait: Option<Duration>,
-) -> Duration {
-    match acquired {
-        Err(_) => Duration::ZERO,
-        Ok(Err(error)) if error.is_transient() || error.is_ambiguous() => {
-            // With a limit for the wait, the caller wants us to end by then.
-            if wait.is_none_or(|wait| wait.is_zero()) { RELEASE } else { Duration::ZERO }
+/// Tries the lock once, and gives a slow store up to `ttl` for its answer. `None` if the lock is busy.
+async fn try_patiently(lock: &Lock, ttl: Duration) -> tenure::Result<Option<Guard>> {
+    let least_remaining = ttl / 2;
+    match lasting_guard(lock, Some(Duration::ZERO), least_remaining).await {
+        Err(error) if error.is_ambiguous() => {}
+        answered => return answered,
+    }
+    // The store may only be slow. Unlike a single attempt, a wait uses a late answer.
+    match lasting_guard(lock, Some(ttl), least_remaining).await {
+        Err(error) if error.is_timeout() => Ok(None),
+        answered => answered,
+    }
+}
+
+/// How much extra time [`withdraw`] gets after a wait has ended without the lock. `wait` is the limit that the user has given.
+fn time_to_withdraw(client: &Client, miss: &Miss, wait: Option<Duration>) -> Duration {
+    match miss {
+        Miss::Signal(_) => Duration::ZERO,
+        Miss::Error(error) if error.is_transient() || error.is_ambiguous() => {
+            // A user who has given a time for the wait wants us to end by then.
+            let has_time_limit = wait.is_some_and(|wait| !wait.is_zero());
+            if has_time_limit { Duration::ZERO } else { RELEASE }
         }
-        // A slow store needs a few round trips, or a busy lock would look like an outage.
-        Ok(_) => client.health().iter().filter(|node| node.up).map(|node| 4 * node.latency).max().unwrap_or_default(),
+        Miss::Busy | Miss::Error(_) => {
+            // A slow store needs a few round trips. Without them, a busy lock would look like an outage.
+            let slowest_round_trip = client.health().iter().filter(|node| node.up).map(|node| node.latency).max();
+            4 * slowest_round_trip.unwrap_or_default()
+        }
     }
 }
 
 /// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
 /// reply would leave the lock held for its ttl. Returns whether the store has confirmed it.
-/// After [`LAST_WORDS`] it waits for `extra_time`, unless a signal comes.
+///
+/// It waits for [`LAST_WORDS`], and then for `extra_time`. A signal only ends the second wait.
 pub(crate) async fn withdraw(
     client: &Client,
     ttl: Duration,
@@ -217,32 +284,43 @@ pub(crate) async fn withdraw(
 ) -> bool {
     let mut close = pin!(client.close());
     // Further signals do not shorten the first wait: timeout(1) sends each signal twice.
-    let is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some()
-        || matches!(unless_signalled(signals, clock::timeout(extra_time, close)).await, Ok(Some(())));
+    let mut is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some();
+    if !is_confirmed {
+        let second_wait = unless_signalled(signals, clock::timeout(extra_time, close)).await;
+        is_confirmed = second_wait.is_ok_and(|closed| closed.is_some());
+    }
     if !is_confirmed {
         reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(client, ttl)), ttl_ms: ms(ttl) });
     }
     is_confirmed
 }
 
-/// Acquires the lock for at least `least`; `None` if it is busy.
-pub(crate) async fn guard(lock: &Lock, wait: Option<Duration>, least: Duration) -> tenure::Result<Option<Guard>> {
+/// Acquires the lock; `None` if it is busy. If less than `least_remaining` is left until its deadline, it renews the lock first.
+pub(crate) async fn lasting_guard(
+    lock: &Lock,
+    wait: Option<Duration>,
+    least_remaining: Duration,
+) -> tenure::Result<Option<Guard>> {
     let start = clock::now();
     loop {
         let acquired = match wait {
             Some(Duration::ZERO) => lock.try_lock().await,
-            Some(limit) => lock.lock().timeout(limit.saturating_sub(clock::now() - start)).await.map(Some),
+            Some(limit) => {
+                let time_left = limit.saturating_sub(clock::now() - start);
+                lock.lock().timeout(time_left).await.map(Some)
+            }
             None => lock.lock().await.map(Some),
         };
         let Some(guard) = acquired? else { return Ok(None) };
         // A slow reply, or a pause of this process, may have used up most of the ttl.
-        if guard.remaining() >= least {
+        if guard.remaining() >= least_remaining {
             return Ok(Some(guard));
         }
-        match guard.refresh().await {
-            // It expired before we could renew it: try again.
-            Err(error) if error.is_lost() => {}
-            _ => return Ok(Some(guard)),
+        let renewed = guard.refresh().await;
+        let is_lost = renewed.is_err_and(|error| error.is_lost());
+        if !is_lost {
+            return Ok(Some(guard));
         }
+        // The lock has expired before we could renew it, so we acquire it again.
     }
 }

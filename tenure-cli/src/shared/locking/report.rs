@@ -107,6 +107,7 @@ pub(crate) enum Level {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reporter<'a> {
     name: &'a str,
+    /// Events below this level are not reported.
     least: Level,
     pub(crate) out: Output,
     /// Where to send lines instead of writing them.
@@ -119,9 +120,11 @@ pub(crate) struct Reporter<'a> {
 pub(crate) fn start_writer() -> io::Result<(Sender<String>, JoinHandle<()>)> {
     let (sender, lines) = channel::<String>();
     let thread = thread::Builder::new().spawn(move || {
-        // After `stty tostop`, this signal would suspend us.
+        // After `stty tostop`, a write from the background brings this signal, which would suspend us.
         let _ = SigSet::from(Signal::SIGTTOU).thread_block();
-        lines.into_iter().for_each(|line| _ = writeln!(stderr(), "{line}"));
+        for line in lines {
+            let _ = writeln!(stderr(), "{line}");
+        }
     })?;
     Ok((sender, thread))
 }
@@ -132,12 +135,19 @@ impl<'a> Reporter<'a> {
     }
 
     pub(crate) fn named(name: &'a str, quiet: bool, verbose: bool, out: Output) -> Self {
-        let least = match () {
-            () if quiet => Level::Error,
-            () if verbose || out.json => Level::Info,
-            () => Level::Warning,
+        let least = if quiet {
+            Level::Error
+        } else if verbose || out.json {
+            Level::Info
+        } else {
+            Level::Warning
         };
         Self { name, least, out, writer: None }
+    }
+
+    /// The same reporter, but it sends its lines to the thread of [`start_writer`].
+    pub(crate) fn with_writer(self, writer: &'a Sender<String>) -> Self {
+        Self { writer: Some(writer), ..self }
     }
 
     /// Warns if no store is configured. Cron lacks the variables of the shell, and its commands often have -q, so -q does not
@@ -151,7 +161,8 @@ impl<'a> Reporter<'a> {
 
     /// Whether to draw a line on the terminal over and over.
     pub(crate) fn may_draw(self) -> bool {
-        self.least < Level::Error && !self.out.json && stderr().is_terminal()
+        let is_quiet = self.least == Level::Error;
+        !is_quiet && !self.out.json && stderr().is_terminal()
     }
 
     pub(crate) fn say(self, event: &Event) {
@@ -160,7 +171,7 @@ impl<'a> Reporter<'a> {
 
     pub(crate) fn say_at(self, level: Level, event: &Event) {
         #[derive(Serialize)]
-        struct Line<'a> {
+        struct NamedEvent<'a> {
             #[serde(flatten)]
             event: &'a Event,
             name: &'a str,
@@ -168,10 +179,13 @@ impl<'a> Reporter<'a> {
         if level < self.least {
             return;
         }
-        let (event, text) = (Line { event, name: self.name }, event.text(self.name));
+        let text = event.text(self.name);
+        let json = NamedEvent { event, name: self.name };
         match self.writer {
-            Some(writer) => _ = writer.send(self.out.line(&event, &text)),
-            None => self.out.report(&event, &text),
+            Some(writer) => {
+                let _ = writer.send(self.out.line(&json, &text));
+            }
+            None => self.out.report(&json, &text),
         }
     }
 }
@@ -179,16 +193,32 @@ impl<'a> Reporter<'a> {
 impl Event {
     fn level(&self) -> Level {
         match self {
-            Event::Nested { .. } | Event::RenewalFailing { .. } | Event::ReleaseFailed { .. } => Level::Error,
-            Event::Lost { .. } | Event::Stopped { .. } | Event::Released { was_held: false, .. } => Level::Error,
-            Event::NoWatchdog { .. } => Level::Error,
-            Event::Store(_) | Event::Free | Event::Waiting { .. } | Event::Acquired { .. } => Level::Info,
-            Event::SignalSent { .. } | Event::Released { .. } => Level::Info,
-            Event::Skipped { .. } | Event::Began { .. } => Level::Info,
-            Event::OtherSchedule { .. } | Event::NotRecorded { .. } | Event::Interrupted { .. } => Level::Error,
-            Event::TriggeredRunFailed { .. } | Event::Overdue { .. } | Event::NoHistory { .. } => Level::Error,
-            Event::Failed { .. } | Event::HookFailed { .. } | Event::Killed { .. } => Level::Error,
-            Event::MachineOnly { .. } | Event::OwnPipeline { .. } => Level::Error,
+            Event::MachineOnly { .. }
+            | Event::Nested { .. }
+            | Event::OwnPipeline { .. }
+            | Event::OtherSchedule { .. }
+            | Event::Overdue { .. }
+            | Event::Failed { .. }
+            | Event::Interrupted { .. }
+            | Event::TriggeredRunFailed { .. }
+            | Event::HookFailed { .. }
+            | Event::Killed { .. }
+            | Event::NotRecorded { .. }
+            | Event::NoHistory { .. }
+            | Event::RenewalFailing { .. }
+            | Event::Lost { .. }
+            | Event::Stopped { .. }
+            | Event::Released { was_held: false, .. }
+            | Event::ReleaseFailed { .. }
+            | Event::NoWatchdog { .. } => Level::Error,
+            Event::Store(_)
+            | Event::Free
+            | Event::Waiting { .. }
+            | Event::Acquired { .. }
+            | Event::Skipped { .. }
+            | Event::Began { .. }
+            | Event::SignalSent { .. }
+            | Event::Released { was_held: true, .. } => Level::Info,
             _ => Level::Warning,
         }
     }
@@ -198,19 +228,22 @@ impl Event {
         let time = |ms: &u64| duration::text(Duration::from_millis(*ms));
         match self {
             Event::Store(store) => format!("using {store}"),
-            Event::MachineOnly { ignored, advice } => format!(
-                "no store configured: this lock only excludes your own processes on this machine{}. {advice}",
-                ignored.as_ref().map(|why| format!(", because {why}")).unwrap_or_default()
-            ),
+            Event::MachineOnly { ignored, advice } => {
+                let because = ignored.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
+                format!(
+                    "no store configured: this lock only excludes your own processes on this machine{because}. {advice}"
+                )
+            }
             Event::Free => format!("{name} is free"),
             Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
             Event::Busy { held_by } => format!("{name} is busy: held{}", by(held_by)),
             Event::Waiting { held_by, held_ms, ahead } => {
                 let place = if *ahead == 0 { "we are next".to_owned() } else { format!("{ahead} ahead of us") };
                 let held_for = held_ms.as_ref().map(|held_ms| format!(" for {}", time(held_ms))).unwrap_or_default();
-                match held_by.as_slice() {
-                    [] => format!("waiting for {name}: {place}, and nobody holds it"),
-                    _ => format!("waiting for {name}: {place}, held{held_for}{}", by(held_by)),
+                if held_by.is_empty() {
+                    format!("waiting for {name}: {place}, and nobody holds it")
+                } else {
+                    format!("waiting for {name}: {place}, held{held_for}{}", by(held_by))
                 }
             }
             Event::Nested { fence } => format!(
@@ -239,16 +272,17 @@ impl Event {
                 "{name} was started {} after its slot {slot}; if cron started it, give --tz the time zone that cron uses",
                 time(late_ms)
             ),
-            Event::Paused { slot, reason, until } => format!(
-                "skipped the slot {slot} of {name}, which is paused{}{}",
-                until.as_ref().map(|until| format!(" until {until}")).unwrap_or_default(),
-                if reason.is_empty() { String::new() } else { format!(": {reason}") }
-            ),
-            Event::Failed { slot, attempt, attempts, cause, host } => {
+            Event::Paused { slot, reason, until } => {
+                let until = until.as_ref().map(|until| format!(" until {until}")).unwrap_or_default();
+                let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+                format!("skipped the slot {slot} of {name}, which is paused{until}{reason}")
+            }
+            // Our own attempt has failed, and the slot has further ones.
+            Event::Failed { slot, attempt, attempts, cause, host: None } if attempt < attempts => {
+                format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}")
+            }
+            Event::Failed { slot, cause, host, .. } => {
                 let place = host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
-                if attempt < attempts && host.is_none() {
-                    return format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}");
-                }
                 format!(
                     "the slot {slot} of {name} failed{place} and has no attempts left: {cause}; `tenure jobs retry` allows \
                      one more"

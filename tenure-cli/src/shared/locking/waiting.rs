@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use nix::unistd::{getpgrp, tcgetpgrp};
-use tenure::{Client, EventKind, Events, Holder, LockInfo};
+use tenure::{Client, EventKind, Events, Fence, Holder, LockInfo};
 
 use super::report::{Event, Level, Reporter};
 use super::request::Request;
@@ -20,10 +20,10 @@ use crate::shared::view::lock::who;
 /// When to begin, and how often to redraw the line on a terminal.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The fences of all locks that a command runs under, the innermost last.
+/// The variable with the fences of all locks that a command runs under, the innermost last.
 pub(crate) const FENCES: &str = "TENURE_FENCES";
 
-/// Their holders, one on each line.
+/// The variable with the holders of those locks, as `host:pid`, one on each line.
 pub(crate) const OWNERS: &str = "TENURE_OWNERS";
 
 /// The fences of the locks that we run under ourselves.
@@ -34,19 +34,19 @@ pub(crate) fn inherited_fences() -> Vec<u64> {
 
 /// Fails if a command that we run under holds the lock. A job would find its slot taken and do nothing, and a leader would never lead.
 pub(crate) async fn refuse_own_name(client: &Client, name: &str) -> Result<()> {
-    let inherited = inherited_fences();
-    if inherited.is_empty() {
+    let fences = inherited_fences();
+    if fences.is_empty() {
         return Ok(());
     }
     let holders = client.info(name).await.map(|info| info.holders).unwrap_or_default();
-    // Different locks can have the same fence, so the holder must also be one of those processes.
     let owners = std::env::var(OWNERS).unwrap_or_default();
-    let is_ours = |holder: &Holder| {
-        let owner = holder.host.as_ref().zip(holder.pid).map(|(host, pid)| format!("{host}:{pid}"));
-        holder.fence.is_some_and(|fence| inherited.contains(&fence.get()))
-            && owners.lines().any(|one| Some(one) == owner.as_deref())
+    let has_started_us = |holder: &Holder| {
+        let Holder { fence: Some(fence), host: Some(host), pid: Some(pid), .. } = holder else { return false };
+        let owner = format!("{host}:{pid}");
+        // Different locks can have the same fence, so the holder must also be one of the processes that we run under.
+        fences.contains(&fence.get()) && owners.lines().any(|line| line == owner)
     };
-    if holders.iter().any(is_ours) {
+    if holders.iter().any(has_started_us) {
         let fix = "Remove one of the two, or give it another name";
         return Err(Failure::usage(format!(
             "{name} cannot run, because the tenure that started this command holds the lock of that name. {fix}"
@@ -75,24 +75,28 @@ pub(crate) async fn report_outages(mut events: Events, reporter: Reporter<'_>) -
     std::future::pending().await
 }
 
+/// Reports our place in the queue: again and again in one line on a terminal, and only once elsewhere.
 async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>) -> Infallible {
     let name = &request.name;
-    // Only where we draw it: it clears the line when it is dropped.
-    let line = reporter.may_draw().then(|| Line);
-    let mut is_first = true;
+    // A `Line` clears the terminal's line when it is dropped, so we only make one if we may draw.
+    let line = if reporter.may_draw() { Some(Line) } else { None };
+    let mut has_looked_for_own_hold = false;
     loop {
         clock::sleep(INTERVAL).await;
-        // An outage is reported by the client's events.
+        // If the store fails, `report_outages` says so.
         let Ok(info) = client.info(name).await else { continue };
-        if std::mem::take(&mut is_first)
-            && let Some(event) = own_hold(&info)
-        {
-            say(&event, reporter);
+        if !has_looked_for_own_hold {
+            has_looked_for_own_hold = true;
+            if let Some(warning) = warning_of_own_hold(&info) {
+                say(&warning, reporter);
+            }
         }
+        let event = waiting_event(&info);
         match &line {
-            Some(line) => line.draw(&waiting(&info).text(&short(name))),
+            Some(line) => line.draw(&event.text(&shortened(name))),
             None => {
-                reporter.say_at(if request.announces_wait { Level::Warning } else { Level::Info }, &waiting(&info));
+                let level = if request.announces_wait { Level::Warning } else { Level::Info };
+                reporter.say_at(level, &event);
                 return std::future::pending().await;
             }
         }
@@ -101,18 +105,22 @@ async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>
 
 /// The warning if a command that we run under holds the lock, or the pipeline whose ticket we have. It waits for us, and we would
 /// wait for it.
-fn own_hold(info: &LockInfo) -> Option<Event> {
-    let (inherited, ticket) = (inherited_fences(), ticket::read(None).ok());
-    info.holders.iter().find_map(|holder| {
-        let fence = holder.fence?.get();
-        if ticket.as_ref().is_some_and(|ticket| ticket::is_of(ticket, holder)) {
+fn warning_of_own_hold(info: &LockInfo) -> Option<Event> {
+    let inherited_fences = inherited_fences();
+    let our_ticket = ticket::from_variable().ok();
+    for holder in &info.holders {
+        let Some(fence) = holder.fence.map(Fence::get) else { continue };
+        if our_ticket.as_ref().is_some_and(|our_ticket| ticket::is_of(our_ticket, holder)) {
             return Some(Event::OwnPipeline { fence });
         }
-        inherited.contains(&fence).then_some(Event::Nested { fence })
-    })
+        if inherited_fences.contains(&fence) {
+            return Some(Event::Nested { fence });
+        }
+    }
+    None
 }
 
-fn waiting(info: &LockInfo) -> Event {
+fn waiting_event(info: &LockInfo) -> Event {
     let since = info.holders.iter().filter_map(|holder| holder.since).min();
     let held_ms = since.map(|since| ms(info.read_at.duration_since(since).unwrap_or_default()));
     let is_ours =
@@ -121,15 +129,15 @@ fn waiting(info: &LockInfo) -> Event {
     Event::Waiting { held_by: info.holders.iter().map(who).collect(), held_ms, ahead }
 }
 
-/// Leaves room for the rest in a line of 80 columns.
-fn short(name: &str) -> String {
+/// Cuts a long name, to leave room for the rest of the message in a line of 80 columns.
+fn shortened(name: &str) -> String {
     match name.char_indices().nth(24) {
         Some((end, _)) => format!("{}…", &name[..end]),
         None => name.to_owned(),
     }
 }
 
-/// Clears our line on a terminal first. It is redrawn below.
+/// Reports an event. It first clears our line on the terminal, which is later drawn again below the event.
 fn say(event: &Event, reporter: Reporter<'_>) {
     Line::clear();
     reporter.say(event);
@@ -138,7 +146,10 @@ fn say(event: &Event, reporter: Reporter<'_>) {
 /// The line on a terminal.
 struct Line;
 
-/// Whether our line is there now. Another program may have written the one that is.
+/// Returns to the first column, and erases the line.
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+/// Whether we have drawn the terminal's current line. We must not clear a line that another program has written.
 static IS_DRAWN: AtomicBool = AtomicBool::new(false);
 
 impl Line {
@@ -148,12 +159,13 @@ impl Line {
         }
         let text = unwrapped(&format!("tenure: {}", printable(text)));
         IS_DRAWN.store(true, Relaxed);
-        let _ = write!(stderr(), "\r\x1b[K{text}");
+        let _ = write!(stderr(), "{CLEAR_LINE}{text}");
     }
 
     fn clear() {
-        if IS_DRAWN.swap(false, Relaxed) && !is_in_background() {
-            let _ = write!(stderr(), "\r\x1b[K");
+        let was_drawn = IS_DRAWN.swap(false, Relaxed);
+        if was_drawn && !is_in_background() {
+            let _ = write!(stderr(), "{CLEAR_LINE}");
         }
     }
 }

@@ -15,6 +15,21 @@ use super::{folder, limit_mark};
 use crate::shared::exit::Failure;
 use crate::shared::output::Output;
 
+/// What a command gets instead of inheriting it from us.
+#[derive(Default)]
+pub(crate) struct Setup {
+    /// Variables that are added to ours, or that override them.
+    pub(crate) environment: Vec<(&'static str, String)>,
+    /// `None` if the command writes to our own stdout and stderr.
+    pub(crate) streams: Option<Streams>,
+}
+
+/// Where a command writes.
+pub(crate) struct Streams {
+    pub(crate) stdout: Stdio,
+    pub(crate) stderr: Stdio,
+}
+
 #[derive(Debug)]
 pub(crate) struct Child {
     pub(crate) processes: Processes,
@@ -23,50 +38,52 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// Starts the command under a granted request. `environment` overrides what it inherits, and `streams` replace its stdout
-    /// and stderr.
+    /// Starts the command under a granted request. The process begins as `tenure __exec`, which then becomes the command.
     ///
     /// Only call this on the main thread: the command dies with the thread that started it.
     pub(crate) fn spawn(
         command: &[OsString],
         request: RequestId,
         is_daemon: bool,
-        environment: Vec<(&str, String)>,
-        streams: Option<[Stdio; 2]>,
+        setup: Setup,
         out: Output,
     ) -> io::Result<Self> {
         let mut process = Command::new(this_program()?);
-        // A terminal sends Ctrl-C and Ctrl-Z to one group, and only that group may read. So the command stays in ours.
-        let has_terminal = super::signals::has_terminal();
-        if !has_terminal {
+        // A terminal sends Ctrl-C and Ctrl-Z to one group, and only that group may read. So on a terminal, the command stays in our
+        // group. Elsewhere it gets a group of its own.
+        let shares_our_group = super::signals::has_terminal();
+        if !shares_our_group {
             process.process_group(0);
         }
-        // A group of the command's own needs no mark, so the mark of an outer `tenure` stays then.
-        if is_daemon || has_terminal {
-            process.env(limit_mark::VARIABLE, limit_mark::value(&request.to_string()).to_string());
+        // The mark helps us to find the processes of a daemon, and those of a command in our own group. Any other command needs no
+        // mark, so it keeps that of an outer `tenure`.
+        if is_daemon || shares_our_group {
+            let mark = limit_mark::value(&request.to_string());
+            process.env(limit_mark::VARIABLE, mark.to_string());
         }
         folder::check().map_err(io::Error::other)?;
         if let Some(folder) = folder::followed() {
             process.current_dir(folder);
         }
-        if let Some([stdout, stderr]) = streams {
+        if let Some(Streams { stdout, stderr }) = setup.streams {
             process.stdout(stdout).stderr(stderr);
         }
         let child = process
             .arg0("tenure")
             .args(exec::arguments(out))
             .args(command)
-            .envs(environment)
-            .envs([processes::mark(request)])
+            .envs(setup.environment)
+            .envs([processes::requests_variable(request)])
             .spawn()?;
         let pid = Pid::from_raw(child.id() as i32);
-        let processes = Processes::new(pid, if has_terminal { getpgrp() } else { pid }, request, is_daemon);
+        let group = if shares_our_group { getpgrp() } else { pid };
+        let processes = Processes::new(pid, group, request, is_daemon);
         Ok(Self { processes, program: command[0].to_string_lossy().into_owned() })
     }
 
     /// How it has ended; `None` if it still runs. Call this after each SIGCHLD, until it has ended.
     pub(crate) fn poll(&self) -> io::Result<Option<ExitStatus>> {
-        // `nix` fails for a real-time signal.
+        // We use rustix, because the `waitpid` of nix fails if a real-time signal has ended the process.
         let pid = rustix::process::Pid::from_raw(self.processes.command.as_raw());
         let changed = waitpid(pid, WaitOptions::NOHANG)?;
         Ok(changed.map(|(_, status)| ExitStatus::from_raw(status.as_raw())))
@@ -75,9 +92,11 @@ impl Child {
 
 /// Fails if this machine cannot start any command, as without /proc or at its limit of processes.
 pub(crate) fn probe() -> Result<(), Failure> {
+    let program = this_program().map_err(cannot_start)?;
     // Without its arguments, the helper exits at once.
-    let started = this_program().and_then(|program| Command::new(program).arg(exec::NAME).spawn());
-    started.map(|mut helper| _ = helper.wait()).map_err(cannot_start)
+    let mut helper = Command::new(program).arg(exec::NAME).spawn().map_err(cannot_start)?;
+    let _ = helper.wait();
+    Ok(())
 }
 
 pub(crate) fn cannot_start(error: io::Error) -> Failure {

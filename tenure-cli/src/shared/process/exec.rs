@@ -3,12 +3,13 @@
 //! It makes the command die with us, or takes the terminal from a hook. That must happen between fork and exec, where only a
 //! program of its own can do it without unsafe code.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
 use nix::errno::Errno;
+use nix::sys::signal::Signal;
 use nix::unistd::{getppid, setsid};
 
 use super::limit_mark;
@@ -28,23 +29,29 @@ pub(crate) fn arguments(out: Output) -> [String; 3] {
 /// Runs its arguments as a command without a terminal. A prompt fails there, while it would suspend a command in the background.
 pub(crate) fn without_terminal() -> io::Result<Command> {
     let mut helper = Command::new(this_program()?);
-    helper.arg0("tenure").args([NAME, DETACHED, "false"]);
+    let prints_json = false;
+    helper.arg0("tenure").args([NAME, DETACHED, &prints_json.to_string()]);
     Ok(helper)
 }
 
 /// Becomes the command. Returns only if that fails.
 pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let mut next = || arguments.next().unwrap_or_default();
-    let (parent, json, program) = (next(), next(), next());
+    let parent = arguments.next().unwrap_or_default();
+    let json = arguments.next().unwrap_or_default();
+    let program = arguments.next().unwrap_or_default();
 
     if parent == DETACHED {
+        // A new session has no terminal.
         let _ = setsid();
     } else {
-        // KILL and not TERM: nobody would be left to make sure that the command ends before the lock expires.
+        // The kernel shall kill the command when our parent dies. TERM is not enough, because nobody would be left to make sure that
+        // the command ends before the lock expires.
         #[cfg(target_os = "linux")]
-        let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL);
-        if parent != *getppid().to_string() {
-            return ExitCode::from(signalled(9));
+        let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+        // If the parent has died before that call, no signal comes, so we end by ourselves.
+        let has_parent_died = parent != getppid().to_string().as_str();
+        if has_parent_died {
+            return ExitCode::from(signalled(Signal::SIGKILL as i32));
         }
     }
 
@@ -52,23 +59,43 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     limit_mark::apply();
 
     let arguments: Vec<OsString> = arguments.collect();
-    let exec = |command: &mut Command| command.args(&arguments).env_remove(limit_mark::VARIABLE).exec();
-    let error = exec(&mut Command::new(&program));
-    // glibc gives a script without `#!` to the shell, but musl does not.
-    if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {
-        exec(Command::new("/bin/sh").args(["-c", r#"exec "$0" "$@""#]).arg(&program));
-    }
-    let reason = error.to_string();
-    let reason = reason.split(" (os error").next().unwrap_or_default();
+    let error = become_command(&program, &arguments);
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
-    let line = program.to_string_lossy();
-    let is_line = code == NOT_FOUND && line.contains([' ', '|', ';', '&', '>']);
-    // The rest of a line may have a secret.
-    let shown = line.split_once(' ').filter(|_| is_line).map_or(line.to_string(), |(word, _)| format!("{word} …"));
-    let hint =
-        if is_line { ". For a line of the shell, write `-- sh -c 'LINE'`, or `tenure run NAME -c 'LINE'`" } else { "" };
-    Output { json: json == "true" }.error(&format!("cannot run {}: {reason}{hint}", shown), Some(code));
+    let out = Output { json: json == "true" };
+    out.error(&explain_failure(&program.to_string_lossy(), &error), Some(code));
     ExitCode::from(code)
+}
+
+/// Replaces this process with the command. Returns only if that fails.
+fn become_command(program: &OsStr, arguments: &[OsString]) -> io::Error {
+    let error = Command::new(program).args(arguments).env_remove(limit_mark::VARIABLE).exec();
+    // A script without `#!` gives this error. glibc then passes the script to the shell, but musl does not.
+    if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", r#"exec "$0" "$@""#]).arg(program).args(arguments);
+        // If this fails too, we report the first error.
+        let _ = shell.env_remove(limit_mark::VARIABLE).exec();
+    }
+    error
+}
+
+/// The message for a program that did not start.
+fn explain_failure(program: &str, error: &io::Error) -> String {
+    let full_reason = error.to_string();
+    let reason = full_reason.split(" (os error").next().unwrap_or_default();
+    // The user may have given a whole line of the shell as one argument.
+    let is_shell_line = error.kind() == ErrorKind::NotFound && program.contains([' ', '|', ';', '&', '>']);
+    if !is_shell_line {
+        return format!("cannot run {program}: {reason}");
+    }
+    // We only show the first word, because the rest of the line may have a secret.
+    let shown = match program.split_once(' ') {
+        Some((first_word, _)) => format!("{first_word} …"),
+        None => program.to_owned(),
+    };
+    format!(
+        "cannot run {shown}: {reason}. For a line of the shell, write `-- sh -c 'LINE'`, or `tenure run NAME -c 'LINE'`"
+    )
 }
 
 /// This program, even if its file has been replaced since.

@@ -20,7 +20,8 @@ struct Given {
 
 /// Follows the path from now on, if we can find it. Returns the store, with a URL that means the same in each release.
 pub(crate) fn follow(store: &Choice) -> Choice {
-    // Each release would get its own files, and so its own locks.
+    // We follow no path if a quorum or a ring names a SQLite file by a relative path. Each release would get its own files then,
+    // and so its own locks.
     if !store.has_relative_nodes()
         && let Some(path) = given_path()
     {
@@ -30,6 +31,8 @@ pub(crate) fn follow(store: &Choice) -> Choice {
     store.resolved(followed())
 }
 
+/// The path by which our user knows our working directory.
+///
 /// A shell sets PWD, but other programs may pass an old value on. A service usually starts in its home or in the root.
 fn given_path() -> Option<PathBuf> {
     let paths = [env::var_os("PWD"), env::var_os("HOME"), Some("/".into())];
@@ -38,17 +41,16 @@ fn given_path() -> Option<PathBuf> {
 
 /// Whether this absolute path leads to the folder of our own process.
 pub(crate) fn is_working_directory(path: &Path) -> bool {
-    match (path.metadata(), Path::new(".").metadata()) {
-        (Ok(there), Ok(here)) => path.is_absolute() && there.dev() == here.dev() && there.ino() == here.ino(),
-        _ => false,
-    }
+    let Ok(there) = path.metadata() else { return false };
+    let Ok(here) = Path::new(".").metadata() else { return false };
+    path.is_absolute() && there.dev() == here.dev() && there.ino() == here.ino()
 }
 
 /// The path in which commands start. `None` if we follow none, or if a plain folder was renamed or removed: then they start in our
 /// own folder.
 pub(crate) fn followed() -> Option<&'static Path> {
     let given = GIVEN.get()?;
-    (given.has_link || given.path.is_dir()).then_some(&given.path)
+    if given.has_link || given.path.is_dir() { Some(&given.path) } else { None }
 }
 
 pub(crate) fn follows_link() -> bool {

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use rustix::process::{WaitOptions, wait};
 
 use super::exec::this_program;
-use super::signals;
+use super::signals::{self, Received};
 use crate::shared::exit::signalled;
 
 /// In process 1, runs the subcommand in a child, and returns its exit code. `None` if this process must run the subcommand itself:
@@ -21,26 +21,44 @@ pub(crate) fn run() -> Option<ExitCode> {
     if std::process::id() != 1 {
         return None;
     }
-    // Before the child starts, so that we miss neither its end nor a signal for it.
-    let mut signals = signals::register().ok()?;
+    // We listen before the child starts, so that we miss neither its end nor a signal for it.
+    let mut incoming = signals::register().ok()?;
     let _ = SigSet::from(Signal::SIGCHLD).thread_unblock();
-    let mut arguments = std::env::args_os();
-    // The child stays in our process group, so it may use the terminal, and gets Ctrl-C from there.
-    let child = Command::new(this_program().ok()?).arg0(arguments.next()?).args(arguments).spawn().ok()?.id() as i32;
-    signals.forever().find_map(|origin| {
-        match Signal::try_from(origin.signal).ok()? {
-            Signal::SIGCHLD => return reap(child),
-            signal if signals::is_from_keyboard(signal, origin.process.is_some()) => {}
-            signal => _ = kill(Pid::from_raw(child), signal),
+    let child = start_again()?;
+    for origin in incoming.forever() {
+        let Some(received) = Received::from_origin(&origin) else { continue };
+        if received.signal == Signal::SIGCHLD {
+            if let Some(code) = reap(child) {
+                return Some(code);
+            }
+        } else if !received.is_from_keyboard() {
+            let _ = kill(child, received.signal);
         }
-        None
-    })
+    }
+    None
 }
 
-/// Reaps all children that have ended. Returns the exit code of `child` if it is among them.
-fn reap(child: i32) -> Option<ExitCode> {
-    let mut ended = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok().flatten());
-    let (_, status) = ended.find(|(pid, _)| pid.as_raw_nonzero().get() == child)?;
-    let code = status.exit_status().map(|code| code as u8).or(status.terminating_signal().map(signalled));
-    code.map(ExitCode::from)
+/// Starts this program in a child, with the same arguments.
+///
+/// The child stays in our process group, so it may use the terminal, and gets Ctrl-C directly from there.
+fn start_again() -> Option<Pid> {
+    let program = this_program().ok()?;
+    let mut arguments = std::env::args_os();
+    let own_name = arguments.next()?;
+    let child = Command::new(program).arg0(own_name).args(arguments).spawn().ok()?;
+    Some(Pid::from_raw(child.id() as i32))
+}
+
+/// Reaps the children that have ended. Returns the exit code of `child` as soon as that is among them.
+fn reap(child: Pid) -> Option<ExitCode> {
+    while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+        if pid.as_raw_nonzero().get() == child.as_raw() {
+            let code = match status.exit_status() {
+                Some(code) => code as u8,
+                None => signalled(status.terminating_signal()?),
+            };
+            return Some(ExitCode::from(code));
+        }
+    }
+    None
 }

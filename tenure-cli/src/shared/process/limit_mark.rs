@@ -26,5 +26,8 @@ pub(super) fn apply() {
 /// The mark of a process. A zombie still has its mark.
 pub(super) fn of(pid: Pid) -> Option<u64> {
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-    limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?.split_whitespace().next()?.parse().ok()
+    // The line has the name of the limit, then the soft value, and then the hard one.
+    let values = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
+    let soft_limit = values.split_whitespace().next()?;
+    soft_limit.parse().ok()
 }

@@ -27,25 +27,37 @@ static IS_ADOPTING: AtomicBool = AtomicBool::new(false);
 pub(crate) fn adopt() {
     #[cfg(target_os = "linux")]
     if std::fs::read(CHILDREN).is_ok_and(|children| children.is_empty()) {
-        IS_ADOPTING.store(nix::sys::prctl::set_child_subreaper(true).is_ok(), Relaxed);
+        let is_adopting = nix::sys::prctl::set_child_subreaper(true).is_ok();
+        IS_ADOPTING.store(is_adopting, Relaxed);
     }
 }
 
 /// Reaps the orphans that have ended. The supervisor itself waits for `command`.
 pub(super) fn reap(command: Pid) {
-    children().into_iter().filter(|pid| *pid != command).for_each(|pid| _ = runs_or_reap(pid));
+    for child in children() {
+        if child != command {
+            reap_if_ended(child);
+        }
+    }
 }
 
 /// Ends all orphans with TERM, and with KILL after `grace`. Call this after the command has ended.
 pub(crate) async fn stop(grace: Duration) {
-    let (kill_at, mut got_term) = (clock::now() + grace, HashSet::new());
-    // When an orphan ends, its own children become ours.
-    while !children().is_empty() && clock::now() < kill_at + AFTER_KILL {
-        for pid in children().into_iter().filter(|pid| runs_or_reap(*pid)) {
+    let kill_at = clock::now() + grace;
+    let give_up_at = kill_at + AFTER_KILL;
+    let mut has_got_term = HashSet::new();
+    // When an orphan ends, its own children become ours. So we read the list again in each round.
+    while !children().is_empty() && clock::now() < give_up_at {
+        for orphan in children() {
+            let state = reap_if_ended(orphan);
+            if state == State::Gone {
+                continue;
+            }
             if clock::now() >= kill_at {
-                let _ = kill(pid, Signal::SIGKILL);
-            } else if got_term.insert(pid) {
-                let _ = kill(pid, Signal::SIGTERM);
+                let _ = kill(orphan, Signal::SIGKILL);
+            } else if !has_got_term.contains(&orphan) {
+                has_got_term.insert(orphan);
+                let _ = kill(orphan, Signal::SIGTERM);
             }
         }
         clock::sleep(POLL).await;
@@ -54,12 +66,23 @@ pub(crate) async fn stop(grace: Duration) {
 
 /// Our children, also those that have ended; none unless we adopt orphans.
 fn children() -> Vec<Pid> {
-    let list = IS_ADOPTING.load(Relaxed).then(|| std::fs::read_to_string(CHILDREN).ok()).flatten().unwrap_or_default();
+    if !IS_ADOPTING.load(Relaxed) {
+        return Vec::new();
+    }
+    let list = std::fs::read_to_string(CHILDREN).unwrap_or_default();
     list.split_whitespace().filter_map(|pid| pid.parse().ok().map(Pid::from_raw)).collect()
 }
 
-/// Whether this child still runs. Reaps it if it has ended.
-fn runs_or_reap(child: Pid) -> bool {
-    // `nix` fails for a real-time signal.
-    matches!(waitpid(rustix::process::Pid::from_raw(child.as_raw()), WaitOptions::NOHANG), Ok(None))
+#[derive(PartialEq, Eq)]
+enum State {
+    Running,
+    Gone,
+}
+
+fn reap_if_ended(child: Pid) -> State {
+    // We use rustix, because the `waitpid` of nix fails if a real-time signal has ended the process.
+    match waitpid(rustix::process::Pid::from_raw(child.as_raw()), WaitOptions::NOHANG) {
+        Ok(None) => State::Running,
+        Ok(Some(_)) | Err(_) => State::Gone,
+    }
 }

@@ -5,7 +5,6 @@
 //! that they inherit, and by a [second mark](limit_mark): only on Linux, and not if they run as another user.
 
 use std::cell::Cell;
-use std::iter::successors;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
@@ -32,8 +31,8 @@ pub(crate) struct Processes {
     has_group_ended: Cell<bool>,
 }
 
-/// The variable for a command that runs under a request.
-pub(crate) fn mark(request: RequestId) -> (&'static str, String) {
+/// The variable for a command that runs under `request`. It lists the requests that we run under ourselves first.
+pub(crate) fn requests_variable(request: RequestId) -> (&'static str, String) {
     let outer = std::env::var(REQUESTS).unwrap_or_default();
     (REQUESTS, format!("{outer} {request}").trim_start().to_owned())
 }
@@ -58,7 +57,7 @@ impl Processes {
             return;
         }
         if self.has_own_group() {
-            // It fails if nobody is left or if we may not signal them. Both cannot be helped.
+            // This fails if no process is left, or if we may not signal them. We can do nothing about either.
             let _ = killpg(self.group, signal);
             return;
         }
@@ -71,104 +70,179 @@ impl Processes {
 
     /// Signals all processes.
     pub(crate) fn signal(&self, signal: Signal) {
-        // First, because the search for the others takes time on a busy machine.
+        // The group comes first, because the search for the others takes time on a busy machine.
         self.signal_group(signal);
         self.signal_each(self.others(), signal);
     }
 
-    /// Signals those processes. An inner `tenure run` passes every signal but KILL on to its command, which is left out here.
+    /// Signals those processes, but not the command of an inner `tenure run`, which passes the signal on itself. It cannot pass KILL
+    /// on, so that goes to all of them.
     fn signal_each(&self, processes: impl Iterator<Item = Pid>, signal: Signal) {
-        let has_parent = |pid| stat(pid).is_some_and(|(_, parent)| self.has_started(parent));
-        let is_inner =
-            |pid| requests(pid).split_last().is_some_and(|(_, outer)| outer.contains(&self.request)) && has_parent(pid);
-        processes.filter(|pid| signal == Signal::SIGKILL || !is_inner(*pid)).for_each(|pid| _ = kill(pid, signal));
+        for pid in processes {
+            let gets_it_from_inner_run = signal != Signal::SIGKILL && self.is_under_inner_run(pid);
+            if !gets_it_from_inner_run {
+                let _ = kill(pid, signal);
+            }
+        }
+    }
+
+    /// Whether the process runs under a further request inside of ours, and is no orphan.
+    fn is_under_inner_run(&self, pid: Pid) -> bool {
+        let requests = requests(pid);
+        let Some((_innermost, outer_requests)) = requests.split_last() else { return false };
+        outer_requests.contains(&self.request) && self.has_parent_of_ours(pid)
+    }
+
+    fn has_parent_of_ours(&self, pid: Pid) -> bool {
+        parent(pid).is_some_and(|parent| self.is_marked_as_ours(parent))
     }
 
     /// Whether the system lets us signal the command.
     pub(crate) fn may_signal(&self) -> bool {
-        kill(self.command, None) != Err(Errno::EPERM)
+        check_right_to_signal(self.command) != Err(Errno::EPERM)
     }
 
     /// Signals processes outside of the group whose parent has ended: nobody else passes a signal on to them.
     pub(crate) fn signal_orphans(&self, signal: Signal) {
-        let has_parent = |pid| stat(pid).is_some_and(|(_, parent)| self.has_started(parent));
-        self.others().filter(|pid| !has_parent(*pid)).for_each(|pid| _ = kill(pid, signal));
+        for pid in self.others() {
+            if !self.has_parent_of_ours(pid) {
+                let _ = kill(pid, signal);
+            }
+        }
     }
 
+    /// Whether all processes have ended. Once it has seen the end of the group, it remembers that.
     pub(crate) fn are_gone(&self) -> bool {
-        self.has_group_ended.set(self.has_group_ended.get() || !self.group_runs());
-        self.has_group_ended.get() && self.others().next().is_none()
+        if !self.has_group_ended.get() {
+            if self.group_runs() {
+                return false;
+            }
+            self.has_group_ended.set(true);
+        }
+        self.others().next().is_none()
     }
 
+    /// Whether one of the command's processes in the group still runs.
     fn group_runs(&self) -> bool {
         if cfg!(target_os = "linux") {
-            // `kill` also finds zombies. In a container without an init, they stay.
-            self.members().any(|pid| stat(pid).is_some_and(|(state, _)| state != "Z"))
-        } else if self.has_own_group() {
-            killpg(self.group, None) != Err(Errno::ESRCH)
-        } else {
-            kill(self.command, None) != Err(Errno::ESRCH)
+            // We read /proc, because `kill` also finds zombies, and in a container without an init those stay.
+            return self.members().any(is_running);
         }
+        // Without a signal, these calls only check whether there is such a process.
+        let checked = if self.has_own_group() { killpg(self.group, None) } else { kill(self.command, None) };
+        checked != Err(Errno::ESRCH)
     }
 
     /// The command's processes in the group. Without /proc, only its own process is known.
     fn members(&self) -> impl Iterator<Item = Pid> {
-        let members = all(self.command).filter(|pid| self.is_member(*pid));
-        members.chain(cfg!(not(target_os = "linux")).then_some(self.command))
+        let found_in_proc = all(self.command).filter(|pid| self.is_member(*pid));
+        let known_without_proc = if cfg!(target_os = "linux") { None } else { Some(self.command) };
+        found_in_proc.chain(known_without_proc)
     }
 
+    /// Whether the process belongs to the command, and counts as part of its group.
     fn is_member(&self, pid: Pid) -> bool {
         let is_in_group = getpgid(Some(pid)) == Ok(self.group);
         if self.has_own_group() {
             return is_in_group;
         }
-        if !is_in_group {
-            // If the command is timeout(1), it has made a group of its own.
-            return pid == self.command && self.has_started(pid);
+        // The command shares our group with other programs.
+        if is_in_group {
+            self.descends_from_command(pid)
+        } else {
+            // The command's own process also counts after it has left the group, as timeout(1) does.
+            pid == self.command && self.is_marked_as_ours(pid)
         }
-        let mut ancestors = successors(Some(pid), |pid| stat(*pid).map(|(_, parent)| parent));
-        ancestors.any(|pid| pid == self.command || self.has_started(pid) || self.has_mark(pid))
     }
 
-    /// All others.
+    /// Whether the process or one of its ancestors is the command, or has one of our two marks.
+    fn descends_from_command(&self, mut pid: Pid) -> bool {
+        loop {
+            // We read the parent first, because the process may end during the checks.
+            let next_ancestor = parent(pid);
+            if pid == self.command || self.is_marked_as_ours(pid) || self.has_limit_mark(pid) {
+                return true;
+            }
+            let Some(next_ancestor) = next_ancestor else { return false };
+            pid = next_ancestor;
+        }
+    }
+
+    /// The command's processes that have left the group.
     fn others(&self) -> impl Iterator<Item = Pid> {
-        all(self.command).filter(|pid| !self.is_member(*pid) && self.has_started(*pid))
+        all(self.command).filter(|pid| !self.is_member(*pid) && self.is_marked_as_ours(*pid))
     }
 
-    fn has_started(&self, pid: Pid) -> bool {
-        requests(pid).contains(&self.request) || self.is_daemon && self.has_mark(pid)
+    /// Whether the process has inherited our request in its environment. For a daemon, the second mark counts, too.
+    fn is_marked_as_ours(&self, pid: Pid) -> bool {
+        requests(pid).contains(&self.request) || (self.is_daemon && self.has_limit_mark(pid))
     }
 
-    /// Whether the process has our second mark, runs, and may get our signals. Every user can read and copy that mark.
-    fn has_mark(&self, pid: Pid) -> bool {
-        limit_mark::of(pid) == Some(limit_mark::value(&self.request))
-            && stat(pid).is_some_and(|(state, _)| state != "Z")
-            && kill(pid, None).is_ok()
+    /// Whether the process has our second mark, runs, and may get our signals.
+    ///
+    /// The mark alone is not enough: a zombie keeps it, and every user can read and copy it.
+    fn has_limit_mark(&self, pid: Pid) -> bool {
+        let has_our_value = limit_mark::of(pid) == Some(limit_mark::value(&self.request));
+        has_our_value && is_running(pid) && check_right_to_signal(pid).is_ok()
     }
 }
 
 /// The ids of all requests that a process runs under, the innermost last. Only known on Linux.
 fn requests(pid: Pid) -> Vec<String> {
     let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    // The file has `NAME=value` for each variable, and a NUL after each.
     let mut variables = environment.split(|byte| *byte == 0);
-    let requests = variables.find_map(|variable| variable.strip_prefix(REQUESTS.as_bytes())?.strip_prefix(b"="));
-    String::from_utf8_lossy(requests.unwrap_or_default()).split(' ').map(str::to_owned).collect()
+    let prefix = format!("{REQUESTS}=");
+    let value = variables.find_map(|variable| variable.strip_prefix(prefix.as_bytes())).unwrap_or_default();
+    String::from_utf8_lossy(value).split(' ').map(str::to_owned).collect()
 }
 
 /// All processes of the machine. Only known on Linux.
 ///
 /// The ids from `command` on come first. Its processes are usually among them, so KILL does not wait for a search of all others.
 fn all(command: Pid) -> impl Iterator<Item = Pid> {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok().map(Pid::from_raw));
-    let (later, earlier): (Vec<_>, Vec<_>) = pids.partition(|pid| *pid >= command);
+    let mut pids = Vec::new();
+    if let Ok(entries) = std::fs::read_dir("/proc") {
+        // Each process has a folder whose name is its id.
+        for entry in entries.flatten() {
+            if let Some(name) = entry.file_name().to_str()
+                && let Ok(id) = name.parse()
+            {
+                pids.push(Pid::from_raw(id));
+            }
+        }
+    }
+    let (later, earlier): (Vec<_>, Vec<_>) = pids.into_iter().partition(|pid| *pid >= command);
     later.into_iter().chain(earlier)
 }
 
-/// The state of a process, and its parent. Only known on Linux.
-fn stat(pid: Pid) -> Option<(String, Pid)> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name may contain parentheses. The state and the parent follow the last one.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    Some((fields.next()?.to_owned(), Pid::from_raw(fields.next()?.parse().ok()?)))
+/// Without a signal, `kill` only checks whether the process exists, and whether we may signal it.
+fn check_right_to_signal(pid: Pid) -> nix::Result<()> {
+    kill(pid, None)
+}
+
+/// Whether the process exists and is no zombie. Only known on Linux.
+fn is_running(pid: Pid) -> bool {
+    stat(pid).is_some_and(|stat| !stat.is_zombie)
+}
+
+/// Only known on Linux.
+fn parent(pid: Pid) -> Option<Pid> {
+    stat(pid).map(|stat| stat.parent)
+}
+
+/// The fields of /proc/PID/stat that we need.
+struct Stat {
+    is_zombie: bool,
+    parent: Pid,
+}
+
+fn stat(pid: Pid) -> Option<Stat> {
+    let line = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The line begins with `PID (NAME) STATE PARENT`. The name may contain parentheses, so we look for the last one.
+    let (_, after_name) = line.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace();
+    let state = fields.next()?;
+    let parent = fields.next()?.parse().ok()?;
+    Some(Stat { is_zombie: state == "Z", parent: Pid::from_raw(parent) })
 }

@@ -8,6 +8,7 @@ use std::{io, thread};
 use nix::sys::signal::Signal::{self, *};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithOrigin;
+use signal_hook::low_level::siginfo::Origin;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::orphans;
@@ -20,20 +21,47 @@ const FORWARDED: [Signal; 10] =
 /// The signals that do not end a process by default.
 const HARMLESS: [Signal; 4] = [SIGCHLD, SIGWINCH, SIGCONT, SIGURG];
 
-/// With this signal, `tenure cron` orders a run to kill its command. A run could not pass KILL itself on.
+/// With this signal, `tenure cron` orders a run to kill its command. It cannot use KILL, because a run could not catch that and
+/// pass it on.
 pub(crate) const KILL_COMMAND: Signal = SIGALRM;
+
+/// A signal that we have received.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Received {
+    pub(super) signal: Signal,
+    /// Whether a process has sent it. Otherwise the terminal has.
+    is_from_process: bool,
+}
+
+impl Received {
+    /// `None` for a signal that nix does not know.
+    pub(super) fn from_origin(origin: &Origin) -> Option<Self> {
+        let signal = Signal::try_from(origin.signal).ok()?;
+        Some(Self { signal, is_from_process: origin.process.is_some() })
+    }
+
+    /// Whether it is Ctrl-C or Ctrl-\, which the terminal sends to our whole group.
+    pub(super) fn is_from_keyboard(self) -> bool {
+        !self.is_from_process && matches!(self.signal, SIGINT | SIGQUIT)
+    }
+}
+
+/// A signal that we treat as another one.
+#[derive(Clone, Copy, Debug)]
+struct Alias {
+    sent: Signal,
+    counts_as: Signal,
+}
 
 /// The signals that we receive.
 #[derive(Debug)]
 pub(crate) struct Signals {
-    /// Each signal, and whether a process sent it. Otherwise the terminal did.
-    receiver: UnboundedReceiver<(Signal, bool)>,
+    receiver: UnboundedReceiver<Received>,
     /// How many INT and QUIT we have handled.
     pub(crate) interrupts: usize,
     /// The first TERM, INT or QUIT that we have handled.
     pub(crate) told_to_end: Option<Signal>,
-    /// The first of these signals counts as the second.
-    alias: Option<(Signal, Signal)>,
+    alias: Option<Alias>,
 }
 
 impl Signals {
@@ -43,7 +71,9 @@ impl Signals {
         let (sender, receiver) = unbounded_channel();
         thread::Builder::new().spawn(move || {
             for origin in signals.forever() {
-                let _ = Signal::try_from(origin.signal).map(|signal| sender.send((signal, origin.process.is_some())));
+                if let Some(received) = Received::from_origin(&origin) {
+                    let _ = sender.send(received);
+                }
             }
         })?;
         Ok(Self { receiver, interrupts: 0, told_to_end: None, alias: None })
@@ -52,44 +82,53 @@ impl Signals {
     /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that the terminal
     /// is gone, so it counts as TERM there.
     pub(crate) fn listen_for_daemon() -> io::Result<Self> {
-        Ok(Self { alias: has_terminal().then_some((SIGHUP, SIGTERM)), ..Self::listen()? })
+        let alias = if has_terminal() { Some(Alias { sent: SIGHUP, counts_as: SIGTERM }) } else { None };
+        Ok(Self { alias, ..Self::listen()? })
     }
 
     /// The same for a run of `tenure cron`, where [`KILL_COMMAND`] counts as KILL.
     pub(crate) fn listen_under_cron() -> io::Result<Self> {
-        Ok(Self { alias: Some((KILL_COMMAND, SIGKILL)), ..Self::listen()? })
+        Ok(Self { alias: Some(Alias { sent: KILL_COMMAND, counts_as: SIGKILL }), ..Self::listen()? })
     }
 
-    /// No signal is lost if the future is dropped.
-    async fn next(&mut self) -> (Signal, bool) {
-        let Some((signal, is_sent)) = self.receiver.recv().await else { return pending().await };
-        let signal = self.alias.filter(|(sent, _)| *sent == signal).map_or(signal, |(_, meant)| meant);
-        self.interrupts += usize::from(matches!(signal, SIGINT | SIGQUIT));
-        if matches!(signal, SIGTERM | SIGINT | SIGQUIT) {
-            self.told_to_end.get_or_insert(signal);
+    /// Waits for the next signal, and updates `interrupts` and `told_to_end`. No signal is lost if the future is dropped.
+    async fn next(&mut self) -> Received {
+        let Some(mut received) = self.receiver.recv().await else { return pending().await };
+        if let Some(alias) = self.alias
+            && received.signal == alias.sent
+        {
+            received.signal = alias.counts_as;
         }
-        (signal, is_sent)
+        if matches!(received.signal, SIGINT | SIGQUIT) {
+            self.interrupts += 1;
+        }
+        if matches!(received.signal, SIGTERM | SIGINT | SIGQUIT) && self.told_to_end.is_none() {
+            self.told_to_end = Some(received.signal);
+        }
+        received
     }
 
     /// Waits for TERM, INT or QUIT, unless one of them has come already. Drops all other signals.
     pub(crate) async fn end(&mut self) -> Signal {
         loop {
-            match self.told_to_end {
-                Some(signal) => return signal,
-                None => _ = self.next().await,
+            if let Some(signal) = self.told_to_end {
+                return signal;
             }
+            // This sets `told_to_end` if the signal is one of the three.
+            self.next().await;
         }
     }
 
-    /// The next signal that `command` has not got yet.
-    pub(crate) async fn next_for(&mut self, command: &Processes) -> Signal {
+    /// The next signal that the command has not got yet. At each SIGCHLD, it also reaps the orphans that have ended.
+    pub(crate) async fn next_for(&mut self, processes: &Processes) -> Signal {
         loop {
-            let (signal, is_sent) = self.next().await;
-            if signal == SIGCHLD {
-                orphans::reap(command.command);
+            let received = self.next().await;
+            if received.signal == SIGCHLD {
+                orphans::reap(processes.command);
             }
-            if !is_from_keyboard(signal, is_sent) || !command.shares_our_group() {
-                return signal;
+            let command_has_got_it = received.is_from_keyboard() && processes.shares_our_group();
+            if !command_has_got_it {
+                return received.signal;
             }
         }
     }
@@ -97,7 +136,7 @@ impl Signals {
     /// The next signal that ends a process by default.
     pub(crate) async fn next_fatal(&mut self) -> Signal {
         loop {
-            let (signal, _) = self.next().await;
+            let signal = self.next().await.signal;
             if !HARMLESS.contains(&signal) {
                 return signal;
             }
@@ -113,18 +152,18 @@ pub(crate) fn has_terminal() -> bool {
 /// Catches the signals to forward, and SIGCHLD. Those that are ignored already (by nohup, or in a shell's background job) stay
 /// ignored, by us and by the command.
 pub(super) fn register() -> io::Result<SignalsInfo<WithOrigin>> {
-    let ignored = ignored();
-    let heard = FORWARDED.into_iter().filter(|signal| ignored >> (*signal as i32 - 1) & 1 == 0);
-    SignalsInfo::new(heard.chain([SIGCHLD]).map(|signal| signal as i32))
-}
-
-/// Whether the signal is Ctrl-C or Ctrl-\, which the terminal sends to our whole group. `is_sent`: a process sent it.
-pub(super) fn is_from_keyboard(signal: Signal, is_sent: bool) -> bool {
-    !is_sent && matches!(signal, SIGINT | SIGQUIT)
+    let ignored_mask = ignored_mask();
+    let is_ignored = |signal: Signal| {
+        let bit = 1 << (signal as i32 - 1);
+        (ignored_mask & bit) != 0
+    };
+    let mut caught: Vec<Signal> = FORWARDED.into_iter().filter(|signal| !is_ignored(*signal)).collect();
+    caught.push(SIGCHLD);
+    SignalsInfo::new(caught.into_iter().map(|signal| signal as i32))
 }
 
 /// The signals that are ignored: bit 0 for signal 1, and so on. Only known on Linux.
-fn ignored() -> u64 {
+fn ignored_mask() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
@@ -145,15 +184,18 @@ impl FromStr for OnLost {
         match text {
             "kill" => Ok(Self::Kill),
             "warn" => Ok(Self::Warn),
-            _ => text.strip_prefix("signal:").and_then(parse).map(Self::Signal).ok_or_else(|| {
-                "write kill, warn, or signal:NAME with a signal's name or number, as in signal:USR1".to_owned()
-            }),
+            _ => match text.strip_prefix("signal:").and_then(parse_signal) {
+                Some(signal) => Ok(Self::Signal(signal)),
+                None => {
+                    Err("write kill, warn, or signal:NAME with a signal's name or number, as in signal:USR1".to_owned())
+                }
+            },
         }
     }
 }
 
 /// `USR1`, `SIGUSR1`, `usr1` or `10`.
-fn parse(text: &str) -> Option<Signal> {
+fn parse_signal(text: &str) -> Option<Signal> {
     if let Ok(number) = text.parse::<i32>() {
         return Signal::try_from(number).ok();
     }

@@ -20,14 +20,18 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The attempt must only fail for an error that ends the service.
 pub(crate) async fn report_start_after<T>(attempt: impl Future<Output = Result<T>>, out: Output) -> Result<T> {
     let mut attempt = pin!(attempt);
-    let Some(ended) = clock::timeout(PATIENCE, &mut attempt).await else {
-        report_start(out);
-        return attempt.await;
-    };
-    if ended.is_ok() {
-        report_start(out);
+    match clock::timeout(PATIENCE, &mut attempt).await {
+        Some(Ok(opened)) => {
+            report_start(out);
+            Ok(opened)
+        }
+        Some(Err(failure)) => Err(failure),
+        // The store is slow. We report the start now, and go on waiting for the store.
+        None => {
+            report_start(out);
+            attempt.await
+        }
     }
-    ended
 }
 
 fn report_start(out: Output) {
@@ -43,6 +47,7 @@ fn send(socket: &OsStr, message: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// On Linux, an `@` at the beginning marks an abstract socket, which has a name instead of a path.
 fn address(socket: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = socket.as_encoded_bytes().strip_prefix(b"@") {

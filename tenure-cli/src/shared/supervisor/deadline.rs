@@ -30,18 +30,22 @@ const CHECK_OFTEN: Duration = Duration::from_millis(10);
 /// If we were suspended, little may be left although no renewal failed. One is under way then, so it gets half of the grace.
 pub(crate) fn next_step(remaining: Duration, is_failing: bool, grace: Duration) -> Step {
     if remaining > grace {
-        // The watchdog gets its next order at the check, and would kill the command at the end of this one.
-        return Step::CheckAfter((remaining - grace).min(CHECK).min(remaining / 2));
+        let until_grace = remaining - grace;
+        // The watchdog gets its next order at the check. That must be long before the deadline, when it would kill the command.
+        let until_watchdog_needs_order = remaining / 2;
+        return Step::CheckAfter(CHECK.min(until_grace).min(until_watchdog_needs_order));
     }
-    if is_failing || remaining <= grace / 2 {
+    let half_of_grace = grace / 2;
+    if is_failing || remaining <= half_of_grace {
         return Step::StopWithin(time_to_kill(remaining, grace));
     }
-    Step::CheckAfter(CHECK_OFTEN.min(remaining - grace / 2))
+    Step::CheckAfter(CHECK_OFTEN.min(remaining - half_of_grace))
 }
 
 /// When to send KILL: a little before the deadline, because the kernel may need a moment to end the processes.
 pub(crate) fn time_to_kill(remaining: Duration, grace: Duration) -> Duration {
-    let margin = (grace / 10).clamp(Duration::from_millis(5), Duration::from_millis(200)).min(grace / 2);
+    let wanted_margin = (grace / 10).clamp(Duration::from_millis(5), Duration::from_millis(200));
+    let margin = wanted_margin.min(grace / 2);
     remaining.saturating_sub(margin)
 }
 

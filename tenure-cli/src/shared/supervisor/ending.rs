@@ -39,8 +39,10 @@ impl Ending {
 
 impl From<ExitStatus> for Ending {
     fn from(status: ExitStatus) -> Self {
-        let signalled = Self::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on: false };
-        status.code().map_or(signalled, |code| Self::Exited(code as u8))
+        match status.code() {
+            Some(code) => Self::Exited(code as u8),
+            None => Self::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on: false },
+        }
     }
 }
 

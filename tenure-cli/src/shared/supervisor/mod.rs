@@ -13,7 +13,7 @@ mod ending;
 mod supervise;
 pub(crate) mod watchdog;
 
-use std::process::Stdio;
+use std::io;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
@@ -29,42 +29,32 @@ use crate::shared::identity;
 use crate::shared::locking::acquire::RELEASE;
 use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::locking::waiting;
-use crate::shared::process::child::{Child, cannot_start};
+use crate::shared::process::child::{Child, Setup, cannot_start};
 use crate::shared::process::exec::explain_own_start;
 use crate::shared::process::signals::{OnLost, Signals};
 use crate::shared::store::Choice;
 
-/// Runs the command until it ends. It gets the variables of the lock besides `environment`. `streams` replace its
-/// stdout and stderr. A process may call this any number of times, one after the other.
+/// The store gets at least this long to answer a release.
+const SHORTEST_RELEASE: Duration = Duration::from_millis(200);
+
+/// Runs the command until it ends. It gets the variables of the lock besides those of `setup`. A process may call this any number
+/// of times, one after the other.
 pub(crate) async fn run_command(
-    (client, guard): (&Client, &Guard),
+    client: &Client,
+    guard: &Guard,
     store: &Choice,
     options: &Supervision,
     reporter: Reporter<'_>,
     signals: &mut Signals,
-    mut environment: Vec<(&str, String)>,
-    streams: Option<[Stdio; 2]>,
+    mut setup: Setup,
 ) -> Result<Ending> {
-    // We may have inherited it blocked, and would not notice the command's end.
-    SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|error| cannot_start(error.into()))?;
-    let fences = waiting::inherited_fences().into_iter().chain([guard.fence().get()]);
-    let owner = format!("{}:{}", identity::host(), std::process::id());
-    environment.extend([
-        ("TENURE_NAME", guard.name().to_owned()),
-        ("TENURE_FENCE", guard.fence().to_string()),
-        ("TENURE_DEADLINE", unix_ms(clock::wall() + guard.remaining()).to_string()),
-        (waiting::OWNERS, std::env::var(waiting::OWNERS).map_or(owner.clone(), |outer| format!("{outer}\n{owner}"))),
-        ("TENURE_OWNER", owner),
-        (waiting::FENCES, fences.map(|fence| fence.to_string()).collect::<Vec<_>>().join(" ")),
-    ]);
-    environment.extend(store.variables());
-    // Before the command, which could start other processes and be killed at once.
-    let watchdog = (options.on_lost == OnLost::Kill).then(|| Watchdog::start(store, guard, options.is_daemon));
-    let watchdog = watchdog.transpose().unwrap_or_else(|error| {
-        reporter.say(&Event::NoWatchdog { error: explain_own_start(error).to_string() });
-        None
-    });
-    // A Ctrl-C from before the command starts does not reach it.
+    // Our parent may have left SIGCHLD blocked. Then we would not notice the command's end.
+    SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|errno| cannot_start(io::Error::from(errno)))?;
+    setup.environment.extend(variables_of_lock(guard));
+    setup.environment.extend(store.variables());
+    // The watchdog starts first, because we could be killed as soon as the command has started other processes.
+    let watchdog = start_watchdog(store, guard, options, reporter);
+    // A Ctrl-C from before the command starts would not reach the command. So we look for a signal here, without waiting.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true });
     }
@@ -72,42 +62,102 @@ pub(crate) async fn run_command(
     if !guard.is_held() {
         return Err(Failure::new(LOST, format!("lost the lock {:?} before the command was started", guard.name())));
     }
-    let child = Child::spawn(&options.command, guard.id(), options.is_daemon, environment, streams, reporter.out)
-        .map_err(cannot_start)?;
+    let child =
+        Child::spawn(&options.command, guard.id(), options.is_daemon, setup, reporter.out).map_err(cannot_start)?;
     Supervisor::new(child, watchdog, guard, options, reporter).run(client.events(), signals).await
 }
 
-/// Releases the lock; `false` if it had been lost before and that is to fail the command. If the store fails, it closes the
-/// client, unless the command is a daemon, whose client goes on releasing in the background.
+/// The variables that describe the lock to the command. Two of them also list the locks that we run under ourselves.
+fn variables_of_lock(guard: &Guard) -> [(&'static str, String); 6] {
+    let mut all_fences = waiting::inherited_fences();
+    all_fences.push(guard.fence().get());
+    let all_fences: Vec<String> = all_fences.iter().map(u64::to_string).collect();
+
+    let owner = format!("{}:{}", identity::host(), std::process::id());
+    let all_owners = match std::env::var(waiting::OWNERS) {
+        Ok(outer_owners) => format!("{outer_owners}\n{owner}"),
+        Err(_) => owner.clone(),
+    };
+    [
+        ("TENURE_NAME", guard.name().to_owned()),
+        ("TENURE_FENCE", guard.fence().to_string()),
+        ("TENURE_DEADLINE", unix_ms(clock::wall() + guard.remaining()).to_string()),
+        (waiting::OWNERS, all_owners),
+        ("TENURE_OWNER", owner),
+        (waiting::FENCES, all_fences.join(" ")),
+    ]
+}
+
+/// Only `--on-lost kill` has a watchdog. If it does not start, we report that, and the command runs without one.
+fn start_watchdog(store: &Choice, guard: &Guard, options: &Supervision, reporter: Reporter<'_>) -> Option<Watchdog> {
+    if options.on_lost != OnLost::Kill {
+        return None;
+    }
+    match Watchdog::start(store, guard, options.is_daemon) {
+        Ok(watchdog) => Some(watchdog),
+        Err(error) => {
+            reporter.say(&Event::NoWatchdog { error: explain_own_start(error).to_string() });
+            None
+        }
+    }
+}
+
+/// How [`release`] reports a lock that the guard already knows to be lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KnownLoss {
+    /// As an error, because no other line has reported the loss.
+    ReportAsError,
+    /// Only with `--verbose` or `--json`.
+    ReportIfVerbose,
+}
+
+/// What a release means for our exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    KeepExitCode,
+    /// The lock had been lost, and with `--on-lost kill` that is a failure.
+    FailAsLost,
+}
+
+/// Releases the lock, and reports that.
+///
+/// If the store fails, this closes the client, unless the command is a daemon. A daemon's client goes on releasing in the background.
 pub(crate) async fn release(
     client: &Client,
     guard: Guard,
-    has_ended_by_itself: bool,
+    known_loss: KnownLoss,
     options: &Supervision,
     reporter: Reporter<'_>,
-) -> bool {
-    let (held_ms, was_known_lost) = (ms(guard.held_for()), !guard.is_held());
-    // If the store does not answer, the lock expires by itself.
-    let limit = guard.remaining().max(Duration::from_millis(200));
-    let released = clock::timeout(limit, guard.release()).await;
-    let silent = || Err(Error::new(ErrorKind::Unavailable, "the store does not answer"));
-    let was_held = match released.unwrap_or_else(silent) {
+) -> Verdict {
+    let held_ms = ms(guard.held_for());
+    let was_known_lost = !guard.is_held();
+    // We wait until the deadline at most. If the store does not answer, the lock then expires by itself.
+    let limit = guard.remaining().max(SHORTEST_RELEASE);
+    let released = match clock::timeout(limit, guard.release()).await {
+        Some(released) => released,
+        None => Err(Error::new(ErrorKind::Unavailable, "the store does not answer")),
+    };
+    let was_held = match released {
         Ok(()) => true,
         Err(error) if error.is_lost() => false,
         Err(error) => {
-            // The client tries again, for as long as a restart of the store may take.
-            if options.is_daemon || clock::timeout(limit.min(RELEASE), client.close()).await.is_none() {
+            let mut is_released = false;
+            if !options.is_daemon {
+                // While it closes, the client repeats the release. It gets as much time as a restart of the store may take.
+                let closed = clock::timeout(limit.min(RELEASE), client.close()).await;
+                is_released = closed.is_some();
+            }
+            if !is_released {
                 reporter.say(&Event::ReleaseFailed { error: Failure::from(error).message });
             }
-            return true;
+            return Verdict::KeepExitCode;
         }
     };
     let event = Event::Released { held_ms, was_held, was_ours: was_held };
-    // A loss that was noticed earlier was reported then. But if the command was to be killed and was not, nobody has noticed it.
-    if was_known_lost && !(has_ended_by_itself && options.on_lost == OnLost::Kill) {
-        reporter.say_at(Level::Info, &event)
+    if was_known_lost && known_loss == KnownLoss::ReportIfVerbose {
+        reporter.say_at(Level::Info, &event);
     } else {
-        reporter.say(&event)
+        reporter.say(&event);
     }
-    was_held || options.on_lost != OnLost::Kill
+    if !was_held && options.on_lost == OnLost::Kill { Verdict::FailAsLost } else { Verdict::KeepExitCode }
 }

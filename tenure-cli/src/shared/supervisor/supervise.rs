@@ -13,7 +13,7 @@ use super::deadline::{Step, next_step, time_after_loss, time_to_kill};
 use super::ending::Ending;
 use super::watchdog::Watchdog;
 use crate::shared::clock::{self, ms};
-use crate::shared::exit::{Failure, LOST, MAX_HOLD, Result};
+use crate::shared::exit::{Failure, Result};
 use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::process::child::Child;
 use crate::shared::process::signals::{OnLost, Signals};
@@ -38,19 +38,28 @@ pub(crate) struct Supervisor<'a> {
     guard: &'a Guard,
     options: &'a Supervision,
     reporter: Reporter<'a>,
+    /// How the lock was lost, once we know of it.
     loss: Option<Loss>,
     /// Whether `--on-lost` was carried out.
     has_acted: bool,
-    /// Our exit code, if we ended the command.
-    code: Option<u8>,
+    /// Why we have ended the command, if we have.
+    stop_reason: Option<StopReason>,
     /// When to kill the command's processes.
     kill_at: Option<Instant>,
     /// The signal that told us or the command to end.
     end_signal: Option<Signal>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StopReason {
+    /// The lock was lost, or was about to expire.
+    LockLost,
+    /// The time of `--max-hold` has passed.
+    MaxHold,
+}
+
 /// How often to check whether a lock was renewed after all.
-const SOON: Duration = Duration::from_millis(100);
+const CHECK_RENEWAL: Duration = Duration::from_millis(100);
 /// How often to check whether the last process has ended. Each check reads all of /proc.
 const POLL: Duration = Duration::from_millis(10);
 /// The same after [`REPORT_AFTER`].
@@ -66,26 +75,35 @@ impl<'a> Supervisor<'a> {
         options: &'a Supervision,
         reporter: Reporter<'a>,
     ) -> Self {
-        let (loss, has_acted, code, kill_at, end_signal) = (None, false, None, None, None);
-        let mut this = Self { child, watchdog, guard, options, reporter, loss, has_acted, code, kill_at, end_signal };
-        this.feed_watchdog();
-        this
+        let mut supervisor = Self {
+            child,
+            watchdog,
+            guard,
+            options,
+            reporter,
+            loss: None,
+            has_acted: false,
+            stop_reason: None,
+            kill_at: None,
+            end_signal: None,
+        };
+        supervisor.feed_watchdog();
+        supervisor
     }
 
     /// Waits until the command has ended. `events` are those of the guard's client.
     pub(crate) async fn run(mut self, events: Events, signals: &mut Signals) -> Result<Ending> {
-        let end = self.wait_for_command(events, signals).await?;
+        let status = self.wait_for_command(events, signals).await?;
+        // So far, `end_signal` can only be a signal that we have received and passed on.
         let is_passed_on = self.end_signal.is_some();
-        // HUP can also tell a program to read its settings again.
-        let ends = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
-        let ended_by = ends.into_iter().find(|signal| end.signal() == Some(*signal as i32));
-        // A script that catches Ctrl-C exits with 130.
-        let ended_by = ended_by.or((end.code() == Some(130)).then_some(Signal::SIGINT));
-        self.end_signal = self.end_signal.or(ended_by);
-        // If we ended the command, all of its processes have got TERM already.
-        if self.options.is_daemon && self.code.is_none() && !self.child.processes.are_gone() {
-            if is_passed_on && self.end_signal == Some(Signal::SIGTERM) {
-                // The group has got it, and many programs take a second one for an order to quit at once.
+        if !is_passed_on {
+            self.end_signal = end_signal_of(status);
+        }
+        // No process of a daemon may outlive it. If we have ended the command ourselves, they all have got TERM already.
+        if self.options.is_daemon && self.stop_reason.is_none() && !self.child.processes.are_gone() {
+            let group_has_got_term = is_passed_on && self.end_signal == Some(Signal::SIGTERM);
+            if group_has_got_term {
+                // We leave the group out, because many programs take a second TERM for an order to quit at once.
                 self.child.processes.signal_orphans(Signal::SIGTERM);
             } else {
                 self.terminate();
@@ -93,30 +111,41 @@ impl<'a> Supervisor<'a> {
             self.kill_within(self.options.grace);
         }
         self.wait_for_processes(signals).await;
-        Ok(match (self.code, end.code()) {
-            (Some(LOST), _) => self.report_loss(),
-            (Some(_), _) => Ending::MaxHold(self.options.max_hold.unwrap_or_default()),
-            (None, Some(code)) => Ending::Exited(code as u8),
-            (None, None) => Ending::Signalled { signal: end.signal().unwrap_or_default(), is_passed_on },
+        Ok(match self.stop_reason {
+            Some(StopReason::LockLost) => self.report_loss(),
+            Some(StopReason::MaxHold) => Ending::MaxHold(self.options.max_hold.unwrap_or_default()),
+            None => match status.code() {
+                Some(code) => Ending::Exited(code as u8),
+                None => Ending::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on },
+            },
         })
     }
 
+    /// Reports that we have stopped the command because of its lock, and returns that ending.
     fn report_loss(&self) -> Ending {
-        let by = self.guard.broken_by();
-        let reason = match (self.loss, &by) {
-            (_, Some(by)) => format!("{by} broke it"),
-            (Some(Loss::Gone), None) => "somebody broke it, or the store lost it".to_owned(),
-            (loss, None) => loss.unwrap_or(Loss::Expired).to_string(),
+        let broken_by = self.guard.broken_by();
+        // If no loss is known, we have stopped the command because the lock was about to expire.
+        let loss = self.loss.unwrap_or(Loss::Expired);
+        let reason = match &broken_by {
+            Some(by) => format!("{by} broke it"),
+            None if loss == Loss::Gone => "somebody broke it, or the store lost it".to_owned(),
+            None => loss.to_string(),
         };
         self.reporter.say(&Event::Stopped { command: self.child.program.clone(), reason: reason.clone() });
-        by.map_or(Ending::Lost { reason }, |by| Ending::Broken { by })
+        match broken_by {
+            Some(by) => Ending::Broken { by },
+            None => Ending::Lost { reason },
+        }
     }
 
+    /// Watches the lock, the time limits and the signals, until the command's own process has ended.
     async fn wait_for_command(&mut self, mut events: Events, signals: &mut Signals) -> Result<ExitStatus> {
         let mut lost = pin!(self.guard.lost());
-        let mut max_hold = self.options.max_hold.map(|limit| clock::now() + limit);
-        let (mut check_at, mut renewal_error) = (clock::now(), None);
+        let mut max_hold_at = self.options.max_hold.map(|limit| clock::now() + limit);
+        let mut check_at = clock::now();
+        let mut renewal_error = None;
         loop {
+            let watches_deadline = self.loss.is_none() && !self.is_stopped_for_loss();
             tokio::select! {
                 biased;
                 loss = &mut lost, if self.loss.is_none() => self.lock_lost(loss),
@@ -126,62 +155,90 @@ impl<'a> Supervisor<'a> {
                 }
                 Some(event) = events.recv() => match event.kind {
                     EventKind::Suspect { error, .. } => renewal_error = Some(error),
-                    EventKind::Renewed { .. } => (renewal_error, check_at) = (None, clock::now()),
+                    EventKind::Renewed { .. } => {
+                        renewal_error = None;
+                        // The deadline has moved, so we check it at once.
+                        check_at = clock::now();
+                    }
                     _ => {}
                 },
-                () = clock::sleep_until(check_at), if self.loss.is_none() && self.code != Some(LOST) => {
-                    check_at = clock::now() + self.check_deadline(renewal_error.clone());
+                () = clock::sleep_until(check_at), if watches_deadline => {
+                    let checked_at = clock::now();
+                    let pause = self.check_deadline(renewal_error.clone());
+                    check_at = checked_at + pause;
                 }
-                () = until(max_hold) => {
-                    max_hold = None;
-                    self.reporter.say(&Event::MaxHold { held_ms: ms(self.guard.held_for()) });
-                    self.code.get_or_insert(MAX_HOLD);
-                    self.terminate();
-                    self.kill_within(self.options.grace);
+                () = until(max_hold_at) => {
+                    max_hold_at = None;
+                    self.stop_for_max_hold();
                 }
-                signal = signals.next_for(&self.child.processes) => match signal {
-                    Signal::SIGCHLD => {
-                        // While we were suspended, the watchdog may have killed it, and no timer of ours has run since.
-                        if self.loss.is_none() && !self.guard.is_held() {
-                            self.lock_lost(Loss::Expired);
-                        }
-                        match self.child.poll() {
-                            Ok(Some(status)) => return Ok(status),
-                            Ok(None) => {}
-                            Err(error) => return Err(Failure::system("cannot wait for the command", error)),
-                        }
+                signal = signals.next_for(&self.child.processes) => {
+                    if signal != Signal::SIGCHLD {
+                        self.pass_on(signal);
+                    } else if let Some(status) = self.poll_command()? {
+                        return Ok(status);
                     }
-                    Signal::SIGKILL => {
-                        self.end_signal = Some(Signal::SIGKILL);
-                        self.signal(Signal::SIGKILL);
-                    }
-                    signal => {
-                        if matches!(signal, Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT) {
-                            self.end_signal = Some(signal);
-                            if self.options.is_daemon {
-                                self.kill_within(self.options.grace);
-                            }
-                        }
-                        self.child.processes.signal_group(signal);
-                    }
-                },
+                }
             }
         }
     }
 
-    /// Stops the command if the lock can hardly be renewed in time. Returns when to check again.
-    fn check_deadline(&mut self, error: Option<String>) -> Duration {
+    fn is_stopped_for_loss(&self) -> bool {
+        self.stop_reason == Some(StopReason::LockLost)
+    }
+
+    fn stop_for_max_hold(&mut self) {
+        self.reporter.say(&Event::MaxHold { held_ms: ms(self.guard.held_for()) });
+        if self.stop_reason.is_none() {
+            self.stop_reason = Some(StopReason::MaxHold);
+        }
+        self.terminate();
+        self.kill_within(self.options.grace);
+    }
+
+    /// How the command has ended; `None` if it still runs. Call this after each SIGCHLD.
+    fn poll_command(&mut self) -> Result<Option<ExitStatus>> {
+        // If we were suspended, the watchdog may have killed the command, and no timer of ours has noticed the loss yet.
+        if self.loss.is_none() && !self.guard.is_held() {
+            self.lock_lost(Loss::Expired);
+        }
+        self.child.poll().map_err(|error| Failure::system("cannot wait for the command", error))
+    }
+
+    /// Passes a signal that we have received on to the command.
+    fn pass_on(&mut self, signal: Signal) {
+        match signal {
+            // Nobody can catch KILL itself. `Signals` gives us KILL when `tenure cron` orders us to kill the command.
+            Signal::SIGKILL => {
+                self.end_signal = Some(Signal::SIGKILL);
+                self.signal(Signal::SIGKILL);
+            }
+            Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT => {
+                self.end_signal = Some(signal);
+                if self.options.is_daemon {
+                    self.kill_within(self.options.grace);
+                }
+                self.child.processes.signal_group(signal);
+            }
+            _ => self.child.processes.signal_group(signal),
+        }
+    }
+
+    /// Carries out `--on-lost` if the lock can hardly be renewed in time. Returns the pause before the next check.
+    fn check_deadline(&mut self, renewal_error: Option<String>) -> Duration {
         self.feed_watchdog();
         let remaining = self.guard.remaining();
-        match next_step(remaining, self.guard.state() == HoldState::Suspect, self.options.grace) {
-            Step::CheckAfter(time) => {
-                // If more than the grace is left, it was renewed after all.
-                self.has_acted &= remaining <= self.options.grace;
-                time
+        let is_failing = self.guard.state() == HoldState::Suspect;
+        match next_step(remaining, is_failing, self.options.grace) {
+            Step::CheckAfter(pause) => {
+                if remaining > self.options.grace {
+                    // If we have acted before, the lock was renewed after all. So we act again when it is next in danger.
+                    self.has_acted = false;
+                }
+                pause
             }
-            Step::StopWithin(_) if self.has_acted => SOON,
+            Step::StopWithin(_) if self.has_acted => CHECK_RENEWAL,
             Step::StopWithin(time) => {
-                self.reporter.say(&Event::RenewalFailing { remaining_ms: ms(remaining), error });
+                self.reporter.say(&Event::RenewalFailing { remaining_ms: ms(remaining), error: renewal_error });
                 self.act(time);
                 time
             }
@@ -211,10 +268,11 @@ impl<'a> Supervisor<'a> {
 
     /// Carries out `--on-lost`. The command's processes must be gone after `time`.
     fn act(&mut self, time: Duration) {
-        let is_first = !std::mem::replace(&mut self.has_acted, true);
+        let is_first = !self.has_acted;
+        self.has_acted = true;
         match self.on_lost() {
             OnLost::Kill => {
-                self.code = Some(LOST);
+                self.stop_reason = Some(StopReason::LockLost);
                 self.kill_within(time);
                 if is_first {
                     self.terminate();
@@ -227,55 +285,75 @@ impl<'a> Supervisor<'a> {
 
     fn terminate(&self) {
         self.signal(Signal::SIGTERM);
-        // A suspended process only receives it when it continues.
+        // A suspended process only receives TERM when it continues.
         self.child.processes.signal(Signal::SIGCONT);
     }
 
+    /// Plans to kill the command's processes after `time`, unless an earlier time is planned already.
     fn kill_within(&mut self, time: Duration) {
         let moment = clock::now() + time;
-        self.kill_at = Some(self.kill_at.map_or(moment, |earlier| earlier.min(moment)));
+        self.kill_at = match self.kill_at {
+            Some(planned) => Some(planned.min(moment)),
+            None => Some(moment),
+        };
     }
 
-    /// If the command was stopped, the lock is held until its other processes have ended, too. If we stopped it, they must end
-    /// in time.
+    /// Keeps the lock after the command's own process has ended, until its other processes have ended too, or until their time is up.
+    /// It returns at once if a command has ended by itself, and nobody has told its processes to end.
     async fn wait_for_processes(&mut self, signals: &mut Signals) {
-        // If we ended the command, we have told all of them, and they have a time limit.
+        // If a kill is planned, we have told all processes to end already, and they have their time limit.
         if self.kill_at.is_none() {
             let Some(signal) = self.end_signal else { return };
             self.child.processes.signal_orphans(signal);
-            if let Some(limit) = self.options.max_hold {
-                self.kill_within(limit.saturating_sub(self.guard.held_for()) + self.options.grace);
+            if let Some(max_hold) = self.options.max_hold {
+                let rest_of_max_hold = max_hold.saturating_sub(self.guard.held_for());
+                self.kill_within(rest_of_max_hold + self.options.grace);
             }
         }
-        let mut report_at = Some(clock::now() + REPORT_AFTER);
+        let report_at = clock::now() + REPORT_AFTER;
+        let mut has_reported = false;
         while !self.child.processes.are_gone() {
-            let is_first = signals.interrupts == 0 && report_at.is_some();
+            // On a busy machine, we can learn of the command's end before we receive the Ctrl-C that has caused it. We allow for
+            // that until we report the wait.
+            let first_interrupt_may_be_late = signals.interrupts == 0 && !has_reported;
             let is_held = self.guard.is_held();
             if is_held {
                 self.feed_watchdog();
             }
-            if report_at.take_if(|report_at| clock::now() >= *report_at).is_some() {
+            if !has_reported && clock::now() >= report_at {
+                has_reported = true;
                 self.reporter.say(&Event::ProcessesLeft { command: self.child.program.clone() });
             }
-            // If the command was stopped because of the loss, its processes have until `kill_at` to clean up.
-            let may_run = is_held || self.code == Some(LOST) && self.kill_at.is_some();
-            if !may_run || self.kill_at.is_some_and(|kill_at| clock::now() >= kill_at) {
+
+            // If we have stopped the command because of the loss, its processes have until `kill_at` to clean up.
+            let is_cleaning_up = self.is_stopped_for_loss() && self.kill_at.is_some();
+            let may_run = is_held || is_cleaning_up;
+            if !may_run || self.is_kill_due() {
                 if self.kill_at.is_some() || self.options.on_lost == OnLost::Kill {
                     self.signal(Signal::SIGKILL);
                 }
                 return;
             }
-            let poll = if report_at.is_some() { POLL } else { POLL_RARELY };
-            let poll = self.kill_at.map_or(poll, |kill_at| poll.min(kill_at.saturating_duration_since(clock::now())));
-            match clock::timeout(poll, signals.next_fatal()).await {
-                // On a busy machine, we can learn of the command's end before the Ctrl-C that caused it. That is no second one.
-                signal @ Some(Signal::SIGINT | Signal::SIGQUIT) if is_first && signal == self.end_signal => {}
-                // Shells start background jobs with INT and QUIT ignored.
-                Some(Signal::SIGINT | Signal::SIGQUIT) => self.terminate(),
-                Some(signal) => self.child.processes.signal(signal),
-                None => {}
+
+            let mut pause = if has_reported { POLL_RARELY } else { POLL };
+            if let Some(kill_at) = self.kill_at {
+                pause = pause.min(kill_at.saturating_duration_since(clock::now()));
+            }
+            if let Some(signal) = clock::timeout(pause, signals.next_fatal()).await {
+                let has_caused_the_end = first_interrupt_may_be_late && self.end_signal == Some(signal);
+                match signal {
+                    // The user has pressed Ctrl-C only once, and the command has got that already.
+                    Signal::SIGINT | Signal::SIGQUIT if has_caused_the_end => {}
+                    // We send TERM instead, because shells start background jobs with INT and QUIT ignored.
+                    Signal::SIGINT | Signal::SIGQUIT => self.terminate(),
+                    _ => self.child.processes.signal(signal),
+                }
             }
         }
+    }
+
+    fn is_kill_due(&self) -> bool {
+        self.kill_at.is_some_and(|kill_at| clock::now() >= kill_at)
     }
 
     /// Signals all processes of the command, and reports it.
@@ -283,6 +361,17 @@ impl<'a> Supervisor<'a> {
         self.child.processes.signal(signal);
         self.reporter.say(&Event::SignalSent { signal: signal.as_str() });
     }
+}
+
+/// The signal that has told the command to end, as far as its status shows that.
+fn end_signal_of(status: ExitStatus) -> Option<Signal> {
+    // A script that catches Ctrl-C exits with 130.
+    if status.code() == Some(130) {
+        return Some(Signal::SIGINT);
+    }
+    // HUP only counts here, where the command has died of it. To a command that survives it, it may mean to read its settings again.
+    let end_signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
+    end_signals.into_iter().find(|signal| status.signal() == Some(*signal as i32))
 }
 
 /// Waits until `moment`, or for ever without one.

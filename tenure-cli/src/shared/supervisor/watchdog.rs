@@ -21,7 +21,7 @@ use tenure::record::{Op, Release, RequestId};
 use tenure::{Guard, Key};
 
 use crate::shared::clock;
-use crate::shared::exit::SYSTEM;
+use crate::shared::exit::{Failure, SYSTEM};
 use crate::shared::process::exec::this_program;
 use crate::shared::process::processes::Processes;
 use crate::shared::store::{Choice, kubernetes, op_timeout};
@@ -46,7 +46,8 @@ impl Watchdog {
         let mut process = Command::new(this_program()?)
             .arg0("tenure")
             .arg(NAME)
-            // Other users can read our arguments but not our environment, and nobody inherits it.
+            // The URL may have a password. Other users can read a process's arguments but not its environment, and the watchdog
+            // starts nothing that could inherit it.
             .env("TENURE_STORE", store.absolute_url())
             .envs(kubernetes::context_variable())
             .env("TENURE_NAME", guard.name())
@@ -60,28 +61,73 @@ impl Watchdog {
             .process_group(0)
             .spawn()?;
         let pipe = process.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        // If it is suspended, a full pipe must not block us.
+        // This makes the pipe non-blocking. If the watchdog is suspended, a full pipe must not block us.
         ioctl_fionbio(&pipe, true)?;
         Ok(Self { process, pipe })
     }
 
-    /// Orders it to kill `processes` after `left`, unless another order comes first.
+    /// Orders the watchdog to kill `processes` after `left`, unless another order comes first.
     pub(crate) fn feed(&mut self, processes: &Processes, left: Duration) {
-        // The upper half is the command and its group, the lower half the time since boot in microseconds.
-        let [command, group] = [processes.command, processes.group].map(|pid| pid.as_raw() as u128);
-        let order = command << 96 | group << 64 | (clock::since_boot() + left).as_micros();
+        let order = Order { command: processes.command, group: processes.group, kill_at: clock::since_boot() + left };
         // If the watchdog has died, `tenure run` still does all this itself.
-        let _ = self.pipe.write(&order.to_ne_bytes());
+        let _ = self.pipe.write(&order.encode());
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        // A daemon's supervisor may have reaped it with the orphans, and its id may belong to another process then.
-        if let Ok(None) = self.process.try_wait() {
+        // A daemon's supervisor may have reaped the watchdog with the orphans. Its id may belong to another process then.
+        let is_running = matches!(self.process.try_wait(), Ok(None));
+        if is_running {
             let _ = self.process.kill();
             let _ = self.process.wait();
         }
+    }
+}
+
+/// A message in the pipe. It replaces all earlier ones.
+struct Order {
+    /// The command's own process.
+    command: Pid,
+    /// The group that the command was started in.
+    group: Pid,
+    /// When to kill the command's processes, as a time since boot.
+    kill_at: Duration,
+}
+
+impl Order {
+    /// One number of 128 bits: 32 for the command, 32 for the group, and 64 for the time in microseconds.
+    fn encode(&self) -> [u8; 16] {
+        let command = self.command.as_raw() as u128;
+        let group = self.group.as_raw() as u128;
+        let number = (command << 96) | (group << 64) | self.kill_at.as_micros();
+        number.to_ne_bytes()
+    }
+
+    fn decode(bytes: [u8; 16]) -> Self {
+        let number = u128::from_ne_bytes(bytes);
+        // Each cast cuts off the higher bits, which belong to the other fields.
+        Self {
+            command: Pid::from_raw((number >> 96) as i32),
+            group: Pid::from_raw((number >> 64) as i32),
+            kill_at: Duration::from_micros(number as u64),
+        }
+    }
+}
+
+/// The processes that the watchdog has to kill, and when.
+struct Target {
+    processes: Processes,
+    /// A time since boot.
+    kill_at: Duration,
+}
+
+impl Target {
+    /// Completes an order with the variables that [`Watchdog::start`] has set.
+    fn of(order: &Order) -> Self {
+        let is_daemon = std::env::var(IS_DAEMON).is_ok_and(|value| value == "true");
+        let request = std::env::var(REQUEST).unwrap_or_default();
+        Self { processes: Processes::new(order.command, order.group, request, is_daemon), kill_at: order.kill_at }
     }
 }
 
@@ -90,56 +136,89 @@ const CHECK: Duration = Duration::from_secs(1);
 /// The same after `tenure run` was killed. When the last process of the group has ended, others may soon get the group's id.
 const CHECK_OFTEN: Duration = Duration::from_millis(50);
 
-/// The watchdog's process.
+/// The main function of the watchdog's process.
 pub(crate) fn run() -> ExitCode {
-    // `poll` does not see what `Stdin` has buffered.
+    // We read stdin as a plain file, because `poll` does not see what `Stdin` has buffered.
     let Ok(mut pipe) = stdin().as_fd().try_clone_to_owned().map(File::from) else { return ExitCode::from(SYSTEM) };
-    let (mut is_open, mut order) = (true, None::<(Processes, Duration)>);
+    // The pipe closes when `tenure run` is killed.
+    let mut is_pipe_open = true;
+    let mut target: Option<Target> = None;
     loop {
-        let mut wait = if is_open { CHECK } else { CHECK_OFTEN };
-        match &order {
-            Some((processes, until)) => {
-                let left = until.saturating_sub(clock::since_boot());
-                if left.is_zero() {
-                    processes.signal(Signal::SIGKILL);
-                    return ExitCode::SUCCESS;
-                }
-                if !is_open && processes.are_gone() {
-                    // If this fails, the lock expires.
-                    let _ = tenure::block_on(clock::timeout(left, release(left)));
-                    return ExitCode::SUCCESS;
-                }
-                wait = wait.min(left);
+        let mut wait = if is_pipe_open { CHECK } else { CHECK_OFTEN };
+        if let Some(Target { processes, kill_at }) = &target {
+            let left = kill_at.saturating_sub(clock::since_boot());
+            if left.is_zero() {
+                processes.signal(Signal::SIGKILL);
+                return ExitCode::SUCCESS;
             }
-            None if is_open => {}
-            None => return ExitCode::SUCCESS,
+            if !is_pipe_open && processes.are_gone() {
+                // If the release fails, the lock expires.
+                let _ = tenure::block_on(clock::timeout(left, release(left)));
+                return ExitCode::SUCCESS;
+            }
+            wait = wait.min(left);
+        } else if !is_pipe_open {
+            // No order has come, and none can come any more.
+            return ExitCode::SUCCESS;
         }
-        let mut sources = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
-        if poll(&mut sources[..usize::from(is_open)], PollTimeout::try_from(wait).unwrap_or(PollTimeout::ZERO)) != Ok(1)
-        {
+
+        if !is_pipe_open {
+            sleep(wait);
             continue;
         }
-        let mut orders = [0; 512];
-        let length = pipe.read(&mut orders).unwrap_or(0);
-        is_open = length > 0;
-        if let Some((_, last)) = orders[..length].split_last_chunk() {
-            let last = u128::from_ne_bytes(*last);
-            let [command, group] = [last >> 96, last >> 64].map(|pid| Pid::from_raw(pid as i32));
-            let is_daemon = std::env::var(IS_DAEMON).is_ok_and(|value| value == "true");
-            let processes = Processes::new(command, group, std::env::var(REQUEST).unwrap_or_default(), is_daemon);
-            order = Some((processes, Duration::from_micros(last as u64)));
+        match receive(&mut pipe, wait) {
+            Received::Order(order) => target = Some(Target::of(&order)),
+            Received::Closed => is_pipe_open = false,
+            Received::Nothing => {}
         }
     }
 }
 
+enum Received {
+    /// The latest of the orders that were read.
+    Order(Order),
+    Closed,
+    Nothing,
+}
+
+/// Waits for orders, at most for `limit`.
+fn receive(pipe: &mut File, limit: Duration) -> Received {
+    let ready_files = poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], poll_timeout(limit));
+    if ready_files != Ok(1) {
+        return Received::Nothing;
+    }
+    let mut buffer = [0; 512];
+    let length = pipe.read(&mut buffer).unwrap_or(0);
+    if length == 0 {
+        return Received::Closed;
+    }
+    match buffer[..length].last_chunk() {
+        Some(latest) => Received::Order(Order::decode(*latest)),
+        None => Received::Nothing,
+    }
+}
+
+/// Without a file to watch, `poll` only waits.
+fn sleep(time: Duration) {
+    let _ = poll(&mut [], poll_timeout(time));
+}
+
+fn poll_timeout(time: Duration) -> PollTimeout {
+    PollTimeout::try_from(time).unwrap_or(PollTimeout::ZERO)
+}
+
 /// Releases the lock, which expires after `left`; `None` if that fails. The caller sets the time limit.
 async fn release(left: Duration) -> Option<()> {
-    let key = Key::new(std::env::var("TENURE_NAME").ok()?).ok()?;
-    let id = RequestId::parse(&std::env::var(REQUEST).ok()?)?;
-    let store = Choice::of(None).ok()?;
-    let may_be_slow = |error: &tenure::Error, took| op_timeout::may_be_slow(&error.clone().into(), took);
-    let client = op_timeout::connect_while(|| store.open_existing(), may_be_slow).await.ok()??;
-    // A late request of the killed process must not take the lock again, hence the tombstone.
+    let name = std::env::var("TENURE_NAME").ok()?;
+    let key = Key::new(name).ok()?;
+    let request = std::env::var(REQUEST).ok()?;
+    let id = RequestId::parse(&request)?;
+    let store = Choice::configured_or_default().ok()?;
+    let may_be_slow = |error: &tenure::Error, took| op_timeout::may_be_slow(&Failure::from(error.clone()), took);
+    let opened = op_timeout::connect_while(|| store.open_existing(), may_be_slow).await;
+    let Ok(Some(client)) = opened else { return None };
+    // The tombstone keeps a late request of the killed process from taking the lock again.
     let release = Op::Release(Release { id, tombstone: left, fence: 0 });
-    client.store().apply(&key, &release).await.ok().map(drop)
+    client.store().apply(&key, &release).await.ok()?;
+    Some(())
 }

@@ -12,7 +12,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tenure::leader::internals::{Campaign, TermEnd};
-use tenure::{Client, Fence};
+use tenure::{Client, Fence, Holder};
 
 pub(crate) use self::args::Lead;
 use self::report::{Change, Report};
@@ -23,10 +23,11 @@ use crate::shared::locking::acquire::{self, Stop, queue_ttl};
 use crate::shared::locking::report::{Reporter, start_writer};
 use crate::shared::locking::waiting::{refuse_own_name, report_outages};
 use crate::shared::output::Output;
+use crate::shared::process::child::Setup;
 use crate::shared::process::signals::{Signals, has_terminal};
 use crate::shared::process::{folder, orphans};
 use crate::shared::store::{Choice, op_timeout};
-use crate::shared::supervisor::{Ending, Supervision, release, run_command};
+use crate::shared::supervisor::{Ending, KnownLoss, Supervision, release, run_command};
 use crate::shared::view::lock::who;
 
 /// A candidate that has waited for this long says who leads.
@@ -42,40 +43,49 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
     orphans::adopt();
     let mut signals =
         Signals::listen_for_daemon().map_err(|error| Failure::system("cannot listen for signals", error))?;
-    let (sender, writer) = start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
-    let mut reporter = Reporter::named(&options.name, options.quiet, options.verbose, out);
-    reporter.writer = Some(&sender);
+    let (writer, writer_thread) = start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
+    let reporter = Reporter::named(&options.name, options.quiet, options.verbose, out).with_writer(&writer);
     let report = Report { reporter, options };
     if let Some(message) = folder::warning() {
         report.say(&Change::FolderKept { message });
     }
-    let end = async {
-        let client = unless_told_to_end(&mut signals, open(store, options, reporter)).await??;
-        let end = take_terms(&client, store, &supervision, report, &mut signals).await;
-        // This leaves the queue, so that the lock is not granted to a process that is gone.
-        // After a term, it also repeats a release that has failed, so that the standby need not wait for the ttl.
-        let extra_time = if end.is_ok() { acquire::RELEASE } else { Duration::ZERO };
-        acquire::withdraw(&client, options.ttl, extra_time, reporter, &mut signals).await;
-        end
-    };
-    let end = end.await.or_else(Stop::end);
-    drop(sender);
-    let _ = writer.join();
+    let end = campaign_and_withdraw(store, &supervision, report, &mut signals).await;
+    // The thread prints its last lines and ends when `writer` is dropped.
+    drop(writer);
+    let _ = writer_thread.join();
+    end.or_else(Stop::end)
+}
+
+/// Opens the store, leads until a signal or an error ends us, and closes the client.
+async fn campaign_and_withdraw(
+    store: &Choice,
+    supervision: &Supervision,
+    report: Report<'_>,
+    signals: &mut Signals,
+) -> Result<End, Stop> {
+    let Report { reporter, options } = report;
+    let client = unless_told_to_end(signals, open(store, options, reporter)).await??;
+    let end = take_terms(&client, store, supervision, report, signals).await;
+    // We leave the queue, so that the lock is not granted to a process that is gone. If we have just led, `withdraw` also repeats
+    // a release that has failed, so that the standby need not wait for the ttl.
+    let has_just_led = end.is_ok();
+    let extra_time = if has_just_led { acquire::RELEASE } else { Duration::ZERO };
+    acquire::withdraw(&client, options.ttl, extra_time, reporter, signals).await;
     end
 }
 
 /// Waits for the store, however long it is down.
 async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<Client> {
     let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
-    let mut client = op_timeout::client(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
+    let mut builder = op_timeout::client(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
-        client = client.purpose(purpose);
+        builder = builder.purpose(purpose);
     }
     refuse_own_name(&opened, &options.name).await?;
-    Ok(client.build()?)
+    Ok(builder.build()?)
 }
 
-/// Leads as often as we win the lock.
+/// Leads as often as we win the lock. It only returns `Ok` if a signal has told us to end while we led.
 async fn take_terms(
     client: &Client,
     store: &Choice,
@@ -83,62 +93,78 @@ async fn take_terms(
     report: Report<'_>,
     signals: &mut Signals,
 ) -> Result<End, Stop> {
-    let (options, program) = (report.options, &supervision.command[0]);
+    let Report { reporter, options } = report;
     let mut election = client.leader(options.name.as_str()).ttl(options.ttl);
     if let Some(address) = &options.address {
         election = election.address(address);
     }
+    let program = &supervision.command[0];
     let mut campaign = Campaign::new(&election, &identity::details(program))?;
-    let (mut pause, mut own) = (Duration::ZERO, None);
+    // `Campaign::win` makes the pause between two terms. We only need to know it for `report_standby`.
+    let mut pause = Duration::ZERO;
+    let mut last_fence = None;
     loop {
-        let won = async {
+        let win_and_report = async {
             tokio::select! {
                 biased;
                 guard = campaign.win() => guard,
-                never = report_outages(client.events(), report.reporter) => match never {},
-                never = report_standby(client, pause, own, report) => match never {},
+                never = report_outages(client.events(), reporter) => match never {},
+                never = report_standby(client, pause, last_fence, report) => match never {},
             }
         };
-        let guard = unless_told_to_end(signals, won).await??;
-        own = Some(guard.fence());
+        let guard = unless_told_to_end(signals, win_and_report).await??;
+        last_fence = Some(guard.fence());
         report.say(&Change::Leading { fence: guard.fence().get() });
-        let end = run_command((client, &guard), store, supervision, report.reporter, signals, Vec::new(), None).await;
+
+        let ending = run_command(client, &guard, store, supervision, reporter, signals, Setup::default()).await;
         // The orphans must be gone before the lock expires, too.
-        orphans::stop(supervision.grace.min(guard.remaining() / 2)).await;
-        if matches!(end, Ok(Ending::Exited(_))) && has_terminal() {
+        let grace_of_orphans = supervision.grace.min(guard.remaining() / 2);
+        orphans::stop(grace_of_orphans).await;
+        if matches!(ending, Ok(Ending::Exited(_))) && has_terminal() {
+            // If a Ctrl-C has ended the program, this receives it and sets `signals.told_to_end`.
             clock::timeout(LATE_CTRL_C, signals.end()).await;
         }
+
+        let cause = cause(&ending);
         if signals.told_to_end.is_some() {
-            let cause = end.as_ref().map_or_else(|failure| failure.message.clone(), Ending::to_string);
             report.say(&Change::TermEnded { failed: false, cause, pause_ms: None });
-            release(client, guard, false, supervision, report.reporter).await;
-            return Ok(end?.end());
+            release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter).await;
+            return Ok(ending?.end());
         }
-        let (term_end, cause) = explain(end);
+        let term_end = term_end(&ending);
         pause = campaign.end_term(term_end, guard.held_for());
         report.say(&Change::TermEnded { failed: term_end != TermEnd::Returned, cause, pause_ms: Some(ms(pause)) });
-        unless_told_to_end(signals, release(client, guard, false, supervision, report.reporter)).await?;
+        unless_told_to_end(signals, release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter)).await?;
     }
 }
 
-/// Why a term has ended, for the campaign and for people.
-fn explain(end: Result<Ending>) -> (TermEnd, String) {
-    match end {
-        Ok(ending @ Ending::Exited(0)) => (TermEnd::Returned, ending.to_string()),
-        Ok(ending @ (Ending::Lost { .. } | Ending::Broken { .. })) => (TermEnd::Stopped, ending.to_string()),
-        Ok(ending) => (TermEnd::Failed, ending.to_string()),
-        Err(failure) => (if failure.code == LOST { TermEnd::Stopped } else { TermEnd::Failed }, failure.message),
+/// Why a term has ended, in words.
+fn cause(ending: &Result<Ending>) -> String {
+    match ending {
+        Ok(ending) => ending.to_string(),
+        Err(failure) => failure.message.clone(),
     }
 }
 
-/// Reports the leader once, if we still wait a second after the `pause`. `own` is the fence of our last term, whose release may
-/// have failed.
-async fn report_standby(client: &Client, pause: Duration, own: Option<Fence>, report: Report<'_>) -> Infallible {
+/// Why a term has ended, for the campaign.
+fn term_end(ending: &Result<Ending>) -> TermEnd {
+    match ending {
+        Ok(Ending::Exited(0)) => TermEnd::Returned,
+        Ok(Ending::Lost { .. } | Ending::Broken { .. }) => TermEnd::Stopped,
+        Err(failure) if failure.code == LOST => TermEnd::Stopped,
+        Ok(_) | Err(_) => TermEnd::Failed,
+    }
+}
+
+/// Reports the leader once, if we still wait a second after the `pause`. `last_fence` is that of our last term.
+async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fence>, report: Report<'_>) -> Infallible {
+    // If the release of our last term has failed, the store still lists us as a holder.
+    let is_our_last_term = |holder: &Holder| last_fence.is_some() && holder.fence == last_fence;
     clock::sleep(pause).await;
     loop {
         clock::sleep(STANDBY).await;
         let holders = client.info(&report.options.name).await.map(|info| info.holders).unwrap_or_default();
-        let held_by: Vec<_> = holders.iter().filter(|holder| own.is_none() || holder.fence != own).map(who).collect();
+        let held_by: Vec<_> = holders.iter().filter(|holder| !is_our_last_term(holder)).map(who).collect();
         if !held_by.is_empty() {
             report.say(&Change::StandingBy { held_by });
             return std::future::pending().await;

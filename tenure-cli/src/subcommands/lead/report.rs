@@ -31,7 +31,8 @@ pub(super) struct Report<'a> {
 impl Report<'_> {
     pub(super) fn say(self, change: &Change) {
         let name = &self.options.name;
-        if self.options.quiet && !matches!(change, Change::TermEnded { failed: true, .. }) {
+        let is_error = matches!(change, Change::TermEnded { failed: true, .. });
+        if self.options.quiet && !is_error {
             return;
         }
         let text = match change {
@@ -48,7 +49,7 @@ impl Report<'_> {
             }
         };
         let mut event = serde_json::json!(change);
-        event["name"] = name.as_str().into();
+        event["name"] = serde_json::json!(name);
         if let Some(writer) = self.reporter.writer {
             let _ = writer.send(self.reporter.out.line(&event, &text));
         }

@@ -1,6 +1,7 @@
 //! `tenure run --on-failure`: runs the hook for the job's alerts. Under `tenure cron`, the scheduler does that instead.
 //!
-//! The hook runs beside the steps of the run, so that a slow one costs no slot.
+//! The hook runs beside the steps of the run, so that a slow one costs no slot. It works in *rounds*: a round takes the job's due
+//! alerts from the store one by one, and runs the hook for each. All machines do that, and the store gives each alert to one of them.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -12,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use tenure::job::internals::Plan;
+use tenure::job::internals::{Alert, Plan};
 use tenure::job::{Job, RunInfo};
 use tokio::sync::watch;
 
@@ -27,122 +28,235 @@ use crate::shared::store::Choice;
 /// After this time, a round leaves further alerts to later runs, so that this one can end.
 pub(super) const ROUND: Duration = Duration::from_secs(10);
 
+/// The failure of this run's own attempt.
+pub(super) struct OwnFailure {
+    pub(super) attempt: FailedAttempt,
+    /// Whether the store has the attempt's result. Only then does the failure become an alert.
+    pub(super) is_recorded: bool,
+}
+
+impl OwnFailure {
+    fn is_subject_of(&self, alert: &Alert) -> bool {
+        self.attempt.slot == alert.slot && self.attempt.attempt == alert.attempt
+    }
+}
+
+/// The job whose alerts we report.
+#[derive(Clone)]
+struct FollowedJob {
+    plan: Rc<Plan>,
+    job: Job,
+}
+
+/// [`serve`](Self::serve) does the work. The steps of the run steer it through the other methods.
 pub(super) struct Hook<'a> {
     name: &'a str,
     script: &'a OsStr,
     store: &'a Choice,
     reporter: Reporter<'a>,
-    job: watch::Sender<Option<(Rc<Plan>, Job)>>,
-    /// Our own failure until it is reported, and whether the store has it.
-    own: RefCell<Option<(FailedAttempt, bool)>>,
-    /// A further round has to begin.
-    is_wanted: Cell<bool>,
+    /// `None` until the store is open.
+    followed: watch::Sender<Option<FollowedJob>>,
+    /// It stays here until we have dealt with it.
+    own_failure: RefCell<Option<OwnFailure>>,
+    /// Whether a round was requested that has not begun yet.
+    is_round_requested: Cell<bool>,
+    /// Whether a round is under way or requested.
     is_busy: watch::Sender<bool>,
-    signal: watch::Sender<Option<Signal>>,
+    /// The latest signal that has told the run to end.
+    end_signal: watch::Sender<Option<Signal>>,
 }
 
 impl<'a> Hook<'a> {
     pub(super) fn new(name: &'a str, script: &'a OsStr, store: &'a Choice, reporter: Reporter<'a>) -> Self {
-        let (job, own, is_wanted, is_busy, signal) = Default::default();
-        Self { name, script, store, reporter, job, own, is_wanted, is_busy, signal }
-    }
-
-    pub(super) fn follow(&self, plan: Rc<Plan>, job: Job) {
-        self.job.send_replace(Some((plan, job)));
-    }
-
-    /// Asks for a round over the alerts that are due.
-    pub(super) fn look(&self, own: Option<(FailedAttempt, bool)>) {
-        if let Some((plan, _)) = &*self.job.borrow() {
-            self.own.replace(own);
-            self.is_wanted.set(true);
-            self.is_busy.send_replace(true);
-            plan.alerts().look_again();
+        Self {
+            name,
+            script,
+            store,
+            reporter,
+            followed: watch::Sender::new(None),
+            own_failure: RefCell::new(None),
+            is_round_requested: Cell::new(false),
+            is_busy: watch::Sender::new(false),
+            end_signal: watch::Sender::new(None),
         }
     }
 
+    /// Names the job whose alerts we report. No round begins before this.
+    pub(super) fn follow(&self, plan: Rc<Plan>, job: Job) {
+        self.followed.send_replace(Some(FollowedJob { plan, job }));
+    }
+
+    /// Asks for a round over the alerts that are due.
+    pub(super) fn request_round(&self) {
+        if let Some(followed) = &*self.followed.borrow() {
+            self.is_round_requested.set(true);
+            self.is_busy.send_replace(true);
+            followed.plan.alerts().look_again();
+        }
+    }
+
+    /// Asks for a round that also deals with the failure of our own attempt.
+    pub(super) fn report_own_failure(&self, failure: OwnFailure) {
+        self.own_failure.replace(Some(failure));
+        self.request_round();
+    }
+
+    /// Waits until no round is under way or requested.
     pub(super) async fn until_idle(&self) {
         let _ = self.is_busy.subscribe().wait_for(|is_busy| !is_busy).await;
     }
 
-    /// The same, and it passes on signals. The `first` one has come already.
-    pub(super) async fn finish(&self, first: Option<Signal>, signals: &mut Signals) {
-        self.signal.send_if_modified(|signal| std::mem::replace(signal, first) != first);
+    /// The same, and it passes signals on to the hook meanwhile. `earlier_signal` has come before this call.
+    pub(super) async fn finish(&self, earlier_signal: Option<Signal>, signals: &mut Signals) {
+        // Each send wakes a running hook's wait for a signal, so we only send a change.
+        let is_change = *self.end_signal.borrow() != earlier_signal;
+        if is_change {
+            self.end_signal.send_replace(earlier_signal);
+        }
         loop {
             tokio::select! {
                 biased;
                 () = self.until_idle() => return,
-                signal = signals.next_fatal() => self.signal.send_modify(|last| *last = Some(signal)),
+                signal = signals.next_fatal() => {
+                    self.end_signal.send_replace(Some(signal));
+                }
             }
         }
     }
 
-    /// Does the rounds.
-    pub(super) async fn serve(this: Option<&Self>) -> Infallible {
-        let Some(this) = this else { return pending().await };
-        let job = this.job.subscribe().wait_for(Option::is_some).await.ok().and_then(|job| job.clone());
-        let Some((plan, job)) = job else { return pending().await };
+    /// Does a round whenever one is requested or an alert is due. It never returns, and does nothing if there is no hook.
+    pub(super) async fn serve(hook: Option<&Self>) -> Infallible {
+        if let Some(hook) = hook
+            && let Some(followed) = hook.wait_for_job().await
+        {
+            hook.do_rounds(&followed).await;
+        }
+        pending().await
+    }
+
+    /// Waits for the call of [`follow`](Self::follow).
+    async fn wait_for_job(&self) -> Option<FollowedJob> {
+        let mut receiver = self.followed.subscribe();
+        let followed = receiver.wait_for(Option::is_some).await.ok()?;
+        followed.clone()
+    }
+
+    /// Only returns after a signal has told the run to end.
+    async fn do_rounds(&self, followed: &FollowedJob) {
         loop {
-            plan.alerts().until_due().await;
-            this.is_wanted.set(false);
-            this.is_busy.send_replace(true);
-            let is_recorded = this.own.borrow().as_ref().is_none_or(|(_, is_recorded)| *is_recorded);
-            let is_complete = is_recorded && this.round(&plan).await;
-            // After a complete round, another process has taken our failure, unless the job is gone.
-            if !this.is_wanted.get()
-                && let Some((own, _)) = this.own.take()
-                && !(is_complete && job.info().await.is_ok_and(|job| job.is_some()))
-            {
-                this.run(&own).await;
+            followed.plan.alerts().until_due().await;
+            self.is_round_requested.set(false);
+            self.is_busy.send_replace(true);
+
+            // If the store lacks our own failure, a round would not find it.
+            let has_unrecorded_failure = self.own_failure.borrow().as_ref().is_some_and(|own| !own.is_recorded);
+            let round = if has_unrecorded_failure { Round::Incomplete } else { self.round(&followed.plan).await };
+            // If a further round was requested meanwhile, we leave our own failure to that one.
+            if !self.is_round_requested.get() {
+                self.settle_own_failure(round, &followed.job).await;
             }
-            this.is_busy.send_replace(this.is_wanted.get());
+
+            let has_further_round = self.is_round_requested.get();
+            self.is_busy.send_replace(has_further_round);
             // After a signal, a round leaves the alerts due, so the next one would begin at once.
-            if this.signal.borrow().is_some() && !this.is_wanted.get() {
-                return pending().await;
+            let is_told_to_end = self.end_signal.borrow().is_some();
+            if is_told_to_end && !has_further_round {
+                return;
             }
         }
     }
 
-    /// Returns whether no alert is due any more.
-    async fn round(&self, plan: &Plan) -> bool {
-        let (alerts, until, mut signal) = (plan.alerts(), clock::now() + ROUND, self.signal.subscribe());
-        while clock::now() < until {
-            let alert = tokio::select! {
+    /// Runs the hook for our own failure, if the round has not done so and no other process will.
+    async fn settle_own_failure(&self, round: Round, job: &Job) {
+        let Some(own) = self.own_failure.take() else { return };
+        if round == Round::Complete {
+            // The round has not met our failure. So another process has taken its alert, unless the job is gone.
+            let job_exists = matches!(job.info().await, Ok(Some(_)));
+            if job_exists {
+                return;
+            }
+        }
+        self.run(&own.attempt).await;
+    }
+
+    /// Runs the hook for the alerts that are due, one after the other.
+    async fn round(&self, plan: &Plan) -> Round {
+        let alerts = plan.alerts();
+        let give_up_at = clock::now() + ROUND;
+        let mut end_signal = self.end_signal.subscribe();
+        while clock::now() < give_up_at {
+            // A signal does not end the round before our own failure is reported. It may be the one that has ended the command, or
+            // a repetition of that.
+            let may_end_at_signal = self.own_failure.borrow().is_none();
+            let next = tokio::select! {
                 biased;
-                // The signal that has ended the command may come a second time.
-                _ = signal.wait_for(Option::is_some), if self.own.borrow().is_none() => break,
-                next = alerts.next() => match next {
-                    Ok(Some(alert)) => alert,
-                    none => return none.is_ok(),
-                },
+                _ = end_signal.wait_for(Option::is_some), if may_end_at_signal => return Round::Incomplete,
+                next = alerts.next() => next,
             };
-            self.own.borrow_mut().take_if(|(own, _)| (own.slot, own.attempt) == (alert.slot, alert.attempt));
-            if let Some(message) = alert.message.clone() {
-                self.reporter.say(&alert.run.clone().map_or(Event::Overdue { message }, interrupted));
+            let alert = match next {
+                Ok(Some(alert)) => alert,
+                Ok(None) => return Round::Complete,
+                Err(_) => return Round::Incomplete,
+            };
+
+            let is_own_failure = self.own_failure.borrow().as_ref().is_some_and(|own| own.is_subject_of(&alert));
+            if is_own_failure {
+                self.own_failure.replace(None);
             }
-            alerts.settle(&alert, self.run(&(&alert).into()).await).await;
+            self.print(&alert);
+            let has_succeeded = self.run(&FailedAttempt::from(&alert)).await;
+            alerts.settle(&alert, has_succeeded).await;
         }
-        false
+        Round::Incomplete
     }
 
-    /// Returns whether it has succeeded.
+    /// Prints an interrupted attempt or missed slots. A failed attempt has no message, because its own machine has printed it.
+    fn print(&self, alert: &Alert) {
+        let Some(message) = &alert.message else { return };
+        let event = match &alert.run {
+            Some(run) => interrupted(run.clone()),
+            None => Event::Overdue { message: message.clone() },
+        };
+        self.reporter.say(&event);
+    }
+
+    /// Runs the hook once, and returns whether it has succeeded.
     async fn run(&self, failed: &FailedAttempt) -> bool {
-        let prepare = |hook: &mut Command| {
-            hook.arg(hook_shell()).arg("-c").arg(self.script).envs(self.store.variables());
+        let prepare = |command: &mut Command| {
+            command.arg(hook_shell()).arg("-c").arg(self.script).envs(self.store.variables());
             Ok(())
         };
-        let mut signal = self.signal.subscribe();
-        let next_signal = async || signal.changed().await.ok().and(*signal.borrow()).unwrap_or(Signal::SIGTERM);
-        let result = hook::run(self.name, failed, prepare, next_signal).await;
-        result.map_err(|cause| self.reporter.say(&Event::HookFailed { cause })).is_ok()
+        // The hook only gets the signals that come from now on.
+        let mut end_signal = self.end_signal.subscribe();
+        let next_signal = async || match end_signal.changed().await {
+            Ok(()) => end_signal.borrow().unwrap_or(Signal::SIGTERM),
+            Err(_) => Signal::SIGTERM,
+        };
+        match hook::run(self.name, failed, prepare, next_signal).await {
+            Ok(()) => true,
+            Err(cause) => {
+                self.reporter.say(&Event::HookFailed { cause });
+                false
+            }
+        }
     }
+}
+
+/// How a round has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    /// No alert is due any more.
+    Complete,
+    /// Alerts may still be due.
+    Incomplete,
 }
 
 /// `$SHELL`, unless that can run nothing. The account of a service often has `nologin`, and its alerts must still arrive.
 fn hook_shell() -> OsString {
     let path = PathBuf::from(shell());
-    let is_useless = path.ends_with("nologin") || path.ends_with("false") || (path.is_absolute() && !path.is_file());
-    if is_useless { "/bin/sh".into() } else { path.into() }
+    let refuses_commands = path.ends_with("nologin") || path.ends_with("false");
+    let is_missing = path.is_absolute() && !path.is_file();
+    if refuses_commands || is_missing { OsString::from("/bin/sh") } else { path.into_os_string() }
 }
 
 pub(super) fn interrupted(run: RunInfo) -> Event {

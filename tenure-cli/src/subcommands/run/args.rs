@@ -23,10 +23,13 @@ pub(crate) struct Run {
     pub(super) options: Options,
 }
 
-/// The text of `-h`. clap would also show it for `--help`, and cannot fit its own on a screen.
+/// The text of `-h`, because clap's own does not fit on a screen.
+///
+/// clap would also show this text for `--help`. So we only set it if the command line does not ask for the long help.
 fn short_help() -> Resettable<StyledStr> {
-    let mut options = std::env::args_os().take_while(|argument| argument != "--");
-    options.all(|option| option != "--help" && option != "help").then(|| help!("help_short.txt").into()).into()
+    let mut own_arguments = std::env::args_os().take_while(|argument| argument != "--");
+    let asks_for_long_help = own_arguments.any(|argument| argument == "--help" || argument == "help");
+    if asks_for_long_help { Resettable::Reset } else { Resettable::Value(StyledStr::from(help!("help_short.txt"))) }
 }
 
 /// Groups the options, some of which other subcommands show without a heading.
@@ -179,7 +182,12 @@ impl Job {
     /// `None` if the command is no job.
     pub(super) fn schedule(&self) -> tenure::Result<Option<Schedule>> {
         let zone = self.tz.as_deref();
-        let cron = || self.cron.as_ref().map(|expression| Schedule::cron(expression, zone));
-        self.every.map(|period| Schedule::every(period, zone)).or_else(cron).transpose()
+        if let Some(period) = self.every {
+            Schedule::every(period, zone).map(Some)
+        } else if let Some(expression) = &self.cron {
+            Schedule::cron(expression, zone).map(Some)
+        } else {
+            Ok(None)
+        }
     }
 }

@@ -8,10 +8,11 @@ use tenure::Guard;
 use tenure::job::Skip;
 use tenure::job::internals::{Attempt, Plan, Schedule, Skipped, Slot};
 
+use super::alerts::OwnFailure;
 use super::args::Job;
 use crate::shared::attempt::{Began, slot_name};
 use crate::shared::clock::{self, ms};
-use crate::shared::exit::{End, Result, signalled};
+use crate::shared::exit::{End, Failure, Result, signalled};
 use crate::shared::hook::FailedAttempt;
 use crate::shared::locking::acquire::{Stop, unless_signalled};
 use crate::shared::locking::report::{Event, Level, Reporter};
@@ -30,9 +31,18 @@ const OTHER_ZONE: Duration = Duration::from_secs(59 * 60);
 /// The slot that this process was started for.
 pub(super) struct Due<'a> {
     pub(super) slot: Slot<'a>,
-    /// When this process was started; `None` if `tenure cron` chose the slot, and has given all warnings itself.
-    started: Option<SystemTime>,
-    is_other_schedule: bool,
+    chosen_by: ChosenBy,
+    /// Whether we have warned that the store had another schedule for the job.
+    has_warned_of_schedule: bool,
+}
+
+/// Who has chosen the slot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChosenBy {
+    /// `tenure cron`, which gives all warnings itself.
+    Scheduler,
+    /// This process, by the time at which it was started.
+    Us { started: SystemTime },
 }
 
 impl<'a> Due<'a> {
@@ -43,29 +53,34 @@ impl<'a> Due<'a> {
         started: SystemTime,
         retry_for: Duration,
     ) -> Result<Self, Stop> {
-        let (mut slot, started) = match options.exact_slot {
-            Some(slot) => (Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(slot), retry_for).await?, None),
-            None => (Slot::of_caller(plan, started, clock::wall(), retry_for).await?, Some(started)),
+        let mut slot = match options.exact_slot {
+            Some(micros) => Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(micros), retry_for).await?,
+            None => Slot::of_caller(plan, started, clock::wall(), retry_for).await?,
         };
         slot.is_triggered = options.triggered;
-        Ok(Self { slot, started, is_other_schedule: false })
+        let chosen_by = if options.exact_slot.is_some() { ChosenBy::Scheduler } else { ChosenBy::Us { started } };
+        Ok(Self { slot, chosen_by, has_warned_of_schedule: false })
     }
 
     /// Stops unless the slot is still to be run, and this machine can run it.
     pub(super) async fn check(&mut self, retry_for: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
-        let mut warning = None;
-        let checked = self.slot.check(retry_for, |message| warning = self.started.and(Some(message))).await;
-        self.is_other_schedule = warning.is_some();
-        if let Some(message) = warning {
+        let mut other_schedule = None;
+        let checked = self.slot.check(retry_for, |message| other_schedule = Some(message)).await;
+        if let Some(message) = other_schedule
+            && self.chosen_by != ChosenBy::Scheduler
+        {
+            self.has_warned_of_schedule = true;
             reporter.say(&Event::OtherSchedule { message });
         }
         if let Some(skipped) = checked? {
             return Err(self.skip(skipped, reporter).await);
         }
-        // Otherwise a machine that can start nothing would use up the attempts of the others.
-        let Err(failure) = child::probe() else { return Ok(()) };
-        self.slot.give_up(Some(&failure.message)).await;
-        Err(failure.into())
+        // A machine that can start no command must not begin an attempt, because it would use up the attempts of the others.
+        if let Err(failure) = child::probe() {
+            self.slot.give_up(Some(&failure.message)).await;
+            return Err(Stop::Failure(failure));
+        }
+        Ok(())
     }
 
     /// Claims the next attempt at the latest slot, unless another machine has dealt with it while we waited.
@@ -76,34 +91,42 @@ impl<'a> Due<'a> {
             Err(skipped) => return Err(self.skip(skipped, reporter).await),
         };
         if attempt.number() == 1 {
-            self.doubt_the_zone(reporter);
+            self.warn_if_far_from_slot(reporter);
         }
         reporter.say(&Event::Began { slot: slot_name(attempt.slot()), attempt: attempt.number() });
         Ok(attempt)
     }
 
-    /// Says why the slot is skipped, unless all is well with it.
+    /// Reports why the slot is skipped, and ends the run with 0. The usual reasons only show with `--verbose`.
     async fn skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
-        let (slot, skip) = (slot_name(self.slot.time()), skipped.skip);
-        let level = if self.is_other_schedule { Level::Error } else { Level::Info };
-        reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skip.to_string() });
-        if skip == Skip::TooLate {
-            self.doubt_the_zone(reporter);
+        let slot = slot_name(self.slot.time());
+        let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
+        reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
+        if skipped.skip == Skip::TooLate {
+            self.warn_if_far_from_slot(reporter);
         }
-        if self.started.is_none() {
+        if self.chosen_by == ChosenBy::Scheduler {
             return Stop::End(End::Code(0));
         }
         if let Some(pause) = skipped.pause {
             reporter.say(&Event::Paused { slot, reason: pause.reason, until: pause.until.map(clock::timestamp) });
         } else if let Ok(Some(run)) = self.slot.final_failure(skipped).await {
-            let (cause, host) = (run.cause().unwrap_or_default().to_owned(), Some(run.host));
-            reporter.say(&Event::Failed { slot, attempt: run.attempt, attempts: run.attempts, cause, host });
+            let cause = run.cause().unwrap_or_default().to_owned();
+            reporter.say(&Event::Failed {
+                slot,
+                attempt: run.attempt,
+                attempts: run.attempts,
+                cause,
+                host: Some(run.host),
+            });
         }
         Stop::End(End::Code(0))
     }
 
-    fn doubt_the_zone(&self, reporter: Reporter<'_>) {
-        let late = self.started.and_then(|started| started.duration_since(self.slot.time()).ok()).unwrap_or_default();
+    /// Warns if we were started so long after the slot that cron may have another time zone.
+    fn warn_if_far_from_slot(&self, reporter: Reporter<'_>) {
+        let ChosenBy::Us { started } = self.chosen_by else { return };
+        let late = started.duration_since(self.slot.time()).unwrap_or_default();
         if self.slot.is_fixed() && late >= OTHER_ZONE {
             reporter.say(&Event::FarFromSlot { slot: slot_name(self.slot.time()), late_ms: ms(late) });
         }
@@ -117,19 +140,20 @@ pub(super) fn warn(schedule: &Schedule, reporter: Reporter<'_>) {
     }
 }
 
-/// Tells `tenure cron` that the attempt has begun, or why it could not. The attempt goes on if `tenure cron` has died.
-pub(super) fn announce(attempt: Result<&Attempt<'_>, &str>) {
-    let began = |attempt: &Attempt<'_>| Began {
+/// Tells `tenure cron` that the attempt has begun. The attempt goes on if `tenure cron` has died.
+pub(super) fn announce_attempt(attempt: &Attempt<'_>) {
+    let began = Began {
         slot: attempt.slot(),
         attempt: attempt.number(),
         attempts: attempt.last_number(),
         delay: attempt.delay(),
     };
-    let _ = writeln!(
-        stdout(),
-        "{}",
-        attempt.map_or_else(|error| output::json(&error), |attempt| output::json(&began(attempt)))
-    );
+    let _ = writeln!(stdout(), "{}", output::json(&began));
+}
+
+/// Tells `tenure cron` why no attempt could begin.
+pub(super) fn announce_failure(failure: &Failure) {
+    let _ = writeln!(stdout(), "{}", output::json(&failure.message));
 }
 
 /// The variables that the command of an attempt gets.
@@ -137,46 +161,89 @@ pub(super) fn environment(attempt: &Attempt<'_>) -> Vec<(&'static str, String)> 
     vec![("TENURE_SLOT", slot_name(attempt.slot())), ("TENURE_ATTEMPT", attempt.number().to_string())]
 }
 
-/// Records how the command ended, and reports a failure. Returns that failure, and whether the store has it.
+/// The result of an attempt, as the store records it.
+struct Outcome {
+    exit_code: u8,
+    /// Why the attempt has failed; `None` for a success.
+    cause: Option<String>,
+}
+
+impl Outcome {
+    fn of(ending: &Result<Ending>) -> Self {
+        match ending {
+            Ok(ending) => match ending.end() {
+                End::Code(0) => Self { exit_code: 0, cause: None },
+                End::Code(exit_code) => Self { exit_code, cause: Some(ending.to_string()) },
+                End::Signal(signal) => Self { exit_code: signalled(signal), cause: Some(ending.to_string()) },
+            },
+            Err(failure) => Self { exit_code: failure.code, cause: Some(failure.message.clone()) },
+        }
+    }
+}
+
+/// Records how the command has ended. If the attempt has failed, it reports that, and returns the failure.
 pub(super) async fn end(
     attempt: Attempt<'_>,
     ending: &Result<Ending>,
     output: Option<String>,
     reporter: Reporter<'_>,
     signals: &mut Signals,
-) -> Option<(FailedAttempt, bool)> {
-    let (cause, code) = match ending.as_ref().map(|ending| (ending.to_string(), ending.end())) {
-        Ok((cause, End::Code(code))) => ((code != 0).then_some(cause), code),
-        Ok((cause, End::Signal(signal))) => (Some(cause), signalled(signal)),
-        Err(failure) => (Some(failure.message.clone()), failure.code),
-    };
-    let (slot, number, attempts) = (attempt.slot(), attempt.number(), attempt.last_number());
-    if let Some(cause) = cause.clone() {
-        reporter.say(&match attempt.is_triggered() {
-            true => Event::TriggeredRunFailed { cause },
-            false => Event::Failed { slot: slot_name(slot), attempt: number, attempts, cause, host: None },
+) -> Option<OwnFailure> {
+    let Outcome { exit_code, cause } = Outcome::of(ending);
+    let mut failed = None;
+    if let Some(cause) = &cause {
+        report_failure(&attempt, cause.clone(), reporter);
+        failed = Some(FailedAttempt {
+            slot: attempt.slot(),
+            attempt: attempt.number(),
+            attempts: attempt.last_number(),
+            cause: cause.clone(),
         });
     }
-    let recorded = record(attempt.end(cause.as_deref(), Some(code), output.as_deref()), reporter, signals).await;
-    match &recorded {
-        Ok(None) => {}
-        Ok(Some(error)) => reporter.say(&Event::NoHistory { error: error.to_string() }),
-        Err(error) => reporter.say(&Event::NotRecorded { error: error.clone() }),
-    }
-    cause.map(|cause| (FailedAttempt { slot, attempt: number, attempts, cause }, recorded.is_ok()))
+    let recorded =
+        wait_for_record(attempt.end(cause.as_deref(), Some(exit_code), output.as_deref()), reporter, signals).await;
+    let is_recorded = match recorded {
+        Ok(history_error) => {
+            if let Some(error) = history_error {
+                reporter.say(&Event::NoHistory { error: error.to_string() });
+            }
+            true
+        }
+        Err(error) => {
+            reporter.say(&Event::NotRecorded { error });
+            false
+        }
+    };
+    failed.map(|attempt| OwnFailure { attempt, is_recorded })
 }
 
-async fn record<T>(
-    record: impl Future<Output = tenure::Result<T>>,
+fn report_failure(attempt: &Attempt<'_>, cause: String, reporter: Reporter<'_>) {
+    if attempt.is_triggered() {
+        reporter.say(&Event::TriggeredRunFailed { cause });
+    } else {
+        let slot = slot_name(attempt.slot());
+        reporter.say(&Event::Failed {
+            slot,
+            attempt: attempt.number(),
+            attempts: attempt.last_number(),
+            cause,
+            host: None,
+        });
+    }
+}
+
+/// Waits until the store has recorded a result. After [`UNDISTURBED`] it says that the store is slow, and a signal can end the wait.
+async fn wait_for_record<T>(
+    recording: impl Future<Output = tenure::Result<T>>,
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> Result<T, String> {
-    let mut record = pin!(record);
-    let recorded = match clock::timeout(UNDISTURBED, &mut record).await {
+    let mut recording = pin!(recording);
+    let recorded = match clock::timeout(UNDISTURBED, &mut recording).await {
         Some(recorded) => recorded,
         None => {
             reporter.say(&Event::Recording);
-            unless_signalled(signals, record).await.map_err(|_| "a signal ended the wait for the store")?
+            unless_signalled(signals, recording).await.map_err(|_| "a signal ended the wait for the store")?
         }
     };
     recorded.map_err(|error| error.to_string())

@@ -7,35 +7,43 @@ use tenure::record::Permits;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::locking::report::{Event, Reporter};
 use crate::shared::locking::request::Request;
-use crate::shared::output::Output;
+use crate::shared::output::{self, Output, print};
 use crate::shared::store::Choice;
 use crate::shared::view::lock::who;
 
+/// Reports whether the lock is free, and returns the exit code.
 pub(super) async fn probe(store: &Choice, request: &Request, out: Output) -> Result<u8> {
-    Reporter::new(request, out).warn_if_local(store);
-    // A file that does not exist yet has no locks.
+    let reporter = Reporter::new(request, out);
+    reporter.warn_if_local(store);
+    // A file that does not exist yet has no locks, like an empty store in memory.
     let client = store.open_existing().await?.unwrap_or_else(|| tenure::Client::new(tenure::store::Memory::new()));
     let info = client.info(&request.name).await?;
-    let (event, code) = match is_free(&info, request)? {
-        true => (Event::Free, 0),
-        false => (Event::Busy { held_by: info.holders.iter().map(who).collect() }, request.busy_code),
-    };
+    let is_free = is_free(&info, request)?;
+    let event = if is_free { Event::Free } else { Event::Busy { held_by: info.holders.iter().map(who).collect() } };
     if out.json && !request.quiet {
         let mut answer = json!(event);
         answer["name"] = json!(request.name);
-        out.print(&answer, "")?;
+        print(&output::json(&answer))?;
     } else {
-        Reporter::new(request, out).say(&event);
+        reporter.say(&event);
     }
-    Ok(code)
+    Ok(if is_free { 0 } else { request.busy_code })
 }
 
+/// Whether the store would grant the request now. Fails if the request disagrees with the lock's users about `--slots`.
 fn is_free(info: &LockInfo, request: &Request) -> Result<bool> {
-    if (info.is_locked() || !info.waiters.is_empty()) && info.limit != request.slots {
-        let fix = info.limit.map_or("leave out --slots".to_owned(), |limit| format!("give --slots {limit}"));
+    let is_in_use = info.is_locked() || !info.waiters.is_empty();
+    if is_in_use && info.limit != request.slots {
+        let fix = match info.limit {
+            Some(limit) => format!("give --slots {limit}"),
+            None => "leave out --slots".to_owned(),
+        };
         return Err(Failure::usage(format!("{} is in use as another kind of lock: {fix}", info.name)));
     }
-    let wanted = if request.shared || request.slots.is_some() { 1 } else { Permits::ALL };
-    let needed: u64 = info.holders.iter().map(|holder| holder.permits).chain([wanted]).map(u64::from).sum();
-    Ok(info.waiters.is_empty() && needed <= request.slots.unwrap_or(Permits::ALL).into())
+    let is_exclusive = !request.shared && request.slots.is_none();
+    let wanted_permits = if is_exclusive { Permits::ALL } else { 1 };
+    let held_permits: u64 = info.holders.iter().map(|holder| u64::from(holder.permits)).sum();
+    let limit = request.slots.unwrap_or(Permits::ALL);
+    let has_room = held_permits + u64::from(wanted_permits) <= u64::from(limit);
+    Ok(has_room && info.waiters.is_empty())
 }

@@ -1,7 +1,7 @@
 //! `--keep-output`: passes the command's output on, and keeps its end.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, PipeReader, Read, Write, pipe, stderr, stdout};
+use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write, pipe, stderr, stdout};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, poll};
 use rustix::io::ioctl_fionread;
-
-use tenure::internals::{Mutex, MutexGuard};
+use tenure::internals::Mutex;
 
 use crate::shared::clock;
+use crate::shared::process::child::Streams;
 
 /// So many bytes are kept here. The store takes fewer.
 const KEPT: usize = 2_048;
@@ -28,67 +28,92 @@ const SLOW_READER: Duration = Duration::from_secs(2);
 pub(super) struct Tail {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    /// Each pipe closes when its thread ends.
+    /// Only its thread keeps a pipe alive, so that the pipe closes when the thread ends.
     sources: Vec<Weak<Source>>,
 }
 
 #[derive(Default)]
 struct Shared {
     /// The pipes are only read under this lock, so that their bytes keep their order.
-    end: Mutex<End>,
+    last_bytes: Mutex<LastBytes>,
     has_command_ended: AtomicBool,
     write_error: OnceLock<io::Error>,
+}
+
+#[derive(Clone, Copy)]
+enum Stream {
+    Stdout,
+    Stderr,
 }
 
 /// The pipe from the command's stdout or stderr.
 struct Source {
     pipe: PipeReader,
-    is_stderr: bool,
+    stream: Stream,
     /// The bytes that were in the pipe after the command had ended.
     rest: OnceLock<Vec<u8>>,
 }
 
 /// The last bytes of the output.
 #[derive(Default)]
-struct End {
+struct LastBytes {
     bytes: Vec<u8>,
     /// So many of the last bytes are from stderr.
-    errors: usize,
+    stderr_at_end: usize,
 }
 
 impl Tail {
-    /// Also returns the command's stdout and stderr.
-    pub(super) fn start() -> io::Result<(Self, [Stdio; 2])> {
-        let (shared, mut threads, mut sources) = (Arc::new(Shared::default()), Vec::new(), Vec::new());
-        let mut pipe_to = |to: File, is_stderr| {
-            let ((pipe, theirs), shared) = (pipe()?, shared.clone());
-            let from = Arc::new(Source { pipe, is_stderr, rest: OnceLock::new() });
-            sources.push(Arc::downgrade(&from));
-            threads.push(thread::Builder::new().spawn(move || _ = shared.copy(&from, to))?);
-            io::Result::Ok(theirs)
+    /// Starts the threads. Also returns the pipes that the command has to write to.
+    pub(super) fn start() -> io::Result<(Self, Streams)> {
+        let our_stdout = File::from(stdout().as_fd().try_clone_to_owned()?);
+        let our_stderr = File::from(stderr().as_fd().try_clone_to_owned()?);
+        let is_one_file = is_same_file(&our_stdout, &our_stderr)?;
+
+        let mut tail = Self { shared: Arc::default(), threads: Vec::new(), sources: Vec::new() };
+        let stdout_pipe = tail.start_thread(Stream::Stdout, our_stdout)?;
+        let stderr_pipe = if is_one_file {
+            // After `2>&1`, both streams share one pipe, because two pipes would change the order of the lines.
+            stdout_pipe.try_clone()?
+        } else {
+            tail.start_thread(Stream::Stderr, our_stderr)?
         };
-        let (out, err) = (stdout().as_fd().try_clone_to_owned()?.into(), stderr().as_fd().try_clone_to_owned()?.into());
-        let id = |file: &File| file.metadata().map(|file| (file.dev(), file.ino()));
-        let is_one_file = id(&out)? == id(&err)?;
-        let out = pipe_to(out, false)?;
-        // After `2>&1`, two pipes would change the order of the lines.
-        let err = if is_one_file { out.try_clone()? } else { pipe_to(err, true)? };
-        Ok((Self { shared, threads, sources }, [out.into(), err.into()]))
+        Ok((tail, Streams { stdout: Stdio::from(stdout_pipe), stderr: Stdio::from(stderr_pipe) }))
+    }
+
+    /// Starts a thread that copies from a new pipe to `destination`. Returns the end of the pipe that the command writes to.
+    fn start_thread(&mut self, stream: Stream, destination: File) -> io::Result<PipeWriter> {
+        let (reader, writer) = pipe()?;
+        let source = Arc::new(Source { pipe: reader, stream, rest: OnceLock::new() });
+        self.sources.push(Arc::downgrade(&source));
+        let shared = self.shared.clone();
+        let thread = thread::Builder::new().spawn(move || {
+            let _ = shared.copy(&source, destination);
+        })?;
+        self.threads.push(thread);
+        Ok(writer)
     }
 
     /// The end of the output. Call it after the command has ended.
     pub(super) async fn text(&self) -> String {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
         clock::timeout(SLOW_READER, self.passed_on()).await;
-        // A thread that still waits for our reader has left the true end in its pipe.
-        let mut end = self.shared.end();
+        // If a thread still waits for our reader, the true end of the output is still in its pipe. So we read those pipes here.
+        let mut last_bytes = self.shared.last_bytes.lock();
         for source in self.sources.iter().filter_map(Weak::upgrade) {
-            // The order is unknown now, and a backlog of stdout must not displace the latest error message.
-            let errors = if source.is_stderr { Vec::new() } else { end.take_errors() };
-            source.read_rest(&mut end);
-            end.push(&errors, true);
+            match source.stream {
+                Stream::Stderr => {
+                    source.read_rest(&mut last_bytes);
+                }
+                Stream::Stdout => {
+                    // We no longer know the order of the two streams. A backlog of stdout must not displace the latest error
+                    // message, so we move that message behind the backlog.
+                    let error_message = last_bytes.take_stderr_at_end();
+                    source.read_rest(&mut last_bytes);
+                    last_bytes.push(&error_message, Stream::Stderr);
+                }
+            }
         }
-        String::from_utf8_lossy(&end.bytes).into_owned()
+        String::from_utf8_lossy(&last_bytes.bytes).into_owned()
     }
 
     /// Why some output was lost, as on a full disk. The command has not seen that error.
@@ -110,40 +135,44 @@ impl Tail {
 }
 
 impl Shared {
-    /// If our own output is closed, it closes the pipe, so that the command notices that as it would without us.
-    fn copy(&self, from: &Source, mut to: File) -> io::Result<()> {
+    /// Copies the pipe to `destination` and keeps the last bytes, until the command has ended or has closed the pipe.
+    ///
+    /// It also returns if nobody reads `destination` any more. That closes the pipe, so the command notices it as it would
+    /// without us.
+    fn copy(&self, source: &Source, mut destination: File) -> io::Result<()> {
         let mut buffer = vec![0; 65_536];
         loop {
-            let is_ready = poll(&mut [PollFd::new(from.pipe.as_fd(), PollFlags::POLLIN)], CHECK_MS) == Ok(1);
-            let mut end = self.end();
+            let ready_pipes = poll(&mut [PollFd::new(source.pipe.as_fd(), PollFlags::POLLIN)], CHECK_MS);
+            // We read under the mutex, but release it before we write, because a write may block.
+            let mut last_bytes = self.last_bytes.lock();
             if self.has_command_ended.load(Ordering::SeqCst) {
-                let rest = from.read_rest(&mut end);
-                drop(end);
-                return self.pass_on(rest, &mut to);
+                let rest = source.read_rest(&mut last_bytes);
+                drop(last_bytes);
+                return self.pass_on(rest, &mut destination);
             }
-            if is_ready {
-                let length @ 1.. = (&from.pipe).read(&mut buffer)? else { return Ok(()) };
-                end.push(&buffer[..length], from.is_stderr);
-                drop(end);
-                self.pass_on(&buffer[..length], &mut to)?;
+            if ready_pipes == Ok(1) {
+                let length = (&source.pipe).read(&mut buffer)?;
+                if length == 0 {
+                    return Ok(());
+                }
+                last_bytes.push(&buffer[..length], source.stream);
+                drop(last_bytes);
+                self.pass_on(&buffer[..length], &mut destination)?;
             }
         }
     }
 
-    fn end(&self) -> MutexGuard<'_, End> {
-        self.end.lock()
-    }
-
-    fn pass_on(&self, mut bytes: &[u8], to: &mut File) -> io::Result<()> {
+    /// Writes all bytes. It only fails if nobody reads `destination` any more. Any other error goes into `write_error`.
+    fn pass_on(&self, mut bytes: &[u8], destination: &mut File) -> io::Result<()> {
         while !bytes.is_empty() {
-            match to.write(bytes) {
+            match destination.write(bytes) {
                 Ok(length) => bytes = &bytes[length..],
-                // Our parent may have made our output non-blocking.
+                // Our parent may have made our output non-blocking. We wait for room then.
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                    let _ = poll(&mut [PollFd::new(to.as_fd(), PollFlags::POLLOUT)], CHECK_MS);
+                    let _ = poll(&mut [PollFd::new(destination.as_fd(), PollFlags::POLLOUT)], CHECK_MS);
                 }
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Err(error),
-                // Closing the pipe would kill the command with SIGPIPE, and hide the cause.
+                // If we failed here, the pipe would close. That would kill the command with SIGPIPE, and hide the cause.
                 Err(error) => {
                     let _ = self.write_error.set(error);
                     break;
@@ -155,26 +184,42 @@ impl Shared {
 }
 
 impl Source {
-    /// Empties the pipe into `end`, at the first call only, and returns those bytes.
-    fn read_rest(&self, end: &mut End) -> &[u8] {
+    /// Empties the pipe into `last_bytes`, at the first call only, and returns those bytes.
+    fn read_rest(&self, last_bytes: &mut LastBytes) -> &[u8] {
         self.rest.get_or_init(|| {
             // A process in the background may keep the pipe open, so only the bytes that are in it now count.
+            let bytes_in_pipe = ioctl_fionread(&self.pipe).unwrap_or(0);
             let mut rest = Vec::new();
-            let _ = (&self.pipe).take(ioctl_fionread(&self.pipe).unwrap_or(0)).read_to_end(&mut rest);
-            end.push(&rest, self.is_stderr);
+            let _ = (&self.pipe).take(bytes_in_pipe).read_to_end(&mut rest);
+            last_bytes.push(&rest, self.stream);
             rest
         })
     }
 }
 
-impl End {
-    fn push(&mut self, bytes: &[u8], is_stderr: bool) {
-        self.bytes.extend(&bytes[bytes.len().saturating_sub(KEPT)..]);
-        self.bytes.drain(..self.bytes.len().saturating_sub(KEPT));
-        self.errors = if is_stderr { (self.errors + bytes.len()).min(KEPT) } else { 0 };
+impl LastBytes {
+    /// Appends `new_bytes`, and drops all but the last [`KEPT`] bytes.
+    fn push(&mut self, new_bytes: &[u8], stream: Stream) {
+        let first_kept = new_bytes.len().saturating_sub(KEPT);
+        self.bytes.extend(&new_bytes[first_kept..]);
+        let excess = self.bytes.len().saturating_sub(KEPT);
+        self.bytes.drain(..excess);
+        self.stderr_at_end = match stream {
+            Stream::Stdout => 0,
+            Stream::Stderr => (self.stderr_at_end + new_bytes.len()).min(KEPT),
+        };
     }
 
-    fn take_errors(&mut self) -> Vec<u8> {
-        self.bytes.split_off(self.bytes.len() - std::mem::take(&mut self.errors))
+    /// Removes the bytes from stderr that stand at the end, and returns them.
+    fn take_stderr_at_end(&mut self) -> Vec<u8> {
+        let start = self.bytes.len() - self.stderr_at_end;
+        self.stderr_at_end = 0;
+        self.bytes.split_off(start)
     }
+}
+
+fn is_same_file(one: &File, other: &File) -> io::Result<bool> {
+    let one = one.metadata()?;
+    let other = other.metadata()?;
+    Ok(one.dev() == other.dev() && one.ino() == other.ino())
 }
