@@ -1,5 +1,7 @@
 //! What the errors of etcd mean, and what to do about them.
 
+use std::time::Duration;
+
 use tonic::Code;
 
 use crate::base::error::{Cause, Error, ErrorKind};
@@ -10,8 +12,8 @@ pub(super) const MAKE_ROOM: &str = "It has reached its quota, so it grants no lo
 
 /// Whether an error of [`explain`] says that etcd has reached its quota.
 pub(super) fn is_full(error: &Error) -> bool {
-    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref());
-    cause.is_some_and(|cause| says(cause, "space exceeded"))
+    let error_of_etcd = std::error::Error::source(error).and_then(|source| source.downcast_ref());
+    error_of_etcd.is_some_and(|source| says(source, "space exceeded"))
 }
 
 /// The token of the login has expired, or somebody has changed etcd's users. The request was not carried out.
@@ -27,19 +29,27 @@ pub(super) fn needs_connection(error: &etcd_client::Error) -> bool {
     needs_login(error) || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
 }
 
-/// etcd has one code for many causes.
+/// Whether etcd's message contains the text. Its codes do not tell the causes apart.
 pub(super) fn says(error: &etcd_client::Error, text: &str) -> bool {
     matches!(error, etcd_client::Error::GRpcStatus(status) if status.message().contains(text))
 }
 
+pub(super) fn silent(who: &str, limit: Duration) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("{who} did not answer within {limit:?} (connect_timeout)"))
+        .because(Cause::Silent)
+}
+
+/// Gives an error of etcd a kind, a cause and advice.
+///
 /// `unclear` is the kind of an error after which nobody knows whether etcd has carried out the request.
 pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unclear: ErrorKind) -> Error {
     let etcd_client::Error::GRpcStatus(status) = &error else {
         return Error::with_source(unclear, format!("{server}: {error}"), error);
     };
-    let grant = format!(
+    let grant_rights = format!(
         "Grant this user's role the keys: etcdctl role grant-permission ROLE --prefix=true readwrite {prefix}/"
     );
+    // One code stands for many causes, so the known messages are tested before the codes.
     let (kind, advice) = match status.code() {
         _ if needs_login(&error) => (ErrorKind::Unavailable, "Try again, which logs in again"),
         _ if says(&error, "user name is empty") => {
@@ -56,11 +66,12 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unc
         _ if says(&error, "request is too large") => {
             (ErrorKind::Invalid, "Use less metadata, or raise its --max-request-bytes")
         }
-        Code::PermissionDenied | Code::Unauthenticated => (ErrorKind::Denied, &*grant),
+        Code::PermissionDenied | Code::Unauthenticated => (ErrorKind::Denied, grant_rights.as_str()),
         Code::InvalidArgument | Code::OutOfRange => (ErrorKind::Invalid, "Check the lock's options"),
         Code::Unimplemented => (ErrorKind::Unsupported, "Use the client port of etcd 3.4 or later"),
         // A lease has expired.
         Code::NotFound => (ErrorKind::Unavailable, "Try again"),
+        // etcd itself has answered, and not a proxy or the network.
         _ if says(&error, "etcdserver:") => (unclear, "Check that a majority of its members is up and not overloaded"),
         _ => (unclear, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use etcd_client::{AlarmAction, AlarmType};
 
 use super::connection::dial;
-use super::errors::{MAKE_ROOM, explain, says};
+use super::errors::{MAKE_ROOM, explain, says, silent};
 use super::url;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -35,24 +35,26 @@ impl EtcdHealth {
     pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
         let config = url::parse(url)?;
         let wait_for_others = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
-        let dial::Chosen { member, failures, .. } = dial::connect(&config, None, wait_for_others).await?;
-        let (name, mut client) = (member.name, member.client.maintenance_client());
-        let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None);
-        let alarms = Env::system().timeout(config.connect_timeout, alarms).await;
-        let alarms = alarms.ok_or_else(|| dial::silent(&name, config.connect_timeout))?;
-        if alarms.as_ref().is_err_and(|error| says(error, "permission denied")) {
-            return Ok(Self { failures, alarm: None, sees_alarms: false });
-        }
-        let alarms = alarms.map_err(|error| explain(&name, &config.prefix, error, ErrorKind::Unavailable))?;
-        let alarm = alarms.alarms().iter().find_map(|alarm| match alarm.alarm() {
+        let cluster_before = None;
+        let dial::Chosen { member, failures, .. } = dial::connect(&config, cluster_before, wait_for_others).await?;
+        let name = member.name;
+        let mut client = member.client.maintenance_client();
+        // The type `None` asks for the alarms of all types.
+        let list_alarms = client.alarm(AlarmAction::Get, AlarmType::None, None);
+        let listed = match Env::system().timeout(config.connect_timeout, list_alarms).await {
+            Some(Ok(listed)) => listed,
+            Some(Err(error)) if says(&error, "permission denied") => {
+                return Ok(Self { failures, alarm: None, sees_alarms: false });
+            }
+            Some(Err(error)) => return Err(explain(&name, &config.prefix, error, ErrorKind::Unavailable)),
+            None => return Err(silent(&name, config.connect_timeout)),
+        };
+        let message = listed.alarms().iter().find_map(|alarm| match alarm.alarm() {
             AlarmType::None => None,
             AlarmType::Nospace => Some(format!("{name} has the alarm NOSPACE. {MAKE_ROOM}")),
             AlarmType::Corrupt => Some(format!("{name} has the alarm CORRUPT. Replace the member that it names")),
         });
-        Ok(Self {
-            failures,
-            alarm: alarm.map(|message| Error::new(ErrorKind::Unavailable, message)),
-            sees_alarms: true,
-        })
+        let alarm = message.map(|message| Error::new(ErrorKind::Unavailable, message));
+        Ok(Self { failures, alarm, sees_alarms: true })
     }
 }

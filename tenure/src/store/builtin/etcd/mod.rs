@@ -22,7 +22,8 @@ use tokio::task::JoinHandle;
 pub use self::builder::EtcdBuilder;
 use self::connection::Connection;
 use self::locks::operation::Operation;
-use self::locks::stored::{Keys, Lock, found};
+use self::locks::plan::put_into_inbox;
+use self::locks::stored::{Keys, Lock, found, lock_name};
 use crate::base::env::Env;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
@@ -81,12 +82,14 @@ struct Inner {
     connection: Arc<Connection>,
     inbox: Inbox,
     hub: Hub,
-    /// Delivers what comes into the inbox.
+    /// The task that passes the notifications in the inbox to the hub.
     delivery: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// How many locks a transaction reads. Each takes two of its 128 requests.
-const READS: usize = 64;
+const LOCKS_PER_READ: usize = 64;
+/// How long a notification of [`Store::notify`] stays in its inbox.
+const NOTIFICATION_TTL: Micros = 10_000_000;
 
 impl Etcd {
     /// Connects to the servers at a URL: `etcd://[user:password@]host[:port],host,…[?prefix=tenure]`.
@@ -118,30 +121,42 @@ impl Etcd {
     }
 
     fn new(connection: Connection) -> Self {
-        let inbox = format!("{:032x}", Env::system().bits()).into();
-        let store =
-            Self(Arc::new(Inner { connection: connection.into(), inbox, hub: Hub::new(), delivery: Mutex::default() }));
-        store.connection();
+        let store = Self(Arc::new(Inner {
+            connection: Arc::new(connection),
+            inbox: Inbox::from(format!("{:032x}", Env::system().bits())),
+            hub: Hub::new(),
+            delivery: Mutex::default(),
+        }));
+        store.keep_delivering();
         store
     }
 
-    /// The connection. This also starts the delivery of notifications, at first and after the runtime of the program's
-    /// client has ended.
+    /// The connection, for an operation. This also makes sure that notifications are delivered.
     fn connection(&self) -> &Arc<Connection> {
+        self.keep_delivering();
+        &self.0.connection
+    }
+
+    /// Starts the task that delivers notifications, unless it runs. It may have ended with the runtime of the program's client.
+    fn keep_delivering(&self) {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
         let mut delivery = delivery.lock();
-        if delivery.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (inbox, shared) = (format!("{}/inbox/{inbox}/", connection.prefix), connection.clone());
-            let listen = move |listener| shared.clone().listen(inbox.clone(), listener);
-            *delivery = connection.executor.spawn(keep_listening(Env::system(), hub.clone(), listen));
+        let is_running = delivery.as_ref().is_some_and(|task| !task.is_finished());
+        if is_running {
+            return;
         }
-        connection
+        let folder = format!("{}/inbox/{inbox}/", connection.prefix);
+        let connection_of_task = connection.clone();
+        let listen = move |listener| connection_of_task.clone().listen(folder.clone(), listener);
+        *delivery = connection.executor.spawn(keep_listening(Env::system(), hub.clone(), listen));
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.delivery.get_mut().iter().for_each(JoinHandle::abort);
+        if let Some(task) = self.delivery.get_mut() {
+            task.abort();
+        }
     }
 }
 
@@ -158,9 +173,15 @@ impl fmt::Debug for Etcd {
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         self.0.connection.process.check()?;
-        let (connection, inbox, key, op) = (self.connection().clone(), self.0.inbox.clone(), key.clone(), op.clone());
-        let operation = async move { Operation::new(&connection, &inbox, &key).await?.apply(&op).boxed().await };
-        self.0.connection.executor.run(operation).await
+        let connection = self.connection().clone();
+        let inbox = self.0.inbox.clone();
+        let key = key.clone();
+        let op = op.clone();
+        let work = async move {
+            let operation = Operation::new(&connection, &inbox, &key).await?;
+            operation.apply(&op).boxed().await
+        };
+        self.0.connection.executor.run(work).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
@@ -168,28 +189,32 @@ impl Store for Etcd {
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        let (connection, mut snapshots) = (self.connection(), Vec::with_capacity(keys.len()));
-        for some in keys.chunks(READS) {
-            let requests = some.iter().flat_map(|key| Keys::new(&connection.prefix, key).read()).collect();
-            let reply = match connection.read(requests).await {
+        let connection = self.connection();
+        let mut snapshots = Vec::with_capacity(keys.len());
+        for chunk in keys.chunks(LOCKS_PER_READ) {
+            let reads = chunk.iter().flat_map(|key| Keys::new(&connection.prefix, key).read_whole()).collect();
+            let reply = match connection.read(reads).await {
                 Ok(reply) => reply,
                 Err(error) => {
+                    // All locks that are still unread get this error.
                     snapshots.resize(keys.len(), Err(error));
                     break;
                 }
             };
-            let mut found = found(&reply);
-            for _ in some {
-                let pair = [found.next(), found.next()];
-                let lock = Lock::new(pair.into_iter().flatten(), Env::system().wall());
-                snapshots.push(lock.map(|Lock { record, now, .. }| Snapshot { record, now }));
+            let mut replies = found(&reply);
+            for _key in chunk {
+                // Each lock has two replies in a row.
+                let clock = replies.next();
+                let folder = replies.next();
+                let lock = Lock::new([clock, folder].into_iter().flatten(), Env::system().wall());
+                snapshots.push(lock.map(|lock| Snapshot { record: lock.record, now: lock.now }));
             }
         }
         snapshots
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        self.connection().list("lock", locks::stored::name).await
+        self.connection().list("lock", lock_name).await
     }
 
     async fn ping(&self) -> Result<()> {
@@ -198,7 +223,9 @@ impl Store for Etcd {
 
     async fn flush(&self) {
         if self.0.hub.is_done() {
-            self.0.delivery.lock().take().inspect(JoinHandle::abort);
+            if let Some(task) = self.0.delivery.lock().take() {
+                task.abort();
+            }
             self.0.connection.disconnect();
         }
     }
@@ -217,13 +244,11 @@ impl Store for Etcd {
     }
 
     async fn notify(&self, _key: &Key, notification: Notification) {
-        // Notifications are best effort. Each of them stays for ten seconds.
+        // Notifications are best effort, so errors are ignored.
         let connection = self.connection();
-        if let Ok(lease) = connection.lease(10_000_000).await {
-            let _ = connection
-                .write(Txn::new().and_then([locks::plan::deposit(&connection.prefix, &notification, lease)]))
-                .await;
-        }
+        let Ok(lease) = connection.new_lease(NOTIFICATION_TTL).await else { return };
+        let put = put_into_inbox(&connection.prefix, &notification, lease);
+        let _ = connection.write(Txn::new().and_then([put])).await;
     }
 
     fn properties(&self) -> Option<Properties> {

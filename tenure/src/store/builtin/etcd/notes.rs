@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use super::Etcd;
-use super::locks::stored::{found, unreadable};
+use super::locks::stored::{Found, found, unreadable};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
@@ -12,21 +12,30 @@ use crate::store::shared::{Note, NoteStore};
 #[async_trait]
 impl NoteStore for Etcd {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        stored(&self.connection().read(vec![TxnOp::get(path(self, key), None)]).await?)
+        let reply = self.connection().read(vec![TxnOp::get(path(self, key), None)]).await?;
+        note_in(&reply)
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        // This also refuses to replace something that is no note.
-        if let Some(stored) = self.get(key).await?.filter(|stored| stored.version >= note.version) {
+        // This read fails if the key has something that is no note, so that is never replaced.
+        if let Some(stored) = self.get(key).await?
+            && stored.version >= note.version
+        {
             return Ok(stored);
         }
-        let (path, version) = (path(self, key), format!("{:032x}", note.version));
-        // A value with the same version is longer, and so greater too. Without a key, the comparison fails.
+        let path = path(self, key);
+        let version = format!("{:032x}", note.version);
+        let value = [version.as_bytes(), b" ", &note.value].concat();
+        // etcd compares text. A stored value with the same version is longer than the version alone, and so greater too.
+        // If the key is missing, the condition is false.
+        let has_same_or_later_version = Compare::value(&*path, CompareOp::Greater, &*version);
         let raise = Txn::new()
-            .when([Compare::value(&*path, CompareOp::Greater, &*version)])
+            .when([has_same_or_later_version])
             .and_then([TxnOp::get(&*path, None)])
-            .or_else([TxnOp::put(&*path, [version.as_bytes(), b" ", &note.value].concat(), None)]);
-        Ok(stored(&self.connection().write(raise).await?)?.unwrap_or_else(|| note.clone()))
+            .or_else([TxnOp::put(&*path, value, None)]);
+        let reply = self.connection().write(raise).await?;
+        // The reply has a note only if the stored one has stayed.
+        Ok(note_in(&reply)?.unwrap_or_else(|| note.clone()))
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
@@ -42,12 +51,16 @@ fn path(store: &Etcd, key: &Key) -> String {
     format!("{}/note/{key}", store.0.connection.prefix)
 }
 
-fn stored(reply: &TxnResponse) -> Result<Option<Note>> {
-    let parse = |bytes: &[u8]| {
-        let (version, value) = bytes.split_at_checked(32)?;
-        let version = u128::from_str_radix(str::from_utf8(version).ok()?, 16).ok()?;
-        Note::new(version, value.strip_prefix(b" ")?.to_vec()).ok()
-    };
-    let key = found(reply).next().and_then(|mut found| found.keys.pop());
-    key.map(|key| parse(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, &key))).transpose()
+/// The note that a transaction has read, if any.
+fn note_in(reply: &TxnResponse) -> Result<Option<Note>> {
+    let Some(key) = found(reply).next().and_then(Found::into_key) else { return Ok(None) };
+    let note = decode(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, &key))?;
+    Ok(Some(note))
+}
+
+fn decode(bytes: &[u8]) -> Option<Note> {
+    let (hex_digits, rest) = bytes.split_at_checked(32)?;
+    let version = u128::from_str_radix(str::from_utf8(hex_digits).ok()?, 16).ok()?;
+    let value = rest.strip_prefix(b" ")?;
+    Note::new(version, value.to_vec()).ok()
 }

@@ -11,11 +11,15 @@ use crate::store::shared::url::Address;
 const TLS: &Conventions = &Conventions {
     alpn: Some(b"h2"),
     file_options: ["ca", "cert", "key"],
-    // The tools of etcd refuse it, as all programs in Go do.
+    // The tools of etcd refuse a certificate that has the host only as its common name, as all programs in Go do.
     accepts_common_name: false,
     adds_public_roots: false,
     if_name_is_wrong: GIVE_SERVER_NAME,
 };
+
+const DEFAULT_PORT: u16 = 2379;
+/// The least and the most that the option `connect_timeout` may be.
+const CONNECT_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(3600));
 
 /// A parsed and checked URL.
 #[derive(Clone, Debug)]
@@ -30,19 +34,28 @@ pub(crate) struct Config {
 
 pub(crate) fn parse(text: &str) -> Result<Config> {
     let mut url = parse_url(text)?;
-    if url.scheme.family.name() != "etcd" || !matches!(url.path, "" | "/") {
+    let has_path = !matches!(url.path, "" | "/");
+    if url.scheme.family.name() != "etcd" || has_path {
         return Err(invalid(
             "invalid etcd URL: expected etcd://user:password@host:port,host:port?prefix=tenure, or etcds:// for TLS",
         ));
     }
-    let (members, user) = (url.addresses(2379)?, url.user()?);
-    let written = url.password()?.filter(|password| user.is_some() || !password.is_empty());
+    let members = url.addresses(DEFAULT_PORT)?;
+    let user = url.user()?;
+    let password_in_url = match url.password()? {
+        // `etcd://:@host` has no login.
+        Some(password) if password.is_empty() && user.is_none() => None,
+        password => password,
+    };
     let options = &mut url.options;
-    let prefix = options.read("prefix", "a word such as tenure", |text| (!text.is_empty()).then(|| text.to_owned()))?;
-    let connect_timeout = options.duration("connect_timeout", (Duration::from_millis(1), Duration::from_secs(3600)))?;
-    let (password, tls) = (Password::of_url(written, options)?, Tls::of_url(TLS, options)?);
+    let unless_empty = |text: &str| if text.is_empty() { None } else { Some(text.to_owned()) };
+    let prefix = options.read("prefix", "a word such as tenure", unless_empty)?;
+    let connect_timeout = options.duration("connect_timeout", CONNECT_TIMEOUT_RANGE)?;
+    let password = Password::of_url(password_in_url, options)?;
+    let tls = Tls::of_url(TLS, options)?;
     options.finish()?;
-    if !url.scheme.is_tls && tls != Tls::new(TLS) {
+    let has_tls_options = tls != Tls::new(TLS);
+    if has_tls_options && !url.scheme.is_tls {
         return Err(invalid("the options ca, cert, key and server_name need TLS: use etcds://"));
     }
     let verify = if url.is_insecure { Verify::Nothing } else { Verify::Full };

@@ -1,4 +1,4 @@
-//! Chooses a member of the URL, connects to it, and logs in.
+//! Chooses a member of the URL.
 //!
 //! Separate clusters would each grant the same lock, and an address that does not answer may be such a cluster. So a client only uses
 //! a cluster that accounts for more than half of the URL's addresses: by those that it advertises, or by those that answer.
@@ -6,47 +6,24 @@
 //! A client that connects again has to pass the same test, unless it recognises its cluster. An address or an id alone proves nothing:
 //! a member may come back as a separate, empty cluster, and the first member of a cluster then even has the cluster's id.
 
-use std::collections::{BTreeSet, HashSet};
-use std::io;
+use std::collections::HashSet;
 use std::time::Duration;
 
-use etcd_client::{Client, ConnectOptions, LeaseGrantOptions};
+use etcd_client::LeaseGrantOptions;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio_rustls::TlsConnector;
-use tonic::transport::{Endpoint, Uri};
 
+use super::member::{Identity, Login, Member, login, name_of};
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
-use crate::base::system;
-use crate::store::builtin::etcd::errors::{explain, needs_connection, needs_login, says};
+use crate::store::builtin::etcd::errors::{explain, says, silent};
 use crate::store::builtin::etcd::url::Config;
-use crate::store::shared::net::dial::{HEAD_START, tcp};
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::url::Address;
 
-/// A member that has answered a request for which it needs a majority.
-pub(crate) struct Member {
-    pub(crate) client: Client,
-    /// As messages name it.
-    pub(crate) name: String,
-    address: Address,
-    identity: Identity,
-}
-
-/// What a member says about itself. etcd computes the ids from its settings, so separate clusters can have the same.
-#[derive(Clone)]
-struct Identity {
-    cluster: u64,
-    member: u64,
-    /// The ids of all members. `None` if the member has not listed them.
-    members: Option<BTreeSet<u64>>,
-    /// How many addresses of the URL the cluster advertises as its own.
-    advertised: usize,
-}
+/// The lease that tests whether two members are of one cluster outlasts the `connect_timeout` by so many seconds.
+const TEST_LEASE_MARGIN: i64 = 10;
 
 /// The cluster that a client has chosen.
 #[derive(Clone)]
@@ -64,250 +41,225 @@ pub(crate) struct Chosen {
     pub(crate) failures: Vec<Error>,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+/// The members of one cluster that have answered.
+struct Group {
+    /// The member that has answered first. It speaks for the group.
+    first: Member,
+    others: Vec<Member>,
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-/// Asks all members at once. All members must be of one cluster that answer before the client has chosen, or within `wait_for_others` after
-/// that. But a client that connects again takes the cluster that it had `before` as soon as it recognises it.
+/// Asks all members at once, and chooses the first one of a cluster that may grant locks.
+///
+/// Once it has such a cluster, it waits up to `wait_for_others` for each further answer. All members that answer must be of one
+/// cluster. But a client that connects again takes the cluster that it had `before` as soon as it recognises it.
 pub(crate) fn connect<'a>(
     config: &'a Config,
     before: Option<&'a Cluster>,
     wait_for_others: Duration,
 ) -> BoxFuture<'a, Result<Chosen>> {
-    Box::pin(async move {
-        let (env, limit) = (&Env::system(), config.connect_timeout);
-        let login = env.timeout(limit, login(config)).await.ok_or_else(|| silent("the password provider", limit))??;
-        let mut attempts = FuturesUnordered::new();
-        for address in &config.members {
-            let (name, config, address, login) = (name(address), config.clone(), address.clone(), login.clone());
-            let attempt = Box::pin(async move { member(&config, &address, login).await });
-            attempts.push(async move {
-                KnownServer::named(&name).connect(limit, attempt).await.unwrap_or_else(|| Err(silent(&name, limit)))
-            });
+    Box::pin(choose(config, before, wait_for_others))
+}
+
+async fn choose(config: &Config, before: Option<&Cluster>, wait_for_others: Duration) -> Result<Chosen> {
+    let env = Env::system();
+    let login = match env.timeout(config.connect_timeout, login(config)).await {
+        Some(login) => login?,
+        None => return Err(silent("the password provider", config.connect_timeout)),
+    };
+    let mut attempts = FuturesUnordered::new();
+    for address in &config.members {
+        attempts.push(attempt(config.clone(), address.clone(), login.clone()));
+    }
+    let mut groups: Vec<Group> = Vec::new();
+    let mut failures = Vec::new();
+    loop {
+        if let Some(before) = before
+            && let Some(index) = groups.iter().position(|group| before.recognises(config, group))
+        {
+            let known_addresses = before.addresses.clone();
+            return Ok(groups.swap_remove(index).into_chosen(known_addresses, failures));
         }
-        // The members that have answered, by cluster.
-        let (mut groups, mut failures) = (Vec::<Vec<Member>>::new(), Vec::new());
-        let known =
-            |groups: &[Vec<Member>]| groups.iter().position(|group| before.is_some_and(|ours| ours.is(config, group)));
-        let chosen = loop {
-            let chosen = groups.iter().position(|group| may_grant(config, group, before));
-            let next = match chosen {
-                _ if known(&groups).is_some() => break known(&groups),
-                None => attempts.next().await,
-                Some(_) if wait_for_others.is_zero() => None,
-                Some(_) => env.timeout(wait_for_others, attempts.next()).await.flatten(),
-            };
-            let Some(next) = next else { break chosen.filter(|_| groups.len() == 1) };
-            failures.extend(async { add(config, &mut groups, next?).await }.await.err());
-            if let (None, [one, other, ..]) = (before, &groups[..]) {
-                return Err(invalid(separate(one, other)));
-            }
+        let has_usable_group = groups.iter().any(|group| group.may_grant(config, before));
+        let next_answer = if !has_usable_group {
+            attempts.next().await
+        } else if wait_for_others.is_zero() {
+            break;
+        } else {
+            env.timeout(wait_for_others, attempts.next()).await.flatten()
         };
-        let before = before.filter(|_| known(&groups).is_some());
-        let Some(mut group) = chosen.map(|chosen| groups.swap_remove(chosen)) else {
-            return Err(none_may_grant(config, &groups, failures));
+        // There is none if all attempts have ended, or if the wait is over.
+        let Some(answer) = next_answer else { break };
+        let added = match answer {
+            Ok(member) => add_to_its_group(config, &mut groups, member).await,
+            Err(error) => Err(error),
         };
-        let mut addresses = before.map(|before| before.addresses.clone()).unwrap_or_default();
-        addresses.extend(group.iter().map(|member| member.address.clone()));
-        let member = group.swap_remove(0);
-        Ok(Chosen { cluster: Cluster { identity: member.identity.clone(), addresses }, member, failures })
-    })
+        if let Err(error) = added {
+            failures.push(error);
+        }
+        // At the first connection, a second cluster means that the URL is wrong.
+        if before.is_none()
+            && let [one, other, ..] = &groups[..]
+        {
+            return Err(invalid(message_on_separate_clusters(one, other)));
+        }
+    }
+    if groups.len() == 1 && groups[0].may_grant(config, before) {
+        let known_addresses = HashSet::new();
+        return Ok(groups.swap_remove(0).into_chosen(known_addresses, failures));
+    }
+    Err(why_none_was_chosen(config, &groups, failures))
+}
+
+/// Connects to the member at one address, within the time that this server is allowed.
+async fn attempt(config: Config, address: Address, login: Option<Login>) -> Result<Member> {
+    let name = name_of(&address);
+    let limit = config.connect_timeout;
+    let connecting = Box::pin(async move { Member::connect(&config, &address, login).await });
+    let connected_in_time = KnownServer::named(&name).connect(limit, connecting).await;
+    connected_in_time.unwrap_or_else(|| Err(silent(&name, limit)))
 }
 
 /// Ends the attempts that only go on to learn how slow a member is.
 pub(super) fn end_overdue_attempts(config: &Config) {
     for address in &config.members {
-        KnownServer::named(&name(address)).straggler.give_up();
+        KnownServer::named(&name_of(address)).straggler.give_up();
     }
 }
 
 impl Cluster {
-    /// Whether these members are of this cluster: they have its id, and either most addresses of the URL or its list of members.
-    fn is(&self, config: &Config, group: &[Member]) -> bool {
-        let (ours, theirs) = (&self.identity, &group[0].identity);
+    /// Whether the group is of this cluster: it has its id, and either most addresses of the URL or its list of members.
+    fn recognises(&self, config: &Config, group: &Group) -> bool {
+        let ours = &self.identity;
+        let theirs = &group.first.identity;
+        if ours.cluster_id != theirs.cluster_id {
+            return false;
+        }
+        if is_majority(config, group.len()) {
+            return true;
+        }
         let has_same_members = ours.members.is_some() && ours.members == theirs.members;
-        let is_in_place =
-            is_most(config, theirs.advertised) || group.iter().any(|member| self.addresses.contains(&member.address));
-        ours.cluster == theirs.cluster && (is_most(config, group.len()) || (has_same_members && is_in_place))
+        let advertises_majority = is_majority(config, theirs.advertised);
+        let has_known_address = group.members().any(|member| self.addresses.contains(&member.address));
+        has_same_members && (advertises_majority || has_known_address)
     }
 }
 
-fn is_most(config: &Config, addresses: usize) -> bool {
+impl Group {
+    fn len(&self) -> usize {
+        1 + self.others.len()
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Member> {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+
+    /// Whether this cluster accounts for most addresses of the URL. Then no other cluster can, and so grant the same locks.
+    ///
+    /// A cluster that was restored from a snapshot has a new id, and passes when most of its addresses answer.
+    fn may_grant(&self, config: &Config, before: Option<&Cluster>) -> bool {
+        let identity = &self.first.identity;
+        let majority_has_answered = is_majority(config, self.len());
+        let advertises_majority = is_majority(config, identity.advertised);
+        let has_new_id = before.is_some_and(|before| before.identity.cluster_id != identity.cluster_id);
+        majority_has_answered || (advertises_majority && !has_new_id)
+    }
+
+    /// Chooses the first member. `known_addresses` have answered for the same cluster at earlier connections.
+    fn into_chosen(self, known_addresses: HashSet<Address>, failures: Vec<Error>) -> Chosen {
+        let mut addresses = known_addresses;
+        addresses.extend(self.members().map(|member| member.address.clone()));
+        let cluster = Cluster { identity: self.first.identity.clone(), addresses };
+        Chosen { member: self.first, cluster, failures }
+    }
+}
+
+/// Whether so many addresses are more than half of those in the URL.
+fn is_majority(config: &Config, addresses: usize) -> bool {
     2 * addresses > config.members.len()
 }
 
-/// Whether no other cluster of the URL can pass this test, and so grant the same locks. A cluster that was restored from a snapshot
-/// has a new id, and passes when most of its addresses answer.
-fn may_grant(config: &Config, group: &[Member], before: Option<&Cluster>) -> bool {
-    let identity = &group[0].identity;
-    is_most(config, group.len())
-        || (is_most(config, identity.advertised)
-            && before.is_none_or(|before| before.identity.cluster == identity.cluster))
-}
-
-fn separate(one: &[Member], other: &[Member]) -> String {
+fn message_on_separate_clusters(one: &Group, other: &Group) -> String {
     format!(
         "{} and {} are of different clusters, which would each grant the same lock. Name the members of one cluster",
-        one[0].name, other[0].name
+        one.first.name, other.first.name
     )
 }
 
-fn none_may_grant(config: &Config, groups: &[Vec<Member>], failures: Vec<Error>) -> Error {
-    // Only a client that connects again gets here with several clusters. It waits, because somebody may stop the wrong one.
+fn why_none_was_chosen(config: &Config, groups: &[Group], failures: Vec<Error>) -> Error {
+    // Only a client that connects again gets here with several clusters. It keeps trying, because somebody may stop the wrong one.
     if let [one, other, ..] = groups {
-        return Error::new(ErrorKind::Unavailable, separate(one, other));
+        return Error::new(ErrorKind::Unavailable, message_on_separate_clusters(one, other));
     }
-    let doubt = |group: &Vec<Member>| {
-        format!(
+    let mut reasons = Vec::new();
+    for group in groups {
+        reasons.push(format!(
             "{} is not used: its cluster has {} of the {} members that the URL names, and another address may be a separate etcd, \
              which would grant the same locks. Name only the members of one cluster, as `etcdctl member list` shows them",
-            group[0].name,
+            group.first.name,
             group.len(),
             config.members.len()
-        )
-    };
-    let all = groups.iter().map(doubt).chain(failures.iter().map(Error::to_string)).collect::<Vec<_>>().join("; ");
+        ));
+    }
+    reasons.extend(failures.iter().map(Error::to_string));
     let cause = Cause::of_all(&failures);
-    let lasting = failures.into_iter().find(|error| !error.is_transient());
-    lasting.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, all).because(cause))
+    // An error that waiting does not mend, such as a wrong password, is reported alone.
+    if let Some(lasting) = failures.into_iter().find(|error| !error.is_transient()) {
+        return lasting;
+    }
+    Error::new(ErrorKind::Unavailable, reasons.join("; ")).because(cause)
 }
 
-/// Adds a member to the group of its cluster.
-async fn add(config: &Config, groups: &mut Vec<Vec<Member>>, member: Member) -> Result<()> {
+/// Adds a member to the group of its cluster, or begins a new group with it.
+async fn add_to_its_group(config: &Config, groups: &mut Vec<Group>, member: Member) -> Result<()> {
     let limit = KnownServer::named(&member.name).limit(config.connect_timeout);
     for group in groups.iter_mut() {
-        let is_same = Env::system().timeout(limit, is_one_cluster(config, &group[0], &member)).await;
-        if is_same.ok_or_else(|| silent(&format!("{} or {}", group[0].name, member.name), limit))?? {
-            group.push(member);
+        let compared_in_time = Env::system().timeout(limit, is_one_cluster(config, &group.first, &member)).await;
+        let is_same_cluster = match compared_in_time {
+            Some(compared) => compared?,
+            None => return Err(silent(&format!("{} or {}", group.first.name, member.name), limit)),
+        };
+        if is_same_cluster {
+            group.others.push(member);
             return Ok(());
         }
     }
-    groups.push(vec![member]);
+    groups.push(Group { first: member, others: Vec::new() });
     Ok(())
 }
 
-/// If the ids leave a doubt, one member grants a lease and the other revokes it. That takes no right and changes no key.
 async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result<bool> {
-    let (ours, theirs) = (&one.identity, &other.identity);
-    let both_advertise_all = ours.advertised.min(theirs.advertised) >= config.members.len();
-    if ours.cluster != theirs.cluster || (ours.member != theirs.member && both_advertise_all) {
-        return Ok(ours.cluster == theirs.cluster);
+    if one.identity.cluster_id != other.identity.cluster_id {
+        return Ok(false);
     }
+    // Separate clusters can have the same id. It is only enough if two different members each advertise all addresses of the URL.
+    let are_different_members = one.identity.member_id != other.identity.member_id;
+    let advertises_all = |member: &Member| member.identity.advertised >= config.members.len();
+    if are_different_members && advertises_all(one) && advertises_all(other) {
+        return Ok(true);
+    }
+    share_their_leases(config, one, other).await
+}
+
+/// Whether the `other` member can revoke a lease that `one` has granted. This test takes no right and changes no key.
+async fn share_their_leases(config: &Config, one: &Member, other: &Member) -> Result<bool> {
     let failed = |member: &Member, error| explain(&member.name, &config.prefix, error, ErrorKind::Unavailable);
-    // The ids that etcd chooses could be those of a lease in the other cluster.
-    let lease = (Env::system().bits() as i64 & i64::MAX) | 1;
-    let (ttl, with_id) = (config.connect_timeout.as_secs() as i64 + 10, LeaseGrantOptions::new().with_id(lease));
-    match one.client.lease_client().grant(ttl, Some(with_id)).await {
-        // If both are full, neither grants a lock. But holders must still be able to renew and release.
+    // The id is random, because an id that etcd chooses could also be that of a lease in the other cluster.
+    let random = Env::system().bits() as i64;
+    // Without its sign bit and with its lowest bit set, it is above zero.
+    let lease = (random & i64::MAX) | 1;
+    let ttl = config.connect_timeout.as_secs() as i64 + TEST_LEASE_MARGIN;
+    match one.client.lease_client().grant(ttl, Some(LeaseGrantOptions::new().with_id(lease))).await {
+        Ok(_) => {}
+        // Two full members count as one cluster. Neither grants a lock, but holders must still be able to renew and release.
         Err(error) if says(&error, "space exceeded") => {
-            let theirs = other.client.lease_client().grant(ttl, None).await;
-            return Ok(theirs.is_err_and(|error| says(&error, "space exceeded")));
+            let granted_by_other = other.client.lease_client().grant(ttl, None).await;
+            return Ok(granted_by_other.is_err_and(|error| says(&error, "space exceeded")));
         }
-        granted => drop(granted.map_err(|error| failed(one, error))?),
+        Err(error) => return Err(failed(one, error)),
     }
     match other.client.lease_client().revoke(lease).await {
+        Ok(_) => Ok(true),
         Err(error) if says(&error, "lease not found") => Ok(false),
-        revoked => revoked.map(|_| true).map_err(|error| failed(other, error)),
+        Err(error) => Err(failed(other, error)),
     }
-}
-
-pub(crate) fn silent(who: &str, limit: Duration) -> Error {
-    Error::new(ErrorKind::Unavailable, format!("{who} did not answer within {limit:?} (connect_timeout)"))
-        .because(Cause::Silent)
-}
-
-async fn login(config: &Config) -> Result<Option<(String, String)>> {
-    match (&config.user, &config.password) {
-        (Some(user), Some(password)) => Ok(Some((user.clone(), password.get().await?))),
-        (None, None) => Ok(None),
-        _ => Err(invalid(
-            "etcd needs both a user and a password: use etcd://user:password@host, or user@host?password_file=FILE",
-        )),
-    }
-}
-
-async fn member(config: &Config, address: &Address, login: Option<(String, String)>) -> Result<Member> {
-    let (env, name) = (Env::system(), name(address));
-    let deadline = env.now() + config.connect_timeout;
-    let scheme = if config.tls.is_some() { "https" } else { "http" };
-    let wrong_host = |_| invalid("a host of the etcd URL is invalid: expected host:port,host:port");
-    let origin: Uri = format!("{scheme}://{address}").parse().map_err(wrong_host)?;
-    // The channel gets this one stream. When it ends, we choose a member and read the password again.
-    let mut once = Some(TokioIo::new(stream(config, address).await?));
-    let connector = tower::service_fn(move |_: Uri| {
-        std::future::ready(once.take().ok_or_else(|| io::Error::other("the connection was closed")))
-    });
-    // With `https` here, tonic would add TLS of its own if the program has that feature.
-    let channel = Endpoint::from_static("http://etcd")
-        .origin(origin)
-        .http2_keep_alive_interval(Duration::from_secs(6))
-        // This ends all requests, so it must outlast a slow member. The system notices a dead machine sooner.
-        .keep_alive_timeout(Duration::from_secs(20))
-        .connect_with_connector_lazy(connector);
-    let error = loop {
-        match greet(etcd_client::Channel::Tonic(channel.clone()), login.clone(), config).await {
-            Ok((client, identity)) => return Ok(Member { client, name, address: address.clone(), identity }),
-            // The server's reason says more than a timeout.
-            Err(error) if env.now() + 2 * HEAD_START > deadline => break error,
-            // An election takes about a second.
-            Err(error) if says(&error, "leader") || needs_login(&error) => env.sleep(HEAD_START).await,
-            Err(error) => break error,
-        }
-    };
-    // A server refuses a client's certificate after the handshake, and HTTP/2 loses the reason.
-    if let Some(tls) = config.tls.as_ref().filter(|_| needs_connection(&error))
-        && let Some(Err(cause)) = env.timeout(4 * HEAD_START, stream(config, address).await?.read_u8()).await
-        && let Some(refusal) = tls.explain(&name, &cause)
-    {
-        return Err(refusal);
-    }
-    Err(explain(&name, &config.prefix, error, ErrorKind::Unavailable))
-}
-
-/// Logs in and reads a key.
-async fn greet(
-    channel: etcd_client::Channel,
-    login: Option<(String, String)>,
-    config: &Config,
-) -> Result<(Client, Identity), etcd_client::Error> {
-    let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(false);
-    let mut client = Client::from_channel(channel, Some(options)).await?;
-    match client.update_user(login).await {
-        // etcdctl goes on too, so that clients can get their passwords before the server asks for them.
-        Err(error) if says(&error, "authentication is not enabled") => {}
-        logged_in => logged_in?,
-    }
-    let reply = client.get(format!("{}/", config.prefix), None).await?;
-    let (cluster, member) = reply.header().map_or((0, 0), |header| (header.cluster_id(), header.member_id()));
-    // Without the list, only the addresses that answer count.
-    let list = if config.members.len() > 1 { client.member_list().await.ok() } else { None };
-    let urls: Vec<&String> = list.iter().flat_map(|list| list.members()).flat_map(|one| one.client_urls()).collect();
-    let is_advertised = |address: &&Address| urls.iter().any(|url| url.ends_with(&format!("://{address}")));
-    let members = list.as_ref().map(|list| list.members().iter().map(etcd_client::Member::id).collect());
-    Ok((client, Identity { cluster, member, members, advertised: config.members.iter().filter(is_advertised).count() }))
-}
-
-async fn stream(config: &Config, address: &Address) -> Result<Box<dyn Stream>> {
-    let failed = |error: io::Error, advice: &str| {
-        Error::with_source(
-            ErrorKind::Unavailable,
-            format!("{} cannot be reached: {error}. {advice}", name(address)),
-            error,
-        )
-    };
-    let stream = tcp(&Env::system(), &address.host, address.port).await;
-    let stream = stream.map_err(|error| failed(error, "Start it, or correct the host and port"))?;
-    system::keep_alive(&stream, config.connect_timeout);
-    let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
-    match TlsConnector::from(std::sync::Arc::new(tls.config().await?)).connect(tls.name(&address.host)?, stream).await {
-        Ok(stream) => Ok(Box::new(stream)),
-        Err(error) => {
-            Err(tls.explain(&name(address), &error).unwrap_or_else(|| failed(error, "Use etcd:// if it has no TLS")))
-        }
-    }
-}
-
-fn name(address: &Address) -> String {
-    format!("etcd at {address}")
 }

@@ -1,5 +1,6 @@
 //! The connection to one member, which is replaced when it fails or falls silent. Only reads are ever sent twice.
-//! `dial.rs` chooses the member and logs in. `raft_terms.rs` remembers under which leader each lease was granted.
+//! `session.rs` is one such connection, and `target.rs` replaces it. `dial.rs` chooses the member, and `member.rs` logs in there.
+//! `raft_terms.rs` remembers under which leader each lease was granted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,32 +8,32 @@ use std::time::Duration;
 use etcd_client::{Client, GetOptions, Txn, TxnOp, TxnResponse, WatchOptions};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
-use self::dial::{Chosen, Cluster};
+use self::dial::Chosen;
 use self::raft_terms::RaftTerms;
+use self::session::Session;
+use self::target::Target;
 use super::errors::{explain, needs_connection, needs_login, says};
-use super::locks::crowd::{Crowd, Crowds};
+use super::locks::crowd::Crowd;
 use super::locks::recent::Recent;
 use super::locks::stored::{LeaseTime, found, seconds};
 use super::url::Config;
-use crate::base::env::{Env, Executor, Moment};
+use crate::base::env::Executor;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::Micros;
 use crate::store::shared::net::dial::HEAD_START;
 use crate::store::shared::net::listener::Listener;
 
 pub(super) mod dial;
+mod member;
 mod raft_terms;
+mod session;
+mod target;
 
-/// A member that has answered no request for so long is left. The requests that it has go on. If it answers
-/// one of them before another connection is open, it was only slow, and is used again.
-const SILENCE: Duration = Duration::from_secs(1);
-/// An attempt to connect may hang, however long its limit is. After this time another one begins beside it, and gets as long.
-const CONNECT_AGAIN: Duration = Duration::from_secs(5);
 /// How many keys a listing reads at once.
 const PAGE: i64 = 2_000;
 
@@ -42,116 +43,25 @@ pub(super) struct Connection {
     pub(super) process: Process,
     /// `None` for a client of the program, which connects again by itself.
     target: Option<Arc<Target>>,
+    /// The session that requests use, or the attempt to open it.
     current: Mutex<Connecting>,
     /// They outlast a session, because a new connection is no election.
     raft_terms: Mutex<RaftTerms>,
 }
 
-/// Where to connect again.
-struct Target {
-    config: Config,
-    cluster: Mutex<Cluster>,
-    /// The last session, until a new one is open.
-    last: Mutex<Option<Arc<Session>>>,
-}
-
-impl Target {
-    fn last(&self) -> MutexGuard<'_, Option<Arc<Session>>> {
-        self.last.lock()
-    }
-
-    async fn connect(&self) -> Result<Arc<Session>> {
-        let known = || self.cluster.lock();
-        let before = known().clone();
-        let last = self.last().clone();
-        let answers_again = async {
-            let _ = last.as_ref()?.standing.subscribe().wait_for(|standing| *standing == Standing::Used).await;
-            last.clone()
-        };
-        let Chosen { member, cluster, .. } = tokio::select! {
-            biased;
-            Some(last) = answers_again => return Ok(last),
-            chosen = dial::connect(&self.config, Some(&before), HEAD_START) => chosen?,
-            chosen = self.connect_beside(&before) => chosen,
-        };
-        self.last().take().inspect(|last| _ = last.standing.send_replace(Standing::Left));
-        *known() = cluster;
-        Ok(Session::new(member.client, member.name))
-    }
-
-    /// Makes further attempts while the first one goes on. If the cluster is only slow, the first one succeeds first.
-    async fn connect_beside(&self, before: &Cluster) -> Chosen {
-        let env = Env::system();
-        let mut next_at = env.now() + CONNECT_AGAIN;
-        loop {
-            env.sleep_until(next_at).await;
-            next_at = env.now() + CONNECT_AGAIN;
-            let attempt = dial::connect(&self.config, Some(before), HEAD_START);
-            if let Some(Ok(chosen)) = env.timeout(CONNECT_AGAIN, attempt).await {
-                return chosen;
-            }
-        }
-    }
-}
-
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Session>>>>;
-
-struct Session {
-    client: Client,
-    name: String,
-    /// When the first request since the last reply was sent.
-    unanswered: Mutex<Option<Moment>>,
-    standing: watch::Sender<Standing>,
-    crowds: Crowds,
-    recent: Arc<Recent>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Used,
-    Silent,
-    Left,
-}
-
-impl Session {
-    fn new(client: Client, name: String) -> Arc<Self> {
-        Arc::new(Self {
-            client,
-            name,
-            unanswered: Mutex::default(),
-            standing: watch::Sender::new(Standing::Used),
-            crowds: Crowds::default(),
-            recent: Arc::default(),
-        })
-    }
-
-    fn unanswered(&self) -> MutexGuard<'_, Option<Moment>> {
-        self.unanswered.lock()
-    }
-
-    fn is_usable(&self) -> bool {
-        if self.unanswered().is_some_and(|since| Env::system().now() - since > SILENCE) {
-            self.change(Standing::Used, Standing::Silent);
-        }
-        *self.standing.borrow() == Standing::Used
-    }
-
-    fn change(&self, from: Standing, to: Standing) {
-        self.standing.send_if_modified(|standing| (*standing == from).then(|| *standing = to).is_some());
-    }
-}
 
 impl Connection {
     pub(super) async fn open(config: Config) -> Result<Self> {
         let executor = Executor::Thread;
-        let connect = async move { Ok((dial::connect(&config, None, HEAD_START).await?, config)) };
+        let connect = async move {
+            let cluster_before = None;
+            let chosen = dial::connect(&config, cluster_before, HEAD_START).await?;
+            Ok((chosen, config))
+        };
         let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;
         let connection = Self::over(member.client, member.name, config.prefix.clone());
-        Ok(Self {
-            executor,
-            target: Some(Target { config, cluster: Mutex::new(cluster), last: Mutex::default() }.into()),
-            ..connection
-        })
+        Ok(Self { executor, target: Some(Arc::new(Target::new(config, cluster))), ..connection })
     }
 
     pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
@@ -166,38 +76,56 @@ impl Connection {
         }
     }
 
-    fn raft_terms(&self) -> MutexGuard<'_, RaftTerms> {
-        self.raft_terms.lock()
-    }
-
+    /// The session for the next request. If the current one has failed or is silent, this begins to connect again.
     fn session(&self) -> Connecting {
         if let Err(inherited) = self.process.check() {
             return std::future::ready(Err(inherited)).boxed().shared();
         }
         let mut current = self.current.lock();
-        if let Some(target) = self.target.clone()
-            && let Some(last) = current.clone().now_or_never()
-            && !last.as_ref().is_ok_and(|session| session.is_usable())
-        {
-            last.into_iter().for_each(|session| *target.last() = Some(session));
-            // In a task, because it may take longer than any one caller waits. After `disconnect`, it ends with its last caller.
-            let (mut done, connected) = oneshot::channel();
-            self.executor.spawn(async move {
-                tokio::select! {
-                    () = done.closed() => {}
-                    session = target.connect() => drop(done.send(session)),
-                }
-            });
-            let ended =
-                |_| Err(Error::new(ErrorKind::Unavailable, "the task that connected to etcd has panicked. Try again"));
-            *current = connected.map(move |session| session.unwrap_or_else(ended)).boxed().shared();
+        let Some(target) = &self.target else {
+            // The program's client connects again by itself.
+            return current.clone();
+        };
+        let Some(connected) = current.clone().now_or_never() else {
+            // An attempt to connect is under way.
+            return current.clone();
+        };
+        if let Ok(session) = connected {
+            session.check_for_silence();
+            if session.is_used() {
+                return current.clone();
+            }
+            *target.last_session.lock() = Some(session);
         }
+        *current = self.connect_again(target.clone());
         current.clone()
     }
 
+    /// Connects in a task, because that may take longer than any one caller waits. The task ends early if nobody has the returned
+    /// future any more, which can happen after [`disconnect`](Self::disconnect).
+    fn connect_again(&self, target: Arc<Target>) -> Connecting {
+        let (mut sender, receiver) = oneshot::channel();
+        self.executor.spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                connected = target.connect() => {
+                    let _ = sender.send(connected);
+                }
+            }
+        });
+        let connecting = receiver.map(|received| match received {
+            Ok(connected) => connected,
+            Err(_) => {
+                Err(Error::new(ErrorKind::Unavailable, "the task that connected to etcd has panicked. Try again"))
+            }
+        });
+        connecting.boxed().shared()
+    }
+
     /// The state that an operation on this lock shares with others of the present session.
-    pub(super) async fn shared(&self, key: &Key) -> Result<(Arc<Crowd>, Arc<Recent>)> {
-        self.session().await.map(|session| (session.crowds.of(key), session.recent.clone()))
+    pub(super) async fn shared_state(&self, key: &Key) -> Result<(Arc<Crowd>, Arc<Recent>)> {
+        let session = self.session().await?;
+        Ok((session.crowds.of(key), session.recent.clone()))
     }
 
     /// Closes our own connection when its requests have ended. The next request connects again.
@@ -205,7 +133,7 @@ impl Connection {
         let Some(target) = &self.target else { return };
         let closed = std::future::ready(Err(Error::new(ErrorKind::Closed, "the connection to etcd was closed")));
         *self.current.lock() = closed.boxed().shared();
-        *target.last() = None;
+        *target.last_session.lock() = None;
         dial::end_overdue_attempts(&target.config);
     }
 
@@ -216,23 +144,26 @@ impl Connection {
         request: impl Future<Output = Result<T, etcd_client::Error>>,
         unclear: ErrorKind,
     ) -> Result<T> {
-        session.unanswered().get_or_insert_with(|| Env::system().now());
+        session.request_begins();
         let answer = request.await;
-        *session.unanswered() = None;
+        session.request_has_ended();
         let error = match answer {
             Ok(answer) => {
-                session.change(Standing::Silent, Standing::Used);
+                session.end_silence();
                 return Ok(answer);
             }
             Err(error) => error,
         };
-        match &self.target {
-            // The server may have begun to ask for passwords.
-            Some(_) if needs_connection(&error) || says(&error, "user name is empty") => {
-                _ = session.standing.send_replace(Standing::Left)
+        let is_our_client = self.target.is_some();
+        if is_our_client {
+            // The server may have begun to ask for passwords. A new session logs in.
+            let wants_login = says(&error, "user name is empty");
+            if needs_connection(&error) || wants_login {
+                session.leave();
             }
-            None if needs_login(&error) => _ = session.client.refresh_token().await,
-            _ => {}
+        } else if needs_login(&error) {
+            // If this fails, the next request fails in the same way, and tries again.
+            let _ = session.client.refresh_token().await;
         }
         Err(explain(&session.name, &self.prefix, error, unclear))
     }
@@ -240,22 +171,26 @@ impl Connection {
     async fn transact(&self, session: &Session, transaction: Txn, unclear: ErrorKind) -> Result<TxnResponse> {
         let mut client = session.client.kv_client().max_decoding_message_size(usize::MAX);
         let reply = self.ask(session, client.txn(transaction).boxed(), unclear).await?;
-        self.raft_terms().last_seen = raft_term(&reply);
+        self.raft_terms.lock().last_seen = raft_term(&reply);
         Ok(reply)
     }
 
     pub(super) async fn write(&self, transaction: Txn) -> Result<TxnResponse> {
-        self.transact(&*self.session().await?, transaction, ErrorKind::NoReply).await
+        let session = self.session().await?;
+        self.transact(&session, transaction, ErrorKind::NoReply).await
     }
 
-    /// After a pause, each operation begins with a read. So a connection that ended while it was idle makes none fail.
+    /// If the session is given up during the read, this reads once more over a new one. After a pause, each operation begins
+    /// with a read. So a connection that has ended while it was idle makes no operation fail.
     pub(super) async fn read(&self, requests: Vec<TxnOp>) -> Result<TxnResponse> {
-        let (session, transaction) = (self.session().await?, Txn::new().and_then(requests));
+        let session = self.session().await?;
+        let transaction = Txn::new().and_then(requests);
         let reply = self.transact(&session, transaction.clone(), ErrorKind::Unavailable).await;
-        if reply.is_ok() || *session.standing.borrow() == Standing::Used {
+        if reply.is_ok() || session.is_used() {
             return reply;
         }
-        self.transact(&*self.session().await?, transaction, ErrorKind::Unavailable).await
+        let new_session = self.session().await?;
+        self.transact(&new_session, transaction, ErrorKind::Unavailable).await
     }
 
     /// A read that finds nothing. Like each read, it takes a majority.
@@ -263,18 +198,23 @@ impl Connection {
         self.read(vec![TxnOp::get(format!("{}/", self.prefix), None)]).await
     }
 
-    /// What `name` makes of the keys in a folder below the prefix, sorted and each once.
-    pub(super) async fn list<T: Ord>(&self, folder: &str, name: fn(&str) -> Option<T>) -> Result<Vec<T>> {
-        // `0` is the character after `/`.
-        let [start, end] = ['/', '0'].map(|last| format!("{}/{folder}{last}", self.prefix));
-        let (mut from, mut names) = (start.clone().into_bytes(), Vec::new());
+    /// The names in a folder below the prefix, sorted and each once. `name_in` gets each key without the folder.
+    pub(super) async fn list<T: Ord>(&self, folder: &str, name_in: fn(&str) -> Option<T>) -> Result<Vec<T>> {
+        let start = format!("{}/{folder}/", self.prefix);
+        // `0` is the character after `/`, so this is the first key behind the folder.
+        let end = format!("{}/{folder}0", self.prefix);
+        let mut page_start = start.clone().into_bytes();
+        let mut names = Vec::new();
         loop {
             let page = GetOptions::new().with_range(&*end).with_keys_only().with_limit(PAGE);
-            let reply = self.read(vec![TxnOp::get(from, Some(page))]).await?;
+            let reply = self.read(vec![TxnOp::get(page_start, Some(page))]).await?;
             let keys = found(&reply).next().unwrap_or_default().keys;
-            names.extend(keys.iter().filter_map(|key| name(key.key_str().ok()?.strip_prefix(&start)?)));
-            let Some(last) = keys.get(PAGE as usize - 1) else { break };
-            from = [last.key(), &[0]].concat();
+            let keys_in_folder = keys.iter().filter_map(|key| key.key_str().ok()?.strip_prefix(&start));
+            names.extend(keys_in_folder.filter_map(name_in));
+            // A page that is not full is the last one.
+            let Some(last_of_full_page) = keys.get(PAGE as usize - 1) else { break };
+            // With a zero byte added, it is the next possible key.
+            page_start = [last_of_full_page.key(), b"\0"].concat();
         }
         names.sort();
         names.dedup();
@@ -282,14 +222,14 @@ impl Connection {
     }
 
     /// A new lease, which a majority grants. Old ones are only [kept alive](Self::keep_alive) if there is no other way.
-    pub(super) async fn lease(&self, ttl: Micros) -> Result<i64> {
+    pub(super) async fn new_lease(&self, ttl: Micros) -> Result<i64> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         // The reply has the member's term at the time of the reply, which may be later than that of the grant.
-        let term_before = self.raft_terms().last_seen;
+        let term_before = self.raft_terms.lock().last_seen;
         let grant = client.grant(seconds(ttl) as i64, None).boxed();
         let lease = self.ask(&session, grant, ErrorKind::Unavailable).await?.id();
-        self.raft_terms().remember(lease, term_before, Duration::from_secs(seconds(ttl)));
+        self.raft_terms.lock().remember(lease, term_before, Duration::from_secs(seconds(ttl)));
         Ok(lease)
     }
 
@@ -299,15 +239,16 @@ impl Connection {
     /// Only the present leader learns of it. A former leader that has stalled still has its own timer for the lease, and may
     /// revoke the lease when it wakes up (etcd issue 15247). So it only counts if there was no election since the grant.
     pub(super) async fn keep_alive(&self, lease: i64, ttl: Micros) -> Result<bool> {
-        let Some(term_of_grant) = self.raft_terms().of(lease) else { return Ok(false) };
+        let Some(term_of_grant) = self.raft_terms.lock().of(lease) else { return Ok(false) };
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await?;
         // The member writes the term into that reply before it asks the leader. Only a later read shows each election.
-        if raft_term(&self.ping().await?) != term_of_grant {
+        let later_read = self.ping().await?;
+        if raft_term(&later_read) != term_of_grant {
             return Ok(false);
         }
-        self.raft_terms().remember(lease, term_of_grant, Duration::from_secs(seconds(ttl)));
+        self.raft_terms.lock().remember(lease, term_of_grant, Duration::from_secs(seconds(ttl)));
         Ok(true)
     }
 
@@ -316,16 +257,20 @@ impl Connection {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         let time = self.ask(&session, client.time_to_live(lease, None).boxed(), ErrorKind::Unavailable).await?;
-        let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
+        let has_ended = time.granted_ttl() <= 0;
         // Without timers, etcd answers with centuries.
-        let is_known = time.granted_ttl() > 0 && time.ttl() < i32::MAX.into();
-        Ok(is_known
-            .then(|| LeaseTime { left: micros(time.ttl().min(time.granted_ttl())), whole: micros(time.granted_ttl()) }))
+        let has_no_timer = time.ttl() >= i64::from(i32::MAX);
+        if has_ended || has_no_timer {
+            return Ok(None);
+        }
+        let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
+        let seconds_left = time.ttl().min(time.granted_ttl());
+        Ok(Some(LeaseTime { left: micros(seconds_left), whole: micros(time.granted_ttl()) }))
     }
 
-    /// Ends a lease that nothing needs any more. etcd itself removes a thousand in a second at most.
+    /// Ends a lease that nothing needs any more, in the background. By itself, etcd removes at most a thousand expired leases a second.
     pub(super) fn revoke(&self, lease: i64) {
-        self.raft_terms().forget(lease);
+        self.raft_terms.lock().forget(lease);
         let session = self.session();
         self.executor.spawn(async move {
             if let Ok(session) = session.await {
@@ -337,22 +282,27 @@ impl Connection {
     /// Delivers what is put into the folder `inbox`, until the member is left or ends the watch.
     pub(super) async fn listen(self: Arc<Self>, inbox: String, listener: Listener) -> Result<()> {
         let session = self.session().await?;
-        let (mut client, mut standing) = (session.client.watch_client(), session.standing.subscribe());
+        let mut client = session.client.watch_client();
         let deliver = async {
-            let changes = client.watch(inbox, Some(WatchOptions::new().with_prefix())).boxed();
-            let mut changes = self.ask(&session, changes, ErrorKind::Unavailable).await?;
-            while let Some(change) = changes.message().await.ok().flatten().filter(|change| !change.canceled()) {
-                if change.created() {
+            let watch = client.watch(inbox, Some(WatchOptions::new().with_prefix())).boxed();
+            let mut messages = self.ask(&session, watch, ErrorKind::Unavailable).await?;
+            while let Ok(Some(message)) = messages.message().await {
+                if message.canceled() {
+                    break;
+                }
+                // The first message confirms that etcd has created the watch.
+                if message.created() {
                     listener.began();
                 }
-                let texts = change.events().iter().filter_map(|event| event.kv()?.value_str().ok());
-                texts.for_each(|text| listener.deliver(text));
+                for text in message.events().iter().filter_map(|event| event.kv()?.value_str().ok()) {
+                    listener.deliver(text);
+                }
             }
             Ok(())
         };
         tokio::select! {
             biased;
-            _ = standing.wait_for(|standing| *standing != Standing::Used) => Ok(()),
+            () = session.until_unused() => Ok(()),
             ended = deliver => ended,
         }
     }

@@ -36,7 +36,7 @@ impl RaftTerms {
         self.leases.remove(&lease);
     }
 
-    /// `None` for the lease of another client.
+    /// The term in which the lease was granted. `None` for the lease of another client.
     pub(super) fn of(&self, lease: i64) -> Option<u64> {
         self.leases.get(&lease).map(|granted| granted.raft_term)
     }

@@ -1,4 +1,4 @@
-//! A read of a whole lock costs as much as the lock has requests. So the operations on one lock do the dear steps together.
+//! A read of a whole lock costs as much as the lock has requests. So the operations on one lock share the costly steps.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,38 +17,49 @@ pub(crate) struct Crowds(crate::base::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
 /// The state that the operations on one lock share.
 #[derive(Default)]
 pub(crate) struct Crowd {
-    /// The last read of the whole lock, and when it began.
-    latest: Mutex<Option<(Moment, Arc<Lock>)>>,
+    /// An operation keeps this locked while it reads the whole lock, so the others wait for its result.
+    latest: Mutex<Option<WholeRead>>,
     granting: Mutex<()>,
 }
 
+struct WholeRead {
+    begun: Moment,
+    lock: Arc<Lock>,
+}
+
 impl Crowds {
+    /// The crowd of a lock. It lives for as long as an operation uses it.
     pub(crate) fn of(&self, key: &Key) -> Arc<Crowd> {
         let mut crowds = self.0.lock();
-        crowds.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let crowd = Arc::default();
-            crowds.retain(|_, crowd| crowd.strong_count() > 0);
-            crowds.insert(key.clone(), Arc::downgrade(&crowd));
-            crowd
-        })
+        if let Some(crowd) = crowds.get(key).and_then(Weak::upgrade) {
+            return crowd;
+        }
+        let crowd = Arc::default();
+        crowds.retain(|_, other| other.strong_count() > 0);
+        crowds.insert(key.clone(), Arc::downgrade(&crowd));
+        crowd
     }
 }
 
 impl Crowd {
-    /// The whole lock, by `read` or by the read of another operation. An earlier read could lack a write that the caller knows of, so
-    /// only one counts that began after this call.
-    pub(crate) async fn read(&self, read: impl Future<Output = Result<Lock>>) -> Result<Arc<Lock>> {
-        let (env, asked) = (Env::system(), Env::system().now());
+    /// Returns the whole lock, from `read` or from the read of another operation. That read must have begun after this call,
+    /// because an earlier one could lack a write that the caller knows of.
+    pub(crate) async fn share_read(&self, read: impl Future<Output = Result<Lock>>) -> Result<Arc<Lock>> {
+        let env = Env::system();
+        let called_at = env.now();
         let mut latest = self.latest.lock().await;
-        if let Some((_, lock)) = latest.as_ref().filter(|(began, _)| *began > asked) {
-            return Ok(lock.clone());
+        if let Some(other_read) = &*latest
+            && other_read.begun > called_at
+        {
+            return Ok(other_read.lock.clone());
         }
-        let (began, lock) = (env.now(), Arc::new(read.await?));
-        *latest = Some((began, lock.clone()));
+        let begun = env.now();
+        let lock = Arc::new(read.await?);
+        *latest = Some(WholeRead { begun, lock: lock.clone() });
         Ok(lock)
     }
 
-    /// `None` while another operation writes the grants to the waiters. A second write of them would only conflict.
+    /// Returns the right to write grants, or `None` while another operation has it. A second write of them would only conflict.
     pub(super) fn begin_granting(&self) -> Option<MutexGuard<'_, ()>> {
         self.granting.try_lock().ok()
     }

@@ -5,10 +5,12 @@
 //! or joins the queue. The winner of the next race grants the lock to the waiters in their order, and so works for the
 //! slow client too.
 //!
-//! In a crowd most operations read only a sample. If it shows a waiter ahead, that waiter looks after the grants. A renewal
-//! never reads more than a sample.
+//! Each write has a [`Basis`]: the condition under which etcd accepts it. With `Basis::Nothing` it changes only the request's own key.
 //!
-//! A client that has just used a free lock guesses what it would read. The conditions of its write check that guess.
+//! Of a lock with many requests, most operations read only a *sample*. If it shows a waiter ahead, that waiter looks after the
+//! grants. A renewal never reads more than a sample.
+//!
+//! A client that has just used a free lock *guesses* what it would read. The conditions of its write check that guess.
 //!
 //! A proxy may send a transaction twice. So after a refusal, another copy may have been written, or may still be. For that reason
 //! each lease goes into one transaction only, and a refusal reads the request's key: see [`Operation::settle`].
@@ -20,14 +22,16 @@ use std::time::Duration;
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use super::crowd::Crowd;
-use super::plan::{Basis, MAX_GRANTS, NOBODY, Plan, only_reads};
+use super::plan::{Basis, NOBODY, Plan};
 use super::recent::Recent;
+use super::room::check_room;
+use super::steps::{FirstStep, NextStep, basis_of_grants, first_step, next_step};
 use super::stored::{Keys, Lock, found, own_key, seconds};
 use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::record::{Acquire, Inbox, Op, Outcome, Permits, Record, Refusal, Release, Reply, RequestId, Role, micros};
+use crate::record::{Acquire, Inbox, Op, Outcome, Permits, Refusal, Release, Reply, RequestId, Role, micros};
 use crate::store::builtin::etcd::connection::Connection;
 use crate::store::builtin::etcd::errors::is_full;
 
@@ -40,103 +44,160 @@ const GRANTS_READ: Duration = Duration::from_secs(2);
 /// After this time without the reply to a guess, the operation reads. If etcd's leader has died, a read ends with the election,
 /// but a write only after 7 s.
 const GUESS_WAIT: Duration = Duration::from_millis(500);
-/// How many holders a lock can have. Each of them takes three writes for a renewal, and a grant reads them all.
-const MAX_HOLDERS: usize = 1_000;
+/// After so many conflicts, an operation stops writing grants to others.
+const GRANTS_CONFLICTS: u32 = 2;
+/// The pause between two attempts is the usual backoff divided by this.
+const BACKOFF_DIVISOR: u32 = 8;
 
+#[derive(Clone)]
 pub(crate) struct Operation<'a> {
     connection: &'a Arc<Connection>,
     inbox: &'a Inbox,
     key: &'a Key,
     keys: Keys,
+    /// What the operations of this process on this lock share.
     crowd: Arc<Crowd>,
+    /// The free locks that this connection has just taken.
     recent: Arc<Recent>,
-    /// It has joined the queue after a conflict.
+    /// This operation has put its request into the queue, after a conflict.
     has_joined: bool,
     begun: Moment,
 }
 
 enum Guess {
+    /// The operation has no reason for a guess, and has written nothing.
+    NotMade,
     Right(Reply),
-    /// The reply may have had a sample of the lock.
-    Wrong(Option<Lock>),
+    /// etcd has refused the write, and has sent a sample of the lock.
+    Wrong(Lock),
+}
+
+/// How one attempt at the operation has ended.
+enum Attempt {
+    Done(Reply),
+    TryAgain,
+}
+
+/// How a write has ended.
+#[derive(PartialEq, Eq)]
+enum Write {
+    /// The plan is in etcd, or it had nothing to write.
+    Done,
+    /// The lock has changed since the read.
+    Conflict,
 }
 
 impl<'a> Operation<'a> {
     pub(crate) async fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Result<Self> {
-        let (keys, (crowd, recent)) = (Keys::new(&connection.prefix, key), connection.shared(key).await?);
+        let keys = Keys::new(&connection.prefix, key);
+        let (crowd, recent) = connection.shared_state(key).await?;
         Ok(Self { connection, inbox, key, keys, crowd, recent, has_joined: false, begun: Env::system().now() })
     }
 
+    /// Begins with a guess if there is a reason for one. If that is wrong, fails or is slow, it reads the lock and then writes.
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
-        let guesser = Self { keys: self.keys.clone(), crowd: self.crowd.clone(), recent: self.recent.clone(), ..self };
-        let expects_free =
-            matches!(op, Op::Acquire(op) if op.permits == Permits::EXCLUSIVE) && self.recent.expects_free();
-        let granting = expects_free.then(|| guesser.crowd.begin_granting()).flatten();
-        let mut guess = pin!(guesser.guess(op, granting.is_some()));
-        let mut guessed = Env::system().timeout(GUESS_WAIT, &mut guess).await;
-        drop(granting);
-        let sample = match &mut guessed {
-            Some(Ok(Guess::Right(reply))) => return Ok(*reply),
-            Some(Ok(Guess::Wrong(sample))) => sample.take(),
-            Some(Err(_)) | None => None,
+        // A slow guess is kept while the later attempts change `self`. So it runs on a copy.
+        let guesser = self.clone();
+        let wants_whole_lock = matches!(op, Op::Acquire(acquire) if acquire.permits == Permits::EXCLUSIVE);
+        let expects_free = wants_whole_lock && self.recent.expects_free();
+        // Only one operation of this process at a time may write a grant of this lock.
+        let right_to_grant = if expects_free { guesser.crowd.begin_granting() } else { None };
+        let may_guess_free = right_to_grant.is_some();
+        let mut guess = pin!(guesser.guess(op, may_guess_free));
+        let guessed_in_time = Env::system().timeout(GUESS_WAIT, &mut guess).await;
+        drop(right_to_grant);
+
+        let error_of_guess = match guessed_in_time {
+            Some(Ok(Guess::Right(reply))) => return Ok(reply),
+            Some(Ok(Guess::Wrong(sample))) => return self.read_and_write(op, Some(sample)).await,
+            Some(Ok(Guess::NotMade)) => return self.read_and_write(op, None).await,
+            Some(Err(error)) => Some(error),
+            // The guess is still under way.
+            None => None,
         };
-        let reply = match self.attempts(op, sample).await {
-            Err(error) if is_full(&error) => self.without_space(op).await.ok_or(error),
-            reply => reply,
-        };
-        // A guess without a reply may have been written, or may still be. Only these two outcomes are true either way.
-        if let Ok(Reply { outcome: Outcome::Held { .. } | Outcome::NotHeld { was: Role::Holder }, .. }) = reply {
+
+        // The guess may have been written, or may still be. That can make the next reply false.
+        let reply = self.read_and_write(op, None).await;
+        if is_true_despite_guess(&reply) {
             return reply;
         }
-        if reply.as_ref().is_err_and(Error::is_ambiguous) {
-            return reply;
-        }
-        match if let Some(guessed) = guessed { guessed } else { guess.await } {
-            Ok(Guess::Right(reply)) => Ok(reply),
-            // A full etcd may write and still refuse, but it does not write later.
+        let guessed = match error_of_guess {
+            Some(error) => Err(error),
+            None => guess.await,
+        };
+        match guessed {
+            Ok(Guess::Right(reply_to_guess)) => Ok(reply_to_guess),
+            // A full etcd may write a grant and still report an error. But it does not write later, so a read removes the doubt.
             Err(error) if is_full(&error) && expects_free => {
-                if self.sample(op).await.is_ok_and(|lock| lock.entry(op.id()).is_none()) { reply } else { Err(error) }
+                let sample = self.read_sample(op).await;
+                let nothing_was_written = sample.is_ok_and(|lock| lock.entry(op.id()).is_none());
+                if nothing_was_written { reply } else { Err(error) }
             }
             Err(error) if error.is_ambiguous() => Err(error),
+            // The guess has written nothing.
             _ => reply,
         }
     }
 
     /// Takes a lock that is probably free, or releases one that probably nobody else wants, without reading it first.
-    async fn guess(&self, op: &Op, expects_free: bool) -> Result<Guess> {
+    async fn guess(&self, op: &Op, may_guess_free: bool) -> Result<Guess> {
         let env = Env::system();
-        let mut lease = None;
-        let (lock, basis) = match (op, self.recent.take(&(op.id(), self.key.clone()))) {
-            (Op::Release(op), Some(lock)) if op.tombstone.is_zero() => (lock.later(env.wall()), Basis::Folder),
-            (Op::Acquire(op), None) if expects_free => {
-                lease = Some(self.connection.lease(micros(op.ttl)).await?);
-                (Lock::new(std::iter::empty(), env.wall())?, Basis::Free)
+        // The lock as this request has left it, if it has just taken the lock while it was free.
+        let remembered = self.recent.take(op.id(), self.key);
+        match (op, remembered) {
+            (Op::Release(release), Some(held_lock)) if release.tombstone.is_zero() => {
+                let held_lock = held_lock.later(env.wall());
+                let new_lease = None;
+                self.write_guess(op, &held_lock, Basis::Folder, new_lease).await
             }
-            _ => return Ok(Guess::Wrong(None)),
-        };
-        let plan = self.plan(&lock, op, basis);
-        let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, lease) else {
-            return Ok(Guess::Wrong(None));
-        };
-        let reply = self.connection.write(transaction.or_else(self.keys.sample(op))).await;
-        self.recent.guessed(reply.as_ref().is_ok_and(TxnResponse::succeeded), self.begun);
-        let reply = reply?;
-        if self.settle(&plan, lease, &reply) {
-            return Ok(Guess::Right(plan.reply));
+            (Op::Acquire(acquire), None) if may_guess_free => {
+                let new_lease = self.connection.new_lease(micros(acquire.ttl)).await?;
+                let no_keys = std::iter::empty();
+                let free_lock = Lock::new(no_keys, env.wall())?;
+                self.write_guess(op, &free_lock, Basis::Free, Some(new_lease)).await
+            }
+            _ => Ok(Guess::NotMade),
         }
-        Ok(Guess::Wrong(Some(Lock::new(found(&reply), env.wall())?)))
     }
 
-    async fn attempts(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
-        if let Some(reply) = self.first_attempt(op, sample).await? {
+    /// Writes the operation if the lock is as `guessed`. Otherwise the same transaction reads a sample.
+    async fn write_guess(&self, op: &Op, guessed: &Lock, basis: Basis, new_lease: Option<i64>) -> Result<Guess> {
+        let plan = self.plan(guessed, op, basis);
+        let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, new_lease) else {
+            return Ok(Guess::NotMade);
+        };
+        let reply = self.connection.write(transaction.or_else(self.keys.read_sample(op))).await;
+        let was_right = reply.as_ref().is_ok_and(TxnResponse::succeeded);
+        self.recent.guessed(was_right, self.begun);
+        let reply = reply?;
+        match self.settle(&plan, new_lease, &reply) {
+            Write::Done => Ok(Guess::Right(plan.reply)),
+            Write::Conflict => Ok(Guess::Wrong(Lock::new(found(&reply), Env::system().wall())?)),
+        }
+    }
+
+    /// Carries out the operation without a guess. With a `sample` from a wrong guess, it needs no first read.
+    async fn read_and_write(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
+        match self.attempt_until_done(op, sample).await {
+            Err(error) if is_full(&error) => self.apply_while_full(op).await.ok_or(error),
+            reply => reply,
+        }
+    }
+
+    async fn attempt_until_done(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
+        if let Attempt::Done(reply) = self.first_attempt(op, sample).await? {
             return Ok(reply);
         }
-        let (env, mut backoff) = (Env::system(), Backoff::default());
+        let env = Env::system();
+        let mut backoff = Backoff::default();
         loop {
-            match self.after_conflict(op, backoff.failures()).await {
-                Ok(Some(reply)) => return Ok(unless_stale(reply, op, env.now() - self.begun)),
-                Ok(None) => env.sleep(backoff.failed(&env) / 8).await,
-                // The client has to release what may be in the queue.
+            match self.attempt_after_conflict(op, backoff.failures()).await {
+                Ok(Attempt::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
+                Ok(Attempt::TryAgain) => {
+                    let pause = backoff.failed(&env) / BACKOFF_DIVISOR;
+                    env.sleep(pause).await;
+                }
+                // The request may still be in the queue. The kind `NoReply` makes the client release it.
                 Err(error) if self.has_joined => {
                     return Err(Error::with_source(ErrorKind::NoReply, error.to_string(), error));
                 }
@@ -145,133 +206,147 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// `None` after a conflict.
-    async fn first_attempt(&self, op: &Op, sample: Option<Lock>) -> Result<Option<Reply>> {
-        let mut lock = if let Some(sample) = sample { sample.into() } else { self.sample(op).await? };
-        let mut basis = Basis::Clock;
-        if only_reads(op) || (!lock.is_whole && matches!(op, Op::Renew(_))) {
-            basis = Basis::Nothing;
-        } else if !lock.is_whole {
-            let shares = lock.entry(op.id()).is_some_and(|own| own.fence > 0 && own.permits < lock.record.limit);
-            match waiter_ahead(&lock, op) {
-                // Many readers confirm their grants at once.
-                _ if shares && matches!(op, Op::Acquire(_)) => basis = Basis::Nothing,
-                // Many readers also leave at once, and would conflict. They leave first, and then look for waiters together.
-                None if shares && lock.record.queue.is_empty() => return self.finish(&lock, op, Basis::Nothing).await,
-                Some(waiter) => basis = Basis::Behind(waiter),
-                None => lock = self.whole().await?,
+    async fn first_attempt(&self, op: &Op, sample: Option<Lock>) -> Result<Attempt> {
+        let mut lock = match sample {
+            Some(sample) => Arc::new(sample),
+            None => self.read_sample(op).await?,
+        };
+        let basis = match first_step(&lock, op) {
+            FirstStep::Write(basis) => basis,
+            FirstStep::LeaveThenGrant => return self.write_then_grant(&lock, op, Basis::Nothing).await,
+            FirstStep::ReadWholeLock => {
+                lock = self.read_whole().await?;
+                Basis::Clock
             }
+        };
+        check_room(self.key, &lock, op)?;
+        let mut plan = self.plan(&lock, op, basis);
+
+        // If this process wrote several grants of the lock at once, all but one would conflict. So only one operation tries.
+        let is_new_request = lock.entry(op.id()).is_none();
+        let is_grant = is_new_request && matches!(plan.reply.outcome, Outcome::Held { .. });
+        let right_to_grant = if is_grant { self.crowd.begin_granting() } else { None };
+        if is_grant && right_to_grant.is_none() {
+            return Ok(Attempt::TryAgain);
         }
-        self.check_room(&lock, op)?;
-        let (mut plan, crowd) = (self.plan(&lock, op, basis), self.crowd.clone());
-        // Of the grants that this process writes at once, all but one would conflict.
-        let is_grant = lock.entry(op.id()).is_none() && matches!(plan.reply.outcome, Outcome::Held { .. });
-        let granting = is_grant.then(|| crowd.begin_granting());
-        if matches!(granting, Some(None)) || !self.write(&mut plan).await? {
-            return Ok(None);
+
+        let written = self.write(&mut plan).await?;
+        if written == Write::Conflict {
+            return Ok(Attempt::TryAgain);
         }
-        if plan.grants.len() == MAX_GRANTS {
+        if plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
-        Ok(Some(estimated(plan.reply, &lock)))
+        Ok(Attempt::Done(with_estimated_waiters(plan.reply, &lock)))
     }
 
-    /// `None` if it takes another round.
-    async fn after_conflict(&mut self, op: &Op, round: u32) -> Result<Option<Reply>> {
-        let lock = if let Op::Renew(_) = op { self.sample(op).await? } else { self.whole().await? };
-        let Op::Acquire(acquire) = op else { return self.finish(&lock, op, Basis::Nothing).await };
-        self.check_room(&lock, op)?;
-        let (own, whole) = (lock.entry(op.id()), self.plan(&lock, op, Basis::Clock).reply);
-        let of_owner = || {
-            let entries = lock.record.holders.iter().chain(&lock.record.queue);
-            entries.filter(|entry| entry.owner.is_some() && entry.owner == acquire.owner)
+    /// `round` counts the calls of this function, from zero.
+    async fn attempt_after_conflict(&mut self, op: &Op, round: u32) -> Result<Attempt> {
+        let lock = match op {
+            Op::Renew(_) => self.read_sample(op).await?,
+            Op::Acquire(_) | Op::Release(_) => self.read_whole().await?,
         };
-        // Requests of one owner may have joined at the same time. The later ones leave.
-        let place = of_owner().position(|entry| entry.id == acquire.id);
-        if self.has_joined && place.is_some_and(|place| place >= acquire.owner_limit as usize) {
-            let left = self.finish(&lock, &release(acquire.id), Basis::Nothing).await?;
-            return Ok(left.map(|reply| Reply { outcome: Outcome::Refused(Refusal::OwnerLimit), ..reply }));
+        let Op::Acquire(acquire) = op else {
+            // A renewal or a release only has to write its own key.
+            return self.write_then_grant(&lock, op, Basis::Nothing).await;
+        };
+        check_room(self.key, &lock, op)?;
+        // The rule's answer if the operation were free to grant the lock. This plan is not written.
+        let by_rule = self.plan(&lock, op, Basis::Clock).reply;
+        match next_step(&lock, acquire, by_rule.outcome, self.has_joined) {
+            NextStep::Write(basis) => self.write_then_grant(&lock, op, basis).await,
+            NextStep::GrantToWaiters => {
+                let Some(_right_to_grant) = self.crowd.begin_granting() else {
+                    // Another operation of this process is writing the grants.
+                    return Ok(Attempt::TryAgain);
+                };
+                self.write_then_grant(&lock, op, basis_of_grants(&lock, round)).await
+            }
+            NextStep::KeepWaiting => Ok(Attempt::Done(by_rule)),
+            NextStep::JoinQueue => self.join_queue(&lock, acquire).await,
+            NextStep::LeaveOverOwnerLimit => self.leave_over_owner_limit(&lock, acquire.id).await,
         }
-        let is_reentry = of_owner().any(|entry| entry.fence > 0);
-        let basis = match (own, whole.outcome) {
-            (Some(own), _) if own.fence > 0 => Basis::Nothing,
-            // In the queue it could look like a deadlock.
-            _ if is_reentry => Basis::Clock,
-            (Some(_), Outcome::Held { .. }) => {
-                let crowd = self.crowd.clone();
-                let Some(_granting) = crowd.begin_granting() else { return Ok(None) };
-                return self.finish(&lock, op, basis_of_grants(&lock, round)).await;
-            }
-            (Some(_), Outcome::Busy { ahead: 1.., .. }) if self.has_joined && !acquire.queue_ttl.is_zero() => {
-                return Ok(Some(whole));
-            }
-            (Some(_), _) | (None, Outcome::Refused(_)) => Basis::Nothing,
-            (None, Outcome::Busy { .. }) if acquire.queue_ttl.is_zero() => Basis::Nothing,
-            (None, _) => {
-                let queue_ttl = if acquire.queue_ttl.is_zero() { TRY_TTL.min(acquire.ttl) } else { acquire.queue_ttl };
-                let mut join = self.plan(&lock, &Op::Acquire(Acquire { queue_ttl, ..acquire.clone() }), Basis::Nothing);
-                if let Outcome::Refused(_) = join.reply.outcome {
-                    return Ok(Some(join.reply));
-                }
-                self.has_joined |= self.write(&mut join).await?;
-                return Ok(None);
-            }
-        };
-        self.finish(&lock, op, basis).await
     }
 
-    /// Writes the operation, and then the grants that it may have left out.
-    async fn finish(&self, lock: &Lock, op: &Op, basis: Basis) -> Result<Option<Reply>> {
+    /// Puts the request into the queue, even if the lock has room for it. The next attempt looks whether it is granted.
+    async fn join_queue(&mut self, lock: &Lock, acquire: &Acquire) -> Result<Attempt> {
+        let only_tries = acquire.queue_ttl.is_zero();
+        let queue_ttl = if only_tries { TRY_TTL.min(acquire.ttl) } else { acquire.queue_ttl };
+        let join = Op::Acquire(Acquire { queue_ttl, ..acquire.clone() });
+        let mut plan = self.plan(lock, &join, Basis::Nothing);
+        if let Outcome::Refused(_) = plan.reply.outcome {
+            return Ok(Attempt::Done(plan.reply));
+        }
+        let written = self.write(&mut plan).await?;
+        if written == Write::Done {
+            self.has_joined = true;
+        }
+        Ok(Attempt::TryAgain)
+    }
+
+    /// Takes the request out of the lock again, and refuses it.
+    async fn leave_over_owner_limit(&self, lock: &Lock, id: RequestId) -> Result<Attempt> {
+        let release = Op::Release(Release::new(id));
+        let mut attempt = self.write_then_grant(lock, &release, Basis::Nothing).await?;
+        if let Attempt::Done(reply) = &mut attempt {
+            reply.outcome = Outcome::Refused(Refusal::OwnerLimit);
+        }
+        Ok(attempt)
+    }
+
+    /// Writes the operation, and then the grants that this write may have left out.
+    async fn write_then_grant(&self, lock: &Lock, op: &Op, basis: Basis) -> Result<Attempt> {
         let mut plan = self.plan(lock, op, basis);
-        if !self.write(&mut plan).await? {
-            return Ok(None);
+        let written = self.write(&mut plan).await?;
+        if written == Write::Conflict {
+            return Ok(Attempt::TryAgain);
         }
-        // Only the one that made room does this. A crowd that helped would only conflict.
-        let has_left = lock.entry(op.id()).is_some() && (plan.ttl == 0 || matches!(op, Op::Release(_)));
-        if has_left || plan.grants.len() == MAX_GRANTS {
+        // Only the operation that has made room writes the grants. If all waiters helped, they would only conflict.
+        let was_in_lock = lock.entry(op.id()).is_some();
+        let needs_no_key = plan.ttl == 0;
+        let has_left = was_in_lock && (needs_no_key || matches!(op, Op::Release(_)));
+        if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
-        Ok(Some(estimated(plan.reply, lock)))
+        Ok(Attempt::Done(with_estimated_waiters(plan.reply, lock)))
     }
 
     /// Renews or releases while etcd is full. It then refuses new leases and values, but still keeps leases alive and deletes keys.
-    async fn without_space(&self, op: &Op) -> Option<Reply> {
-        let lock = self.sample(op).await.ok()?;
-        let (own, plan) = (lock.requests.get(&op.id())?, self.plan(&lock, op, Basis::Nothing));
+    ///
+    /// `None` if that is not enough for the operation, or if it fails.
+    async fn apply_while_full(&self, op: &Op) -> Option<Reply> {
+        let lock = self.read_sample(op).await.ok()?;
+        let own = lock.requests.get(&op.id())?;
+        let plan = self.plan(&lock, op, Basis::Nothing);
+        let lease_has_right_length = seconds(plan.ttl) == seconds(own.ttl);
         match op {
-            Op::Renew(_) if seconds(plan.ttl) == seconds(own.ttl) => {
-                if !self.connection.keep_alive(own.lease, own.ttl).await.ok()? {
+            Op::Renew(_) if lease_has_right_length => {
+                let is_renewed = self.connection.keep_alive(own.lease, own.ttl).await.ok()?;
+                if !is_renewed {
                     return None;
                 }
             }
-            // To other clients, this looks like the end of the lease.
+            // It only deletes the key. To other clients, this looks like the end of the lease.
             Op::Release(release) if release.tombstone.is_zero() => {
                 let key = self.keys.request(release.id);
-                let unchanged = Compare::mod_revision(&*key, CompareOp::Equal, own.revision);
+                let unchanged = Compare::mod_revision(&*key, CompareOp::Equal, own.mod_revision);
                 let delete = Txn::new().when([unchanged]).and_then([TxnOp::delete(key, None)]);
-                self.connection.write(delete).await.ok().filter(|reply| reply.succeeded())?;
+                let reply = self.connection.write(delete).await.ok()?;
+                if !reply.succeeded() {
+                    return None;
+                }
                 self.connection.revoke(own.lease);
             }
             _ => return None,
         }
-        Some(estimated(plan.reply, &lock))
+        Some(with_estimated_waiters(plan.reply, &lock))
     }
 
-    /// Refuses a new request that could become one holder too many. The rule itself refuses at [`Record::MAX_REQUESTS`].
-    fn check_room(&self, lock: &Lock, op: &Op) -> Result<()> {
-        let Op::Acquire(op) = op else { return Ok(()) };
-        let requests = lock.record.holders.len() + lock.record.queue.len();
-        if most_requests(op) > MAX_HOLDERS || requests < MAX_HOLDERS || lock.requests.contains_key(&op.id) {
-            return Ok(());
-        }
-        let why = format!("has {MAX_HOLDERS} holders and waiters, as many as a shared lock can have in etcd");
-        let advice = "Try again later, or spread the holders over several locks";
-        Err(Error::new(ErrorKind::Overloaded, format!("the lock {:?} {why}. {advice}", self.key)))
-    }
-
-    /// Grants the lock to all waiters that fit. Best effort: they also ask for themselves.
+    /// Grants the lock to all waiters that fit, in a task that may outlast this operation. Best effort: they also ask for themselves.
     async fn grant_waiters(&self) {
-        let (connection, inbox, key) = (self.connection.clone(), self.inbox.clone(), self.key.clone());
+        let connection = self.connection.clone();
+        let inbox = self.inbox.clone();
+        let key = self.key.clone();
         let grants = async move {
             if let Ok(operation) = Operation::new(&connection, &inbox, &key).await {
                 operation.write_grants().await;
@@ -282,136 +357,148 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// Writes grants until no more waiters fit. It gives up after an error, a slow read, or too many conflicts.
     async fn write_grants(&self) {
         let mut conflicts = 0;
-        while conflicts < 2
-            && let Some(Ok(lock)) = Env::system().timeout(GRANTS_READ, self.whole()).await
-            && !lock.record.queue.is_empty()
-        {
-            let mut plan = self.plan(&lock, &release(NOBODY), basis_of_grants(&lock, conflicts));
+        while conflicts < GRANTS_CONFLICTS {
+            let read_in_time = Env::system().timeout(GRANTS_READ, self.read_whole()).await;
+            let Some(Ok(lock)) = read_in_time else { return };
+            if lock.record.queue.is_empty() {
+                return;
+            }
+            // The rule grants with each operation, and the release of no request does nothing else.
+            let only_grant = Op::Release(Release::new(NOBODY));
+            let mut plan = self.plan(&lock, &only_grant, basis_of_grants(&lock, conflicts));
             match self.write(&mut plan).await {
-                Ok(false) => conflicts += 1,
-                Ok(true) if plan.grants.len() == MAX_GRANTS => {}
-                _ => return,
+                Ok(Write::Conflict) => conflicts += 1,
+                Ok(Write::Done) if plan.may_leave_out_grants() => continue,
+                Ok(Write::Done) | Err(_) => return,
             }
         }
     }
 
-    async fn sample(&self, op: &Op) -> Result<Arc<Lock>> {
-        self.load(self.keys.sample(op)).await.map(Arc::new)
+    async fn read_sample(&self, op: &Op) -> Result<Arc<Lock>> {
+        self.load(self.keys.read_sample(op)).await.map(Arc::new)
     }
 
-    async fn whole(&self) -> Result<Arc<Lock>> {
-        self.crowd.read(self.load(self.keys.read())).await
+    /// Reads all requests of the lock. Other operations of this process may share that read.
+    async fn read_whole(&self) -> Result<Arc<Lock>> {
+        self.crowd.share_read(self.load(self.keys.read_whole())).await
     }
 
-    async fn load(&self, requests: Vec<TxnOp>) -> Result<Lock> {
-        Lock::new(found(&self.connection.read(requests).await?), Env::system().wall())
+    async fn load(&self, reads: Vec<TxnOp>) -> Result<Lock> {
+        let reply = self.connection.read(reads).await?;
+        Lock::new(found(&reply), Env::system().wall())
     }
 
+    /// Applies the rule to the lock as it was read. This writes nothing.
     fn plan<'l>(&self, lock: &'l Lock, op: &Op, basis: Basis) -> Plan<'l> {
         let mut plan = Plan::new(lock, op, basis, self.inbox);
-        // A holder knows already that an earlier waiter wants the lock.
-        if lock.requests.contains_key(&op.id()) && !self.has_joined {
+        // A waiter that only asks again does not notify the holder, which knows already that somebody wants the lock.
+        let has_asked_before = lock.requests.contains_key(&op.id()) && !self.has_joined;
+        if has_asked_before {
             plan.wanted = None;
         }
         plan
     }
 
-    /// Returns whether there was no conflict.
-    async fn write(&self, plan: &mut Plan<'_>) -> Result<bool> {
-        if let Some(lease) = plan.doubtful_lease() {
-            let Some(time) = self.connection.lease_time(lease).await? else { return Ok(false) };
-            plan.compare(time);
+    /// Gets a new lease if the plan needs one, and sends the plan's transaction.
+    async fn write(&self, plan: &mut Plan<'_>) -> Result<Write> {
+        if let Some(lease) = plan.lease_that_may_last() {
+            let Some(time) = self.connection.lease_time(lease).await? else {
+                // The lease has ended since the read, or etcd has a new leader.
+                return Ok(Write::Conflict);
+            };
+            plan.keep_or_replace_lease(time);
         }
-        let lease = if plan.needs_lease() { Some(self.connection.lease(plan.ttl).await?) } else { None };
-        let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, lease) else { return Ok(true) };
+        let new_lease = if plan.needs_new_lease() { Some(self.connection.new_lease(plan.ttl).await?) } else { None };
+        let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, new_lease) else {
+            return Ok(Write::Done);
+        };
         let reply = self.connection.write(transaction.or_else([self.keys.read_own(plan.id)])).await?;
-        // The key was there when this operation read it, so a release is in time, whoever has deleted the key since. But its lease
-        // has to expire: if a client of version 0.1.4 has deleted the key, that client uses the lease for another lock.
-        if !reply.succeeded() && plan.deletes_key() && own_key(&reply).is_none() {
-            return Ok(true);
+
+        let key_was_already_deleted = !reply.succeeded() && plan.deletes_key() && own_key(&reply).is_none();
+        if key_was_already_deleted {
+            // The key was there when this operation read it, so a release is in time, whoever has deleted the key since. Its lease is
+            // left to expire: if a client of version 0.1.4 has deleted the key, that client uses the lease for another lock.
+            return Ok(Write::Done);
         }
-        Ok(self.settle(plan, lease, &reply))
+        Ok(self.settle(plan, new_lease, &reply))
     }
 
-    /// Returns whether the plan was written with its `new_lease`, and revokes the lease that the request does not need.
-    fn settle(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) -> bool {
+    /// Learns from the reply whether the plan was written with its `new_lease`, and revokes the lease that the request does not need.
+    fn settle(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) -> Write {
         if reply.succeeded() {
-            self.remember(plan, new_lease, reply);
-        } else {
-            let Some(new_lease) = new_lease else { return false };
-            let own = own_key(reply);
-            // Only a copy of this transaction can have put the key on that lease.
-            let was_written = own.as_ref().is_some_and(|own| own.lease() == new_lease);
-            if !was_written {
-                // The revocation also stops a late copy, or removes what that copy has written.
-                if !plan.late_copy_may_move_hold(own.as_ref()) {
-                    self.connection.revoke(new_lease);
-                }
-                return false;
-            }
+            self.remember_free_lock(plan, new_lease, reply);
+            self.revoke_old_lease(plan);
+            return Write::Done;
         }
+        // etcd has refused this transaction, but a proxy may have sent a copy of it.
+        let Some(new_lease) = new_lease else { return Write::Conflict };
+        let own = own_key(reply);
+        // Only a copy of this transaction can have put the key on the new lease.
+        let copy_was_written = own.as_ref().is_some_and(|own| own.lease() == new_lease);
+        if copy_was_written {
+            self.revoke_old_lease(plan);
+            return Write::Done;
+        }
+        // A copy may still arrive. If it moved a hold to the new lease, a revocation would end that hold. So the lease has to expire.
+        if plan.late_copy_may_move_hold(own.as_ref()) {
+            return Write::Conflict;
+        }
+        // The revocation also stops a late copy, or removes what that copy has written.
+        self.connection.revoke(new_lease);
+        Write::Conflict
+    }
+
+    fn revoke_old_lease(&self, plan: &Plan<'_>) {
         if let Some(old_lease) = plan.old_lease() {
             self.connection.revoke(old_lease);
         }
-        true
     }
 
-    /// Remembers the grant of a free lock, so that its release needs no read.
-    fn remember(&self, plan: &Plan<'_>, lease: Option<i64>, reply: &TxnResponse) {
-        if let (Some(lease), Some(header)) = (lease, reply.header())
+    /// If the plan has granted a free lock, this remembers the lock, so that its release needs no read.
+    fn remember_free_lock(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) {
+        if let Some(lease) = new_lease
+            && let Some(header) = reply.header()
             && let Some(lock) = plan.taken_alone(header.revision(), lease)
         {
-            self.recent.remember((plan.id, self.key.clone()), lock, self.begun);
+            self.recent.remember(plan.id, self.key.clone(), lock, self.begun);
         }
+    }
+}
+
+/// Whether a reply is true whether or not the operation's earlier guess is written.
+fn is_true_despite_guess(reply: &Result<Reply>) -> bool {
+    match reply {
+        // The request holds the lock, or this reply's own write has released it.
+        Ok(reply) => matches!(reply.outcome, Outcome::Held { .. } | Outcome::NotHeld { was: Role::Holder }),
+        // Such an error says already that the outcome is unknown.
+        Err(error) => error.is_ambiguous(),
     }
 }
 
 /// A hold counts from the beginning of its operation. If conflicts have used up much of the ttl, it could end before its first
 /// renewal. So this answers `Busy` instead. The waiter asks again at once, and its hold counts from that request.
-fn unless_stale(reply: Reply, op: &Op, took: Duration) -> Reply {
-    match (op, reply.outcome) {
-        (Op::Acquire(op), Outcome::Held { .. }) if !op.queue_ttl.is_zero() && took > op.ttl / 3 => {
-            Reply { outcome: Outcome::Busy { ahead: 0, retry_in: Duration::ZERO }, ..reply }
-        }
-        _ => reply,
-    }
-}
-
-/// The reply with its number of waiters scaled from the sample to the whole lock.
-fn estimated(mut reply: Reply, lock: &Lock) -> Reply {
-    if let Outcome::Held { waiting: number, .. } | Outcome::Busy { ahead: number, .. } = &mut reply.outcome {
-        *number = (*number as usize * lock.count / lock.requests.len().max(1)) as u32;
+fn busy_if_granted_late(reply: Reply, op: &Op, took: Duration) -> Reply {
+    let Op::Acquire(acquire) = op else { return reply };
+    let is_granted = matches!(reply.outcome, Outcome::Held { .. });
+    let is_late = took > acquire.ttl / 3;
+    let will_ask_again = !acquire.queue_ttl.is_zero();
+    if is_granted && is_late && will_ask_again {
+        return Reply { outcome: Outcome::Busy { ahead: 0, retry_in: Duration::ZERO }, ..reply };
     }
     reply
 }
 
-/// From how many holders and waiters on a new request is refused. Waiters count, because all of them may be granted at once.
-fn most_requests(op: &Acquire) -> usize {
-    let fit = op.permits.limit() / op.permits.count();
-    if fit as usize > MAX_HOLDERS { MAX_HOLDERS } else { Record::MAX_REQUESTS }
-}
-
-/// The last waiter of a sample that is ahead of the request, if the operation then needs no more than the sample.
-fn waiter_ahead(sample: &Lock, op: &Op) -> Option<RequestId> {
-    let holds = sample.entry(op.id()).is_some_and(|own| own.fence > 0);
-    let is_enough = match op {
-        // An owner may hold the lock already, and a request that only tries has no second chance.
-        Op::Acquire(op) => holds || (op.owner.is_none() && !op.queue_ttl.is_zero() && sample.count < most_requests(op)),
-        Op::Renew(_) => true,
-        Op::Release(_) => !holds,
-    };
-    sample.record.queue.iter().map(|waiter| waiter.id).take_while(|id| *id != op.id()).last().filter(|_| is_enough)
-}
-
-/// A busy lock with the same clock defeats one basis, and a crowd of waiters the other. So they take turns.
-fn basis_of_grants(lock: &Lock, round: u32) -> Basis {
-    // An owner that holds the lock can overtake.
-    let is_in_order = lock.record.holders.iter().all(|holder| holder.owner.is_none());
-    if round % 2 == 1 && is_in_order { Basis::Folder } else { Basis::Clock }
-}
-
-fn release(id: RequestId) -> Op {
-    Op::Release(Release { id, tombstone: Duration::ZERO, fence: 0 })
+/// The reply with its number of waiters scaled from the sample to the whole lock.
+fn with_estimated_waiters(mut reply: Reply, lock: &Lock) -> Reply {
+    let requests_read = lock.requests.len().max(1);
+    let scale = |waiters: u32| (waiters as usize * lock.count / requests_read) as u32;
+    match &mut reply.outcome {
+        Outcome::Held { waiting, .. } => *waiting = scale(*waiting),
+        Outcome::Busy { ahead, .. } => *ahead = scale(*ahead),
+        Outcome::NotHeld { .. } | Outcome::Refused(_) => {}
+    }
+    reply
 }

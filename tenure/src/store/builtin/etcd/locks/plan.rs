@@ -1,16 +1,15 @@
 //! What an operation changes in a lock, and the transaction that writes this if what it relied on is still true.
 
-use std::time::Duration;
-
+use bytes::Bytes;
 use etcd_client::{Compare, CompareOp, KeyValue, PutOptions, Txn, TxnOp};
 
-use super::stored::{Keys, LeaseTime, Lock, STEP, part, seconds};
+use super::stored::{Keys, LeaseTime, Lock, STEP, seconds, value_of_key};
 use crate::record::{
     Entry, Inbox, Micros, Notification, NotificationKind, Op, Outcome, Record, Reply, RequestId, micros,
 };
 
 /// How many waiters a transaction grants the lock to. It must have less than 128 changes.
-pub(super) const MAX_GRANTS: usize = 50;
+const MAX_GRANTS: usize = 50;
 /// The id of no request.
 pub(super) const NOBODY: RequestId = RequestId::new(u128::MAX);
 
@@ -35,8 +34,32 @@ pub(super) enum Basis {
     Nothing,
 }
 
+/// The role of a request in a lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Absent,
+    Waiter,
+    Holder { fence: u64 },
+}
+
+impl Role {
+    fn of(entry: Option<&Entry>) -> Self {
+        match entry {
+            None => Self::Absent,
+            Some(Entry { fence: 0, .. }) => Self::Waiter,
+            Some(holder) => Self::Holder { fence: holder.fence },
+        }
+    }
+
+    fn is_holder(self) -> bool {
+        matches!(self, Self::Holder { .. })
+    }
+}
+
 pub(super) struct Plan<'a> {
+    /// The lock as it was read.
     lock: &'a Lock,
+    /// The request of the operation.
     pub(super) id: RequestId,
     basis: Basis,
     /// The record afterwards.
@@ -49,35 +72,31 @@ pub(super) struct Plan<'a> {
     keeps_lease: bool,
     /// The request holds the lock, or its new lease is so long that a later hold would stay on it.
     may_carry_hold: bool,
-    pub(super) grants: Vec<Notification>,
+    /// The notifications for the other waiters that this plan grants the lock to.
+    grants: Vec<Notification>,
+    /// The notification for the holder that somebody wants its lock.
     pub(super) wanted: Option<Notification>,
 }
 
 impl<'a> Plan<'a> {
+    /// Applies the rule to a copy of the lock's record.
     pub(crate) fn new(lock: &'a Lock, op: &Op, basis: Basis, inbox: &Inbox) -> Self {
-        let (id, mut record) = (op.id(), lock.record.clone());
+        let id = op.id();
+        let mut record = lock.record.clone();
         if matches!(basis, Basis::Behind(_) | Basis::Nothing) {
-            block(&mut record, op, lock.now);
+            prevent_grants(&mut record, op, lock.now);
         }
-        let (reply, mut grants) = record.apply(op, lock.now, inbox);
-        let wanted = grants.pop_if(|last| last.kind == NotificationKind::Wanted).filter(|one| one.id != NOBODY);
+        let (reply, mut notifications) = record.apply(op, lock.now, inbox);
+
+        // The rule lists the grants first. It may add a notification for the holder, who may be the one from `prevent_grants`.
+        let for_holder = notifications.pop_if(|last| last.kind == NotificationKind::Wanted);
+        let wanted = for_holder.filter(|notification| notification.id != NOBODY);
+        let mut grants = notifications;
         grants.truncate(MAX_GRANTS);
-        let ttl = match (op, reply.outcome) {
-            (Op::Acquire(op), Outcome::Held { .. }) => op.ttl,
-            (Op::Acquire(op), Outcome::Busy { .. }) => op.queue_ttl,
-            (Op::Renew(op), Outcome::Held { .. }) => op.ttl,
-            (Op::Release(op), _) => op.tombstone,
-            _ => Duration::ZERO,
-        };
-        let ttl = match lock.requests.get(&id) {
-            // A tombstone may last too long, which harms nobody and saves a round trip.
-            Some(own) if matches!(op, Op::Release(_)) && !ttl.is_zero() => micros(ttl).max(own.ttl),
-            _ => micros(ttl),
-        };
-        let is_holder = lock.entry(id).is_some_and(|own| own.fence > 0);
-        // When a waiter confirms its grant, it gets a new lease, unless the one that it has is longer.
-        let outlasts_hold = matches!(op, Op::Acquire(op) if seconds(ttl) > seconds(micros(op.ttl)));
-        let may_carry_hold = is_holder || outlasts_hold;
+
+        let ttl = ttl_of_key(lock, op, reply.outcome);
+        // When a waiter confirms its grant, it stays on its lease if that is longer than the hold's ttl.
+        let outlasts_hold = matches!(op, Op::Acquire(acquire) if seconds(ttl) > seconds(micros(acquire.ttl)));
         Self {
             lock,
             id,
@@ -87,39 +106,54 @@ impl<'a> Plan<'a> {
             ttl,
             only_reads: only_reads(op),
             keeps_lease: false,
-            may_carry_hold,
+            may_carry_hold: lock.is_held_by(id) || outlasts_hold,
             grants,
             wanted,
         }
     }
 
-    /// The request's lease, if a new one might end sooner. Only etcd knows that: pass its answer to [`compare`](Self::compare).
-    pub(super) fn doubtful_lease(&self) -> Option<i64> {
-        let own = self.lock.requests.get(&self.id).filter(|own| self.ttl > 0 && own.lease != 0)?;
-        (self.only_reads || seconds(self.ttl) < seconds(own.ttl)).then_some(own.lease)
+    /// Whether the transaction has as many grants as it can take, so that further waiters may fit.
+    pub(super) fn may_leave_out_grants(&self) -> bool {
+        self.grants.len() == MAX_GRANTS
+    }
+
+    /// The request's lease, if it might outlast a new one. Only etcd knows how much of it is left: pass its answer to
+    /// [`keep_or_replace_lease`](Self::keep_or_replace_lease).
+    pub(super) fn lease_that_may_last(&self) -> Option<i64> {
+        let own = self.lock.requests.get(&self.id)?;
+        let has_lease = own.lease != 0;
+        let needs_key = self.ttl > 0;
+        let may_last = self.only_reads || seconds(self.ttl) < seconds(own.ttl);
+        (has_lease && needs_key && may_last).then_some(own.lease)
     }
 
     /// Keeps the request's lease if that lasts for the ttl. Otherwise a new one ends no sooner, because both count whole seconds.
     /// The reply promises only what etcd is certain to keep, even if the clients' clocks are wrong.
-    pub(super) fn compare(&mut self, lease: LeaseTime) {
-        let Self { lock, id, record, ttl, .. } = self;
-        let mut entries = record.holders.iter_mut().chain(&mut record.queue);
-        let (Some(entry), Some(own)) = (entries.find(|entry| entry.id == *id), lock.requests.get(id)) else { return };
-        self.keeps_lease = self.only_reads || *ttl <= lease.left;
-        let until = if self.keeps_lease {
-            // The lease is longer than the term by what etcd has rounded up. The clocks only decide within that.
-            let least = lease.left.saturating_sub(lease.whole.saturating_sub(own.ttl));
-            lock.now + (entry.until - lock.now).clamp(least, lease.left).min(own.ttl).max(*ttl)
+    pub(super) fn keep_or_replace_lease(&mut self, lease: LeaseTime) {
+        let Some(own) = self.lock.requests.get(&self.id) else { return };
+        let mut entries = self.record.holders.iter_mut().chain(&mut self.record.queue);
+        let Some(entry) = entries.find(|entry| entry.id == self.id) else { return };
+        let now = self.lock.now;
+        self.keeps_lease = self.only_reads || self.ttl <= lease.left;
+        let promised = if self.keeps_lease {
+            // etcd has rounded the earlier ttl up. So the entry may end before its lease, but only by so much.
+            let rounded_up_by = lease.whole.saturating_sub(own.ttl);
+            let least_left = lease.left.saturating_sub(rounded_up_by);
+            // The clients' clocks may be wrong, so they only decide within these bounds.
+            let left_by_clocks = entry.until - now;
+            let left = left_by_clocks.clamp(least_left, lease.left);
+            // The reply promises no more than the earlier ttl, but at least the ttl of this operation.
+            now + left.min(own.ttl).max(self.ttl)
         } else {
-            entry.until = lock.now + *ttl;
+            entry.until = now + self.ttl;
             entry.until
         };
-        if let Outcome::Held { until: promised, .. } = &mut self.reply.outcome {
-            *promised = until;
+        if let Outcome::Held { until, .. } = &mut self.reply.outcome {
+            *until = promised;
         }
     }
 
-    pub(super) fn needs_lease(&self) -> bool {
+    pub(super) fn needs_new_lease(&self) -> bool {
         self.ttl > 0 && !self.keeps_lease
     }
 
@@ -130,18 +164,22 @@ impl<'a> Plan<'a> {
 
     /// The lease that the request no longer needs once the plan is written.
     pub(super) fn old_lease(&self) -> Option<i64> {
-        self.lease_before().filter(|_| self.needs_lease() || self.deletes_key())
+        let lease = self.lease_before()?;
+        let key_leaves_lease = self.needs_new_lease() || self.deletes_key();
+        key_leaves_lease.then_some(lease)
     }
 
     pub(super) fn deletes_key(&self) -> bool {
-        self.lock.requests.contains_key(&self.id) && part(&self.record, self.id, 0).is_none()
+        let has_key = self.lock.requests.contains_key(&self.id);
+        has_key && value_of_key(&self.record, self.id, self.ttl).is_none()
     }
 
     /// Whether a late copy of the refused transaction could still put a hold on the new lease, which must then be left to expire.
     /// `own` is the request's key at the refusal. No copy is written over a key that has changed.
     pub(super) fn late_copy_may_move_hold(&self, own: Option<&KeyValue>) -> bool {
-        let expected = self.lock.requests.get(&self.id).map(|own| own.revision);
-        self.may_carry_hold && own.map(KeyValue::mod_revision) == expected
+        let revision_at_read = self.lock.requests.get(&self.id).map(|request| request.mod_revision);
+        let revision_at_refusal = own.map(KeyValue::mod_revision);
+        self.may_carry_hold && revision_at_refusal == revision_at_read
     }
 
     /// The lock after the plan was written at that revision, if it has granted a lock without any keys.
@@ -150,128 +188,204 @@ impl<'a> Plan<'a> {
         is_alone.then(|| Lock::alone(self.record.clone(), self.lock.now, revision, lease, self.ttl))
     }
 
-    /// The request's entry afterwards.
-    fn entry(&self) -> Option<&Entry> {
+    fn entry_before(&self) -> Option<&Entry> {
+        self.lock.entry(self.id)
+    }
+
+    fn entry_after(&self) -> Option<&Entry> {
         self.record.holders.iter().chain(&self.record.queue).find(|entry| entry.id == self.id)
     }
 
-    /// `None` if there is nothing to write. `lease` is a new one for [`ttl`](Self::ttl).
-    pub(crate) fn transaction(&self, prefix: &str, keys: &Keys, lease: Option<i64>) -> Option<Txn> {
-        let Self { lock, id, record, .. } = self;
-        let unchanged = |id: RequestId| {
-            let revision = lock.requests.get(&id).map_or(0, |request| request.revision);
-            Compare::mod_revision(keys.request(id), CompareOp::Equal, revision)
-        };
-        // Another request's lease ends each time that it asks or renews. That must not make this write fail.
-        let own_lease = lease.or(self.lease_before());
-        let notify = |one: &Notification, their_lease| match own_lease {
-            Some(lease) => deposit(prefix, one, lease),
-            None => TxnOp::txn(Txn::new().when([unchanged(one.id)]).and_then([deposit(prefix, one, their_lease)])),
-        };
-        let (mut conditions, mut changes) = (vec![unchanged(*id)], Vec::new());
-        let same_lease = || Some(PutOptions::new().with_ignore_lease());
-        let ttl = lock.requests.get(id).filter(|_| self.keeps_lease).map_or(self.ttl, |own| own.ttl);
-        match (part(record, *id, ttl), lease) {
-            (Some(part), Some(lease)) => {
-                changes.push(TxnOp::put(keys.request(*id), part, Some(PutOptions::new().with_lease(lease))))
-            }
-            (Some(part), None) if self.keeps_lease && self.entry() != lock.entry(*id) => {
-                changes.push(TxnOp::put(keys.request(*id), part, same_lease()))
-            }
-            (None, _) if lock.requests.contains_key(id) => changes.push(TxnOp::delete(keys.request(*id), None)),
-            _ => {}
+    /// `None` if there is nothing to write. `new_lease` lasts for [`ttl`](Self::ttl).
+    pub(crate) fn transaction(&self, prefix: &str, keys: &Keys, new_lease: Option<i64>) -> Option<Txn> {
+        let mut conditions = vec![self.key_is_unchanged(keys, self.id)];
+        let mut changes = Vec::new();
+        if let Some(change) = self.change_of_own_key(keys, new_lease) {
+            changes.push(change);
         }
+
+        // A notification needs a lease. The receiver's lease ends each time that it asks or renews, and a write to an ended lease
+        // would make the whole transaction fail.
+        let own_lease = new_lease.or(self.lease_before());
+        let notify = |notification: &Notification, lease_of_receiver: i64| match own_lease {
+            Some(own_lease) => put_into_inbox(prefix, notification, own_lease),
+            None => {
+                let has_same_lease = self.key_is_unchanged(keys, notification.id);
+                let put = put_into_inbox(prefix, notification, lease_of_receiver);
+                TxnOp::txn(Txn::new().when([has_same_lease]).and_then([put]))
+            }
+        };
         for grant in &self.grants {
-            let Some(request) = lock.requests.get(&grant.id) else { continue };
-            changes.extend(
-                part(record, grant.id, request.ttl).map(|part| TxnOp::put(keys.request(grant.id), part, same_lease())),
-            );
-            changes.push(notify(grant, request.lease));
-            conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, request.created));
+            let Some(waiter) = self.lock.requests.get(&grant.id) else { continue };
+            if let Some(value) = value_of_key(&self.record, grant.id, waiter.ttl) {
+                changes.push(put_on_same_lease(keys.request(grant.id), value));
+            }
+            changes.push(notify(grant, waiter.lease));
+            // The waiter may have asked again since the read, but it must not have left.
+            conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, waiter.create_revision));
         }
         if let Some(wanted) = &self.wanted
-            && let Some(holder) = lock.requests.get(&wanted.id)
+            && let Some(holder) = self.lock.requests.get(&wanted.id)
         {
             changes.push(notify(wanted, holder.lease));
         }
         if changes.is_empty() {
             return None;
         }
-        self.guard(keys, &mut conditions, &mut changes);
+
+        // A holder or a waiter that only stays in the lock relies on nothing else, and must not make others try again.
+        let only_stays = self.grants.is_empty() && Role::of(self.entry_before()) == Role::of(self.entry_after());
+        if !only_stays {
+            self.add_conditions_of_basis(keys, &mut conditions);
+            if self.must_write_clock() {
+                changes.push(self.write_of_clock(keys));
+            }
+        }
         Some(Txn::new().when(conditions).and_then(changes))
     }
 
-    /// Adds the conditions of the basis, and writes the clock if others have to notice the change.
-    fn guard(&self, keys: &Keys, conditions: &mut Vec<Compare>, changes: &mut Vec<TxnOp>) {
-        let Self { lock, record, .. } = self;
-        let own = self.entry();
-        // A waiter has zero as its fence.
-        let [before, after] = [lock.entry(self.id), own].map(|entry| entry.map(|entry| entry.fence));
-        if self.grants.is_empty() && before == after {
-            return;
+    /// The condition that the key of a request is as it was read. In etcd, a missing key has the revision zero.
+    fn key_is_unchanged(&self, keys: &Keys, id: RequestId) -> Compare {
+        let revision = self.lock.requests.get(&id).map_or(0, |request| request.mod_revision);
+        Compare::mod_revision(keys.request(id), CompareOp::Equal, revision)
+    }
+
+    /// Writes or deletes the key of the operation's request. `None` if that key stays as it is.
+    fn change_of_own_key(&self, keys: &Keys, new_lease: Option<i64>) -> Option<TxnOp> {
+        let own = self.lock.requests.get(&self.id);
+        let ttl_of_lease = match own {
+            Some(own) if self.keeps_lease => own.ttl,
+            _ => self.ttl,
+        };
+        let Some(value) = value_of_key(&self.record, self.id, ttl_of_lease) else {
+            // The request needs no key.
+            return if own.is_some() { Some(TxnOp::delete(keys.request(self.id), None)) } else { None };
+        };
+        if let Some(new_lease) = new_lease {
+            return Some(TxnOp::put(keys.request(self.id), value, Some(PutOptions::new().with_lease(new_lease))));
         }
-        let changes_holders = !self.grants.is_empty() || before.unwrap_or(0) != after.unwrap_or(0);
+        if self.keeps_lease && self.entry_after() != self.entry_before() {
+            return Some(put_on_same_lease(keys.request(self.id), value));
+        }
+        None
+    }
+
+    /// Adds the conditions by which etcd checks the plan's [`Basis`]. A condition `with_prefix` must hold for all keys of the lock.
+    fn add_conditions_of_basis(&self, keys: &Keys, conditions: &mut Vec<Compare>) {
         let folder = &*keys.folder;
+        let after_read = self.lock.revision + 1;
         match self.basis {
             Basis::Clock => {
-                conditions.push(Compare::mod_revision(&*keys.clock, CompareOp::Equal, lock.clock));
-                // A new waiter must not be overtaken or overlooked. Behind other waiters it makes no difference.
-                if record.queue.is_empty() || (before.is_none() && own.is_some_and(|own| own.owner.is_some())) {
-                    conditions.push(Compare::create_revision(folder, CompareOp::Less, lock.revision + 1).with_prefix());
+                conditions.push(Compare::mod_revision(&*keys.clock, CompareOp::Equal, self.lock.clock_revision));
+                if self.depends_on_new_waiters() {
+                    let no_new_key = Compare::create_revision(folder, CompareOp::Less, after_read).with_prefix();
+                    conditions.push(no_new_key);
                 }
             }
             Basis::Free => {
-                // etcd compares text, so a wrong clock must not have fewer digits. Without the key, the condition fails.
-                conditions.push(Compare::value(&*keys.clock, CompareOp::Less, format!("{:016}", lock.now - STEP + 1)));
-                conditions.push(Compare::create_revision(folder, CompareOp::Equal, 0).with_prefix());
+                let latest_allowed_change = self.lock.now - STEP;
+                // etcd compares text, so the time needs all 16 digits, even if this client's clock is far behind.
+                let too_late = format!("{:016}", latest_allowed_change + 1);
+                // This condition also fails if the clock has no key yet.
+                conditions.push(Compare::value(&*keys.clock, CompareOp::Less, too_late));
+                // In etcd, a missing key has the revision zero.
+                let has_no_keys = Compare::create_revision(folder, CompareOp::Equal, 0).with_prefix();
+                conditions.push(has_no_keys);
             }
             Basis::Folder => {
-                conditions.push(Compare::mod_revision(folder, CompareOp::Less, lock.revision + 1).with_prefix())
+                let no_key_was_written = Compare::mod_revision(folder, CompareOp::Less, after_read).with_prefix();
+                conditions.push(no_key_was_written);
             }
             Basis::Behind(waiter) => {
-                conditions.push(Compare::create_revision(keys.request(waiter), CompareOp::Greater, 0))
+                let waiter_has_key = Compare::create_revision(keys.request(waiter), CompareOp::Greater, 0);
+                conditions.push(waiter_has_key);
             }
             Basis::Nothing => {}
         }
-        // A tombstone keeps the waiter's key, so a grant that is under way would overwrite it.
-        let leaves_tombstone = after.is_none() && self.ttl > 0;
-        // A waiter that leaves an empty queue may have been the only reason for another one to join it.
-        if changes_holders || leaves_tombstone || record.queue.is_empty() {
-            // Times have the same number of digits. A later one stays, but gets a new revision.
-            let (clock, time) = (&*keys.clock, record.fence.max(lock.now).to_string());
-            let raise = Txn::new()
-                .when([Compare::value(clock, CompareOp::Greater, &*time)])
-                .and_then([TxnOp::put(clock, "", Some(PutOptions::new().with_ignore_value()))])
-                .or_else([TxnOp::put(clock, &*time, None)]);
-            changes.push(if matches!(self.basis, Basis::Clock | Basis::Free) {
-                TxnOp::put(clock, time, None)
-            } else {
-                TxnOp::txn(raise)
-            });
+    }
+
+    /// Whether a waiter that has joined since the read could make the plan wrong. Such a waiter does not write the clock.
+    fn depends_on_new_waiters(&self) -> bool {
+        // The plan would overtake or overlook a waiter at the head of the queue. Behind other waiters, it makes no difference.
+        let would_be_first = self.record.queue.is_empty();
+        // The rule's answer to a new request of an owner depends on all other requests of that owner.
+        let is_new_request = self.entry_before().is_none();
+        let has_owner = self.entry_after().is_some_and(|own| own.owner.is_some());
+        would_be_first || (is_new_request && has_owner)
+    }
+
+    /// Whether other operations have to notice this change. A write of the clock makes those on [`Basis::Clock`] read again.
+    fn must_write_clock(&self) -> bool {
+        let before = Role::of(self.entry_before());
+        let after = Role::of(self.entry_after());
+        let changes_own_hold = before != after && (before.is_holder() || after.is_holder());
+        let changes_holders = changes_own_hold || !self.grants.is_empty();
+        // A tombstone stays in the waiter's key. A grant that is under way would still find that key, and overwrite the tombstone.
+        let leaves_tombstone = after == Role::Absent && self.ttl > 0;
+        // If the last waiter leaves, another request may be about to join the queue only because it has seen that waiter.
+        let leaves_queue_empty = self.record.queue.is_empty();
+        changes_holders || leaves_tombstone || leaves_queue_empty
+    }
+
+    /// Sets the clock to the time of this plan, or to its last fence if that is later. It never sets the clock back.
+    fn write_of_clock(&self, keys: &Keys) -> TxnOp {
+        let clock = &*keys.clock;
+        let time = self.record.fence.max(self.lock.now).to_string();
+        // The conditions of these bases show that the clock is earlier.
+        if matches!(self.basis, Basis::Clock | Basis::Free) {
+            return TxnOp::put(clock, time, None);
         }
+        // etcd compares text, but all times have the same number of digits.
+        let clock_is_later = Compare::value(clock, CompareOp::Greater, &*time);
+        let only_give_new_revision = TxnOp::put(clock, "", Some(PutOptions::new().with_ignore_value()));
+        let set_time = TxnOp::put(clock, time, None);
+        TxnOp::txn(Txn::new().when([clock_is_later]).and_then([only_give_new_revision]).or_else([set_time]))
+    }
+}
+
+/// How long the request's key has to stay after an operation with that outcome.
+fn ttl_of_key(lock: &Lock, op: &Op, outcome: Outcome) -> Micros {
+    match (op, outcome) {
+        (Op::Acquire(acquire), Outcome::Held { .. }) => micros(acquire.ttl),
+        (Op::Acquire(acquire), Outcome::Busy { .. }) => micros(acquire.queue_ttl),
+        (Op::Renew(renew), Outcome::Held { .. }) => micros(renew.ttl),
+        (Op::Release(release), _) if !release.tombstone.is_zero() => {
+            // With a ttl below that of the old lease, the operation would have to ask etcd how much of that lease is left.
+            // A tombstone that lasts too long harms nobody, and saves that round trip.
+            let old_ttl = lock.requests.get(&release.id).map_or(0, |own| own.ttl);
+            micros(release.tombstone).max(old_ttl)
+        }
+        _ => 0,
     }
 }
 
 /// Adds a holder of all permits, which is never stored. So the rule grants nothing.
-fn block(record: &mut Record, op: &Op, now: Micros) {
-    if let (true, Op::Acquire(acquire)) = (record.is_empty(), op) {
+fn prevent_grants(record: &mut Record, op: &Op, now: Micros) {
+    const MINUTE: Micros = 60_000_000;
+    // The rule would refuse a request whose limit differs from that of the added holder.
+    if record.is_empty()
+        && let Op::Acquire(acquire) = op
+    {
         record.limit = acquire.permits.limit();
     }
-    let (permits, inbox, meta) = (record.limit, "".into(), Default::default());
     record.holders.push(Entry {
         id: NOBODY,
         owner: None,
-        permits,
+        permits: record.limit,
         since: now,
-        until: now + 60_000_000,
+        until: now + MINUTE,
         fence: 0,
-        inbox,
-        meta,
+        inbox: Inbox::from(""),
+        meta: Bytes::new(),
     });
 }
 
+fn put_on_same_lease(key: String, value: Vec<u8>) -> TxnOp {
+    TxnOp::put(key, value, Some(PutOptions::new().with_ignore_lease()))
+}
+
 /// Puts a notification into its inbox, until the lease ends.
-pub(crate) fn deposit(prefix: &str, notification: &Notification, lease: i64) -> TxnOp {
+pub(crate) fn put_into_inbox(prefix: &str, notification: &Notification, lease: i64) -> TxnOp {
     let text = notification.to_string();
     TxnOp::put(format!("{prefix}/inbox/{}/{text}", notification.inbox), text, Some(PutOptions::new().with_lease(lease)))
 }

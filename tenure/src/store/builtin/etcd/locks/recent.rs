@@ -6,56 +6,61 @@ use std::time::Duration;
 use super::stored::Lock;
 use crate::base::env::{Env, Moment};
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::RequestId;
 
 /// An operation allows guesses for so long from its beginning. So nobody guesses on a slow store, or over an idle connection.
 const FRESH: Duration = Duration::from_millis(900);
 /// How many holds are remembered.
-const HOLDS: usize = 256;
+const MAX_HOLDS: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Recent(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    held: VecDeque<Held>,
+    /// The oldest comes first.
+    holds: VecDeque<Hold>,
     /// Until this time, a request expects its lock to be free.
-    expects_free: Moment,
+    expects_free_until: Moment,
 }
 
-struct Held {
-    request: (RequestId, Key),
+struct Hold {
+    id: RequestId,
+    key: Key,
     fresh_until: Moment,
+    /// The lock as the grant has left it.
     lock: Lock,
 }
 
 impl Recent {
     pub(super) fn expects_free(&self) -> bool {
-        Env::system().now() < self.state().expects_free
+        Env::system().now() < self.0.lock().expects_free_until
     }
 
-    /// Notes whether a lock was as expected.
+    /// A right guess lets the next requests expect free locks, and a wrong one ends that.
     pub(super) fn guessed(&self, was_right: bool, begun: Moment) {
-        self.state().expects_free = if was_right { begun + FRESH } else { Moment(0) };
+        let long_ago = Moment(0);
+        self.0.lock().expects_free_until = if was_right { begun + FRESH } else { long_ago };
     }
 
-    /// Remembers a lock as a grant has left it.
-    pub(super) fn remember(&self, request: (RequestId, Key), lock: Lock, begun: Moment) {
-        let (mut state, now) = (self.state(), Env::system().now());
-        while state.held.len() >= HOLDS || state.held.front().is_some_and(|held| held.fresh_until < now) {
-            state.held.pop_front();
+    /// Remembers a lock as a grant has left it. The operation of that grant began at `begun`.
+    pub(super) fn remember(&self, id: RequestId, key: Key, lock: Lock, begun: Moment) {
+        let mut state = self.0.lock();
+        let now = Env::system().now();
+        let is_stale = |hold: &Hold| hold.fresh_until < now;
+        while state.holds.len() >= MAX_HOLDS || state.holds.front().is_some_and(is_stale) {
+            state.holds.pop_front();
         }
-        state.held.push_back(Held { request, fresh_until: begun + FRESH, lock });
+        state.holds.push_back(Hold { id, key, fresh_until: begun + FRESH, lock });
     }
 
-    pub(super) fn take(&self, request: &(RequestId, Key)) -> Option<Lock> {
-        let held = &mut self.state().held;
-        let held = held.remove(held.iter().position(|held| held.request == *request)?)?;
-        (Env::system().now() < held.fresh_until).then_some(held.lock)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+    /// Forgets the hold of a request, and returns its lock if that is still fresh.
+    pub(super) fn take(&self, id: RequestId, key: &Key) -> Option<Lock> {
+        let mut state = self.0.lock();
+        let index = state.holds.iter().position(|hold| hold.id == id && hold.key == *key)?;
+        let hold = state.holds.remove(index)?;
+        let is_fresh = Env::system().now() < hold.fresh_until;
+        is_fresh.then_some(hold.lock)
     }
 }

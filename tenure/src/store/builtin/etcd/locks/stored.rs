@@ -1,4 +1,5 @@
-//! A lock as etcd has it: a clock, and a record for each request, of which the lock's record is made.
+//! A lock as etcd has it. Each request has a key, whose value is a record with only that request. Together they make the lock's record.
+//! Another key, the *clock*, has the time of the last change. Several locks share each clock.
 
 use std::collections::HashMap;
 
@@ -36,12 +37,12 @@ impl Keys {
     }
 
     /// Reads the clock and all requests.
-    pub(crate) fn read(&self) -> Vec<TxnOp> {
+    pub(crate) fn read_whole(&self) -> Vec<TxnOp> {
         vec![TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(GetOptions::new().with_prefix()))]
     }
 
     /// Reads the clock, the requests with the lowest ids, and that of the operation. Ids are random, so this is a random sample.
-    pub(super) fn sample(&self, op: &Op) -> Vec<TxnOp> {
+    pub(super) fn read_sample(&self, op: &Op) -> Vec<TxnOp> {
         let size = if let Op::Renew(_) = op { RENEWAL_SAMPLE } else { SAMPLE };
         let sample = GetOptions::new().with_prefix().with_limit(size);
         vec![TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(sample)), self.read_own(op.id())]
@@ -53,9 +54,10 @@ impl Keys {
     }
 }
 
-/// The name of a lock by the key of a request, without the folder of all locks.
-pub(crate) fn name(key: &str) -> Option<Key> {
-    Key::new(key.split_once('/')?.0.replace("%2F", "/").replace("%25", "%")).ok()
+/// The name of the lock in the key of a request. `key` is `<name>/<request id>`, with the name escaped as in [`Keys::new`].
+pub(crate) fn lock_name(key: &str) -> Option<Key> {
+    let (escaped, _request_id) = key.split_once('/')?;
+    Key::new(escaped.replace("%2F", "/").replace("%25", "%")).ok()
 }
 
 /// The reply to one reading request.
@@ -67,47 +69,58 @@ pub(crate) struct Found {
     revision: i64,
 }
 
+impl Found {
+    fn new(response: TxnOpResponse, revision: i64) -> Self {
+        let TxnOpResponse::Get(mut range) = response else { return Self::default() };
+        let keys = range.take_kvs();
+        // Some versions of etcd stop counting at the limit. They only say whether there are more keys.
+        let least_count = if range.more() { keys.len() + 1 } else { keys.len() };
+        let count = (range.count() as usize).max(least_count);
+        Self { keys, count, revision }
+    }
+
+    /// The result of a read of a single key. `None` if there is no such key.
+    pub(crate) fn into_key(mut self) -> Option<KeyValue> {
+        self.keys.pop()
+    }
+}
+
 /// What was found for each of the reading requests in a transaction.
 pub(crate) fn found(reply: &TxnResponse) -> impl Iterator<Item = Found> {
     let revision = reply.header().map_or(0, |header| header.revision());
-    reply.op_responses().into_iter().map(move |range| match range {
-        TxnOpResponse::Get(mut range) => {
-            let keys = range.take_kvs();
-            // Some versions stop counting at the limit.
-            let count = (range.count() as usize).max(keys.len() + usize::from(range.more()));
-            Found { keys, count, revision }
-        }
-        _ => Found::default(),
-    })
+    reply.op_responses().into_iter().map(move |response| Found::new(response, revision))
 }
 
 /// The key of the request, from a reply whose last part answers [`Keys::read_own`].
 pub(super) fn own_key(reply: &TxnResponse) -> Option<KeyValue> {
-    found(reply).last()?.keys.pop()
+    found(reply).last()?.into_key()
 }
 
 /// A lock as it was read.
 pub(crate) struct Lock {
     pub(crate) record: Record,
     pub(super) requests: HashMap<RequestId, Request>,
-    /// Otherwise the requests are a sample.
+    /// All requests were read. Otherwise they are a sample.
     pub(super) is_whole: bool,
     /// How many requests etcd has.
     pub(super) count: usize,
     /// The time. It is later than each change of the lock.
     pub(crate) now: Micros,
-    /// The revision of the clock.
-    pub(super) clock: i64,
+    /// The revision at which the clock was last written. Zero if it has no key yet.
+    pub(super) clock_revision: i64,
     /// The revision of etcd when the lock was read.
     pub(super) revision: i64,
 }
 
+/// The key of one request.
 pub(super) struct Request {
-    pub(super) revision: i64,
-    pub(super) created: i64,
+    /// The revision at which the key was last written.
+    pub(super) mod_revision: i64,
+    pub(super) create_revision: i64,
     pub(crate) lease: i64,
     /// The ttl for which the lease was granted.
     pub(crate) ttl: Micros,
+    /// The number of permits that the lock had when the key was written.
     limit: u32,
 }
 
@@ -125,85 +138,127 @@ pub(crate) fn seconds(ttl: Micros) -> u64 {
     ttl.div_ceil(1_000_000)
 }
 
-/// When somebody asks again about a request that should have expired.
+/// An entry that should have expired, but whose key still exists, counts as valid for so long. Then its waiters ask again.
 const OVERDUE: Micros = 500_000;
 /// The least time between two changes of a lock. Clients ignore notifications that are older than the last reply, in milliseconds.
 /// The step also leaves room for the fences that a process gives out by itself: it passes a hold on 999 times at most.
 pub(super) const STEP: Micros = 1_000;
+/// A clock with this time or a later one is damaged.
+const END_OF_TIME: Micros = 1 << 53;
 
 impl Lock {
-    /// The lock by the replies to [`Keys::read`] or [`Keys::sample`].
-    pub(crate) fn new(mut found: impl Iterator<Item = Found>, wall: Micros) -> Result<Self> {
-        let clock = found.next().and_then(|mut clock| clock.keys.pop());
-        let time = |clock: &KeyValue| {
-            let time = clock.value_str().ok().and_then(|time| time.parse().ok());
-            time.filter(|time| *time < 1 << 53).ok_or_else(|| unreadable(ErrorKind::Corrupt, clock))
+    /// Builds the lock from the replies to [`Keys::read_whole`] or [`Keys::read_sample`]. These are the clock, the folder, and for a
+    /// sample also the operation's own key.
+    pub(crate) fn new(mut replies: impl Iterator<Item = Found>, wall: Micros) -> Result<Self> {
+        let clock = replies.next().and_then(Found::into_key);
+        let last_change = match &clock {
+            Some(clock) => time_of(clock)?,
+            None => 0,
         };
-        let last: Micros = clock.as_ref().map_or(Ok(0), time)?;
-        let Found { mut keys, count, revision } = found.next().unwrap_or_default();
-        let is_whole = keys.len() == count;
-        keys.extend(found.flat_map(|own| own.keys));
-        keys.sort_by(|one, other| (one.create_revision(), one.key()).cmp(&(other.create_revision(), other.key())));
-        keys.dedup_by(|one, other| one.key() == other.key());
-        let now = wall.max(last + STEP);
-        let (mut record, mut requests) = (Record::default(), HashMap::new());
-        for key in keys {
-            let id = key.key_str().ok().and_then(|key| RequestId::parse(key.rsplit('/').next()?));
-            let id = id.ok_or_else(|| unreadable(ErrorKind::Foreign, &key))?;
-            let part = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, &key))?;
-            requests.insert(
-                id,
-                Request {
-                    revision: key.mod_revision(),
-                    created: key.create_revision(),
-                    lease: key.lease(),
-                    ttl: part.expires,
-                    limit: part.limit,
-                },
-            );
-            record.fence = record.fence.max(part.fence);
-            record.holders.extend(part.holders);
-            record.queue.extend(part.queue);
-            record.tombstones.extend(part.tombstones);
+        let folder = replies.next().unwrap_or_default();
+        let mut lock = Self {
+            record: Record::default(),
+            requests: HashMap::new(),
+            is_whole: folder.keys.len() == folder.count,
+            count: folder.count,
+            now: wall.max(last_change + STEP),
+            clock_revision: clock.map_or(0, |clock| clock.mod_revision()),
+            revision: folder.revision,
+        };
+
+        let mut keys = folder.keys;
+        if let Some(own) = replies.next() {
+            keys.extend(own.keys);
         }
+        // Waiters are queued in the order in which their keys were created.
+        keys.sort_by(|one, other| (one.create_revision(), one.key()).cmp(&(other.create_revision(), other.key())));
+        // The operation's own key may also be in the sample.
+        keys.dedup_by(|one, other| one.key() == other.key());
+        for key in keys {
+            lock.add_request(&key)?;
+        }
+        lock.put_in_order();
+        lock.prevent_expiry();
+        Ok(lock)
+    }
+
+    /// Adds the holder, waiter or tombstone of one key.
+    fn add_request(&mut self, key: &KeyValue) -> Result<()> {
+        let id = request_id(key).ok_or_else(|| unreadable(ErrorKind::Foreign, key))?;
+        let part = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, key))?;
+        let request = Request {
+            mod_revision: key.mod_revision(),
+            create_revision: key.create_revision(),
+            lease: key.lease(),
+            // `value_of_key` stores the ttl in this field.
+            ttl: part.expires,
+            limit: part.limit,
+        };
+        self.requests.insert(id, request);
+        self.record.fence = self.record.fence.max(part.fence);
+        self.record.holders.extend(part.holders);
+        self.record.queue.extend(part.queue);
+        self.record.tombstones.extend(part.tombstones);
+        Ok(())
+    }
+
+    /// Sorts the holders and waiters as the rule keeps them, and finds the lock's number of permits.
+    fn put_in_order(&mut self) {
+        let Self { record, requests, .. } = self;
         record.holders.sort_by_key(|holder| holder.fence);
+
+        let limit_of = |entry: &Entry| requests.get(&entry.id).map_or(0, |request| request.limit);
+        let first_entry = record.holders.first().or(record.queue.first());
+        record.limit = first_entry.map_or(0, limit_of);
         // The lock may have got another limit just before a waiter joined. Such a waiter does not count, and is refused when it asks.
-        let limit = |entry: &Entry| requests.get(&entry.id).map_or(0, |request: &Request| request.limit);
-        record.limit = record.holders.first().or(record.queue.first()).map_or(0, limit);
-        record.queue.retain(|waiter| limit(waiter) == record.limit);
-        // Owners that hold the lock wait ahead of all others.
-        let owners: Vec<_> = record.holders.iter().filter_map(|holder| holder.owner.clone()).collect();
-        record.queue.sort_by_key(|waiter| waiter.owner.as_ref().is_none_or(|owner| !owners.contains(owner)));
-        // While a key exists, its entry is valid. It expires with the key's lease, whatever the clients' clocks say.
-        let entries = record.holders.iter_mut().chain(&mut record.queue).map(|entry| (entry.id, &mut entry.until));
-        for (id, until) in entries.chain(record.tombstones.iter_mut().map(|one| (one.id, &mut one.until))) {
-            let ttl = requests.get(&id).map_or(0, |request: &Request| request.ttl);
-            *until = (*until).clamp(now + OVERDUE, now + ttl.max(OVERDUE));
+        record.queue.retain(|waiter| limit_of(waiter) == record.limit);
+
+        // Owners that hold the lock wait ahead of all others. The sort is stable, and `false` comes first.
+        let holding_owners: Vec<_> = record.holders.iter().filter_map(|holder| holder.owner.clone()).collect();
+        let waits_at_back = |waiter: &Entry| match &waiter.owner {
+            Some(owner) => !holding_owners.contains(owner),
+            None => true,
+        };
+        record.queue.sort_by_key(waits_at_back);
+    }
+
+    /// Moves each expiry into the future, so that the rule removes nothing. An entry is valid while its key exists, and expires
+    /// with the key's lease, whatever the clients' clocks say.
+    fn prevent_expiry(&mut self) {
+        let Self { record, requests, now, .. } = self;
+        let corrected = |id: RequestId, until: Micros| {
+            let ttl = requests.get(&id).map_or(0, |request| request.ttl);
+            let earliest = *now + OVERDUE;
+            let latest = *now + ttl.max(OVERDUE);
+            until.clamp(earliest, latest)
+        };
+        for entry in record.holders.iter_mut().chain(&mut record.queue) {
+            entry.until = corrected(entry.id, entry.until);
+        }
+        for tombstone in &mut record.tombstones {
+            tombstone.until = corrected(tombstone.id, tombstone.until);
         }
         record.expires = Micros::MAX;
-        Ok(Self {
-            record,
-            requests,
-            is_whole,
-            count,
-            now,
-            clock: clock.map_or(0, |clock| clock.mod_revision()),
-            revision,
-        })
     }
 
     /// The lock after a write at that revision has left it with one holder.
     pub(super) fn alone(record: Record, now: Micros, revision: i64, lease: i64, ttl: Micros) -> Self {
-        let request =
-            |holder: &Entry| (holder.id, Request { revision, created: revision, lease, ttl, limit: record.limit });
-        let requests = record.holders.iter().map(request).collect();
-        Self { record, requests, is_whole: true, count: 1, now, clock: revision, revision }
+        let mut requests = HashMap::new();
+        for holder in &record.holders {
+            let request =
+                Request { mod_revision: revision, create_revision: revision, lease, ttl, limit: record.limit };
+            requests.insert(holder.id, request);
+        }
+        Self { record, requests, is_whole: true, count: 1, now, clock_revision: revision, revision }
     }
 
     /// The same lock at a later time, if none of its keys has changed or expired.
     pub(super) fn later(mut self, wall: Micros) -> Self {
-        (self.now, self.record.expires) = (wall.max(self.now + STEP), Micros::MAX);
-        self.record.holders.iter_mut().for_each(|holder| holder.until = self.now + OVERDUE);
+        self.now = wall.max(self.now + STEP);
+        self.record.expires = Micros::MAX;
+        for holder in &mut self.record.holders {
+            holder.until = self.now + OVERDUE;
+        }
         self
     }
 
@@ -211,14 +266,43 @@ impl Lock {
     pub(super) fn entry(&self, id: RequestId) -> Option<&Entry> {
         self.record.holders.iter().chain(&self.record.queue).find(|entry| entry.id == id)
     }
+
+    pub(super) fn is_held_by(&self, id: RequestId) -> bool {
+        // A waiter has zero as its fence.
+        self.entry(id).is_some_and(|entry| entry.fence > 0)
+    }
 }
 
-/// What is stored for one request, with the ttl of its lease as its expiry. `None` if the request is nothing to the lock.
-pub(super) fn part(record: &Record, id: RequestId, ttl: Micros) -> Option<Vec<u8>> {
-    let own = |entries: &[Entry]| entries.iter().filter(|entry| entry.id == id).cloned().collect();
-    let tombstones = record.tombstones.iter().filter(|tombstone| tombstone.id == id).cloned().collect();
-    let part = Record { expires: ttl, holders: own(&record.holders), queue: own(&record.queue), tombstones, ..*record };
-    (!part.is_empty() || !part.tombstones.is_empty()).then(|| part.to_bytes())
+/// The time in the key of a clock.
+fn time_of(clock: &KeyValue) -> Result<Micros> {
+    let time = clock.value_str().ok().and_then(|text| text.parse().ok());
+    match time {
+        Some(time) if time < END_OF_TIME => Ok(time),
+        _ => Err(unreadable(ErrorKind::Corrupt, clock)),
+    }
+}
+
+/// The id at the end of a request's key.
+fn request_id(key: &KeyValue) -> Option<RequestId> {
+    let last_part = key.key_str().ok()?.rsplit('/').next()?;
+    RequestId::parse(last_part)
+}
+
+/// The value of a request's key: the record with only that request, and with the ttl of its lease in the field `expires`.
+///
+/// `None` if the request is no holder, waiter or tombstone, and so needs no key.
+pub(super) fn value_of_key(record: &Record, id: RequestId, ttl: Micros) -> Option<Vec<u8>> {
+    let part = Record {
+        expires: ttl,
+        holders: record.holders.iter().filter(|holder| holder.id == id).cloned().collect(),
+        queue: record.queue.iter().filter(|waiter| waiter.id == id).cloned().collect(),
+        tombstones: record.tombstones.iter().filter(|tombstone| tombstone.id == id).cloned().collect(),
+        ..*record
+    };
+    if part.is_empty() && part.tombstones.is_empty() {
+        return None;
+    }
+    Some(part.to_bytes())
 }
 
 pub(crate) fn unreadable(kind: ErrorKind, key: &KeyValue) -> Error {

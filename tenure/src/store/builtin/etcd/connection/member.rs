@@ -1,0 +1,184 @@
+//! Connects to one address of the URL, logs in, and asks the member there who it is.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_client::{Client, ConnectOptions};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use crate::base::env::Env;
+use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::system;
+use crate::store::builtin::etcd::errors::{explain, needs_connection, needs_login, says};
+use crate::store::builtin::etcd::url::Config;
+use crate::store::shared::net::dial::{HEAD_START, tcp};
+use crate::store::shared::url::Address;
+
+/// How long a client pauses before it greets a member again.
+const GREET_AGAIN: Duration = HEAD_START;
+/// How long a client waits for the reason why a server has refused its certificate.
+const TLS_REASON_WAIT: Duration = HEAD_START.saturating_mul(4);
+
+/// A member that has answered a request for which it needs a majority.
+pub(crate) struct Member {
+    pub(crate) client: Client,
+    /// As messages name it.
+    pub(crate) name: String,
+    pub(super) address: Address,
+    pub(super) identity: Identity,
+}
+
+/// What a member says about itself. etcd computes the ids from its settings, so separate clusters can have the same.
+#[derive(Clone)]
+pub(super) struct Identity {
+    pub(super) cluster_id: u64,
+    pub(super) member_id: u64,
+    /// The ids of all members. `None` if the member has not listed them.
+    pub(super) members: Option<BTreeSet<u64>>,
+    /// How many addresses of the URL the cluster advertises as its own.
+    pub(super) advertised: usize,
+}
+
+/// A user and a password, in the form that `etcd_client` takes.
+pub(super) type Login = (String, String);
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// The URL's user with the present password. `None` if the URL has neither.
+pub(super) async fn login(config: &Config) -> Result<Option<Login>> {
+    match (&config.user, &config.password) {
+        (Some(user), Some(password)) => Ok(Some((user.clone(), password.get().await?))),
+        (None, None) => Ok(None),
+        _ => Err(invalid(
+            "etcd needs both a user and a password: use etcd://user:password@host, or user@host?password_file=FILE",
+        )),
+    }
+}
+
+/// The member at an address, as messages name it.
+pub(super) fn name_of(address: &Address) -> String {
+    format!("etcd at {address}")
+}
+
+impl Member {
+    pub(super) async fn connect(config: &Config, address: &Address, login: Option<Login>) -> Result<Self> {
+        let env = Env::system();
+        let name = name_of(address);
+        let deadline = env.now() + config.connect_timeout;
+        let channel = open_channel(config, address).await?;
+        let error = loop {
+            let error = match greet(channel.clone(), login.clone(), config).await {
+                Ok((client, identity)) => return Ok(Self { client, name, address: address.clone(), identity }),
+                Err(error) => error,
+            };
+            // The loop ends well before the caller's timeout, because the server's reason says more than a timeout does.
+            let has_time = env.now() + 2 * GREET_AGAIN <= deadline;
+            // An election takes about a second.
+            let may_pass_soon = says(&error, "leader") || needs_login(&error);
+            if has_time && may_pass_soon {
+                env.sleep(GREET_AGAIN).await;
+            } else {
+                break error;
+            }
+        };
+        // A server refuses a client's certificate after the handshake, and HTTP/2 loses the reason. A bare stream shows it.
+        if let Some(tls) = &config.tls
+            && needs_connection(&error)
+        {
+            let mut stream = open_stream(config, address).await?;
+            let first_byte = env.timeout(TLS_REASON_WAIT, stream.read_u8()).await;
+            if let Some(Err(cause)) = first_byte
+                && let Some(refusal) = tls.explain(&name, &cause)
+            {
+                return Err(refusal);
+            }
+        }
+        Err(explain(&name, &config.prefix, error, ErrorKind::Unavailable))
+    }
+}
+
+/// A gRPC channel that never connects again by itself. When its stream ends, we choose a member and read the password again.
+async fn open_channel(config: &Config, address: &Address) -> Result<Channel> {
+    let scheme = if config.tls.is_some() { "https" } else { "http" };
+    let wrong_host = |_| invalid("a host of the etcd URL is invalid: expected host:port,host:port");
+    let origin: Uri = format!("{scheme}://{address}").parse().map_err(wrong_host)?;
+    let mut only_stream = Some(TokioIo::new(open_stream(config, address).await?));
+    // tonic calls this for each connection. Only the first call gets a stream.
+    let connector = tower::service_fn(move |_: Uri| {
+        let stream = only_stream.take();
+        std::future::ready(stream.ok_or_else(|| io::Error::other("the connection was closed")))
+    });
+    // The connector ignores this URI. With `https` in it, tonic would add TLS of its own if the program has that feature.
+    let endpoint = Endpoint::from_static("http://etcd")
+        .origin(origin)
+        .http2_keep_alive_interval(Duration::from_secs(6))
+        // This timeout ends all requests, so it must outlast a slow member. The system notices a dead machine sooner.
+        .keep_alive_timeout(Duration::from_secs(20));
+    Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+/// Logs in, and reads a key. The reply says which member of which cluster this is.
+async fn greet(
+    channel: Channel,
+    login: Option<Login>,
+    config: &Config,
+) -> Result<(Client, Identity), etcd_client::Error> {
+    let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(false);
+    let mut client = Client::from_channel(etcd_client::Channel::Tonic(channel), Some(options)).await?;
+    match client.update_user(login).await {
+        Ok(()) => {}
+        // etcdctl ignores this too, so that clients can get their passwords before the server asks for them.
+        Err(error) if says(&error, "authentication is not enabled") => {}
+        Err(error) => return Err(error),
+    }
+    let reply = client.get(format!("{}/", config.prefix), None).await?;
+    let mut identity = Identity {
+        cluster_id: reply.header().map_or(0, |header| header.cluster_id()),
+        member_id: reply.header().map_or(0, |header| header.member_id()),
+        members: None,
+        advertised: 0,
+    };
+    // A URL with one address needs no list of members. If etcd refuses the list, only the addresses that answer count.
+    if config.members.len() > 1 {
+        let listed = client.member_list().await;
+        if let Ok(list) = listed {
+            identity.members = Some(list.members().iter().map(etcd_client::Member::id).collect());
+            identity.advertised =
+                config.members.iter().filter(|address| is_advertised(address, list.members())).count();
+        }
+    }
+    Ok((client, identity))
+}
+
+/// Whether one of the members gives this address as its own.
+fn is_advertised(address: &Address, members: &[etcd_client::Member]) -> bool {
+    let after_scheme = format!("://{address}");
+    members.iter().flat_map(|member| member.client_urls()).any(|url| url.ends_with(&after_scheme))
+}
+
+/// A TCP connection, with TLS if the URL asks for it.
+async fn open_stream(config: &Config, address: &Address) -> Result<Box<dyn Stream>> {
+    let unreachable = |error: io::Error, advice: &str| {
+        let message = format!("{} cannot be reached: {error}. {advice}", name_of(address));
+        Error::with_source(ErrorKind::Unavailable, message, error)
+    };
+    let connected = tcp(&Env::system(), &address.host, address.port).await;
+    let stream = connected.map_err(|error| unreachable(error, "Start it, or correct the host and port"))?;
+    system::keep_alive(&stream, config.connect_timeout);
+    let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
+    let connector = TlsConnector::from(Arc::new(tls.config().await?));
+    match connector.connect(tls.name(&address.host)?, stream).await {
+        Ok(encrypted) => Ok(Box::new(encrypted)),
+        Err(error) => match tls.explain(&name_of(address), &error) {
+            Some(refusal) => Err(refusal),
+            None => Err(unreachable(error, "Use etcd:// if it has no TLS")),
+        },
+    }
+}

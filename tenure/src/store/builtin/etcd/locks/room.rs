@@ -1,0 +1,35 @@
+//! How many holders and waiters a lock can have in etcd.
+
+use super::stored::Lock;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::record::{Acquire, Op, Record};
+
+/// How many holders a lock can have. Each of them takes three writes for a renewal, and a grant reads them all.
+const MAX_HOLDERS: usize = 1_000;
+
+/// Refuses a new request that could become one holder too many. Waiters count, because all of them may be granted at once.
+///
+/// The rule itself refuses at [`Record::MAX_REQUESTS`].
+pub(super) fn check_room(key: &Key, lock: &Lock, op: &Op) -> Result<()> {
+    let Op::Acquire(acquire) = op else { return Ok(()) };
+    let is_new = !lock.requests.contains_key(&acquire.id);
+    let is_full = lock.record.holders.len() + lock.record.queue.len() >= MAX_HOLDERS;
+    if is_new && is_full && allows_too_many_holders(acquire) {
+        let why = format!("has {MAX_HOLDERS} holders and waiters, as many as a shared lock can have in etcd");
+        let advice = "Try again later, or spread the holders over several locks";
+        return Err(Error::new(ErrorKind::Overloaded, format!("the lock {key:?} {why}. {advice}")));
+    }
+    Ok(())
+}
+
+/// The number of holders and waiters at which this request is refused, if it is new.
+pub(super) fn max_requests(acquire: &Acquire) -> usize {
+    if allows_too_many_holders(acquire) { MAX_HOLDERS } else { Record::MAX_REQUESTS }
+}
+
+/// Whether the lock's permits are enough for more than [`MAX_HOLDERS`] such requests.
+fn allows_too_many_holders(acquire: &Acquire) -> bool {
+    let holders_that_fit = acquire.permits.limit() / acquire.permits.count();
+    holders_that_fit as usize > MAX_HOLDERS
+}
