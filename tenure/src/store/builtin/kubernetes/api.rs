@@ -11,9 +11,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::connection::{Answer, Connection, request};
-use super::errors::{after_write, ambiguous, explain};
+use super::errors::{NO_RIGHTS, after_write, ambiguous, explain};
 use super::lease::{Kind, Lease};
-use crate::base::env::Env;
+use crate::base::env::{Env, Moment, NEVER};
 use crate::base::error::{Error, Result};
 use crate::base::sync::Mutex;
 use crate::record::Micros;
@@ -23,22 +23,46 @@ pub(super) const GROUP: &str = "/apis/coordination.k8s.io/v1";
 /// How many Leases one reply lists.
 const PAGE: usize = 200;
 /// A change that hangs keeps the next one of this process waiting for so long.
-const TURN: Duration = Duration::from_secs(1);
+const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// The longest pause after a conflict.
-const PAUSE: Duration = Duration::from_millis(200);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// An operation fails after so many conflicts on a Lease that has not changed. A quota's counter can cause a few such conflicts.
-const FUTILE: u32 = 5;
+const MAX_CONFLICTS: u32 = 5;
+/// The HTTP status of a conflict.
+const CONFLICT: u16 = 409;
 /// For how long a namespace counts as existing.
 const TRUST: Duration = Duration::from_secs(60);
 
 pub(super) struct Api {
     pub(super) connection: Connection,
     pub(super) namespace: String,
-    /// The [`Moment`](crate::base::env::Moment) until which nobody asks whether the namespace exists.
+    /// The [`Moment`] until which nobody asks whether the namespace exists.
     trusted_until: AtomicU64,
     turns: Mutex<HashMap<String, Arc<Turns>>>,
-    /// The `resourceVersion` and the [`Lease::first_seen`] of each Lease without `managedFields`.
-    versions: Mutex<HashMap<String, (Value, Micros)>>,
+    /// The latest version of each Lease for which the server records no times, by the Lease's name.
+    versions: Mutex<HashMap<String, SeenVersion>>,
+}
+
+#[derive(Default)]
+struct SeenVersion {
+    version: Value,
+    /// See [`Lease::first_seen`].
+    first_seen: Micros,
+}
+
+/// A renewal gets its turn before most other changes of its Lease.
+#[derive(Clone, Copy)]
+pub(super) enum Priority {
+    Renewal,
+    Usual,
+}
+
+/// How a write or a deletion has ended.
+#[derive(PartialEq, Eq)]
+pub(super) enum Write {
+    Done,
+    /// The Lease has changed since it was read. Another attempt may succeed.
+    Conflict,
 }
 
 /// Changes of one Lease take turns, because they would only conflict with each other.
@@ -52,20 +76,22 @@ struct Turns {
 /// The conflicts of one operation.
 #[derive(Default)]
 pub(super) struct Conflicts {
+    /// The version of the Lease at the last conflict.
     version: Value,
-    /// How many that `resourceVersion` has had.
+    /// How many conflicts that version has had.
     count: u32,
 }
 
 impl Conflicts {
-    /// Counts one, and returns whether another attempt may succeed.
-    fn may_pass(&mut self, lease: &Lease) -> bool {
-        let version = &lease.json["metadata"]["resourceVersion"];
-        if self.version != *version {
-            *self = Self { version: version.clone(), count: 0 };
+    fn add(&mut self, lease: &Lease) {
+        if self.version != *lease.version() {
+            *self = Self { version: lease.version().clone(), count: 0 };
         }
         self.count += 1;
-        self.count < FUTILE
+    }
+
+    fn allow_another_attempt(&self) -> bool {
+        self.count < MAX_CONFLICTS
     }
 }
 
@@ -75,80 +101,119 @@ pub(super) enum Decision<T> {
     Keep(T),
 }
 
+impl<T> Decision<T> {
+    pub(super) fn result_mut(&mut self) -> &mut T {
+        match self {
+            Self::Write(result) | Self::Keep(result) => result,
+        }
+    }
+}
+
 impl Api {
     pub(super) fn new(connection: Connection, namespace: String) -> Self {
-        Self { connection, namespace, trusted_until: 0.into(), turns: Mutex::default(), versions: Mutex::default() }
+        Self {
+            connection,
+            namespace,
+            trusted_until: AtomicU64::new(0),
+            turns: Mutex::default(),
+            versions: Mutex::default(),
+        }
     }
 
+    /// Checks that an API server answers, and that its answer has a `Date`.
     pub(super) async fn ping(&self) -> Result<()> {
         let answer = self.connection.send(request(Method::GET, GROUP, None)).await?;
-        if answer.body["kind"] == "APIResourceList" { answer.date().map(drop) } else { Err(self.refused(&answer, "")) }
+        if answer.body["kind"] != "APIResourceList" {
+            return Err(self.refused(&answer, NO_RIGHTS));
+        }
+        answer.date()?;
+        Ok(())
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Lease> {
         let mut answer = self.send(Method::GET, &format!("/{name}"), None).await?;
-        let lease = match answer.code {
-            200 => self.parse(answer.body.take(), answer.date()?),
-            _ if is_absent(&answer) => Some(Lease::absent(name, answer.date()?)),
-            _ => None,
-        };
+        if is_absent(&answer) {
+            return Ok(Lease::absent(name, answer.date()?));
+        }
+        if answer.code != 200 {
+            return Err(self.refused(&answer, "get"));
+        }
+        let lease = self.receive(answer.body.take(), answer.date()?);
         lease.ok_or_else(|| self.refused(&answer, "get"))
     }
 
-    /// The server records no times for a Lease that was created empty. So we watch for how long it stays the same, as client-go does.
-    fn parse(&self, json: Value, now: Micros) -> Option<Lease> {
+    /// Parses a Lease that the server has sent at the time `now`, and learns from it. `None` if it is no Lease.
+    fn receive(&self, json: Value, now: Micros) -> Option<Lease> {
         let mut lease = Lease::parse(json, now)?;
+        // A namespace that has a Lease exists.
         self.trust_namespace();
-        let metadata = &lease.json["metadata"];
-        if metadata["managedFields"].as_array().into_iter().flatten().all(|entry| entry["time"].is_null()) {
+        // The server records no times for a Lease that was created empty. So we watch for how long it stays the same, as client-go does.
+        let has_no_times = lease.write_times().all(Value::is_null);
+        if has_no_times {
             let mut versions = self.versions.lock();
             let seen = versions.entry(lease.name().to_owned()).or_default();
-            if seen.0 != metadata["resourceVersion"] {
-                *seen = (metadata["resourceVersion"].clone(), now);
+            if seen.version != *lease.version() {
+                *seen = SeenVersion { version: lease.version().clone(), first_seen: now };
             }
-            lease.first_seen = seen.1;
+            lease.first_seen = seen.first_seen;
         }
         Some(lease)
+    }
+
+    /// All Leases whose labels match the selector.
+    pub(super) async fn list_all(&self, selector: &str) -> Result<Vec<Lease>> {
+        let never_has_enough = |_: &[Lease]| false;
+        self.list(selector, never_has_enough).await
     }
 
     /// The Leases whose labels match the selector. It reads no further page once it `has_enough`.
     pub(super) async fn list(&self, selector: &str, has_enough: fn(&[Lease]) -> bool) -> Result<Vec<Lease>> {
         let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC).to_string();
-        let (mut leases, mut next) = (Vec::new(), String::new());
+        let mut leases = Vec::new();
+        let mut page_token = String::new();
         loop {
-            let query = format!("?labelSelector={selector}&limit={PAGE}&continue={next}");
+            let query = format!("?labelSelector={selector}&limit={PAGE}&continue={page_token}");
             let mut answer = self.send(Method::GET, &query, None).await?;
-            let Some(Value::Array(items)) = answer.body.get_mut("items").map(Value::take) else {
+            let items = answer.body.get_mut("items").map(Value::take);
+            let Some(Value::Array(items)) = items else {
                 return Err(self.refused(&answer, "list"));
             };
             let now = answer.date()?;
-            leases.extend(items.into_iter().filter_map(|item| self.parse(item, now)));
-            match answer.body["metadata"]["continue"].as_str().filter(|_| !has_enough(&leases)) {
-                None | Some("") => return Ok(leases),
-                Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),
+            for item in items {
+                if let Some(lease) = self.receive(item, now) {
+                    leases.push(lease);
+                }
             }
+            let next_token = answer.body["metadata"]["continue"].as_str().unwrap_or_default();
+            let is_last_page = next_token.is_empty();
+            if is_last_page || has_enough(&leases) {
+                return Ok(leases);
+            }
+            page_token = utf8_percent_encode(next_token, NON_ALPHANUMERIC).to_string();
         }
     }
 
     /// Fails if the server says that the namespace does not exist. It answers reads there as in an empty one.
     pub(super) async fn check_namespace(&self) -> Result<()> {
-        if Env::system().now().0 < self.trusted_until.load(Relaxed) {
+        if Env::system().now() < Moment(self.trusted_until.load(Relaxed)) {
             return Ok(());
         }
         let path = format!("/api/v1/namespaces/{}", self.namespace);
         match self.connection.send_once(request(Method::GET, &path, None)).await {
             Ok(answer) if answer.code == 404 && answer.body["details"]["kind"] == "namespaces" => {
-                return Err(self.refused(&answer, ""));
+                return Err(self.refused(&answer, NO_RIGHTS));
             }
-            // Each refusal is a line in the server's audit log.
-            Ok(answer) if answer.code == 403 => self.trusted_until.store(u64::MAX, Relaxed),
+            // The account may not ask. It never asks again, because each refusal is a line in the server's audit log.
+            Ok(answer) if answer.code == 403 => self.trusted_until.store(NEVER.0, Relaxed),
+            // The namespace exists, or the server has not said.
             _ => self.trust_namespace(),
         }
         Ok(())
     }
 
     fn trust_namespace(&self) {
-        self.trusted_until.fetch_max((Env::system().now() + TRUST).0, Relaxed);
+        let until = Env::system().now() + TRUST;
+        self.trusted_until.fetch_max(until.0, Relaxed);
     }
 
     /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.
@@ -157,58 +222,91 @@ impl Api {
     pub(super) async fn change<T>(
         &self,
         name: &str,
-        is_renewal: bool,
-        mut decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
+        priority: Priority,
+        decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
     ) -> Result<T> {
-        let env = Env::system();
-        let mut change = pin!(async {
-            let mut conflicts = Conflicts::default();
-            loop {
-                let (begun, has_written) = (env.now(), conflicts.count > 0);
-                let mut lease =
-                    self.get(name).await.map_err(|error| if has_written { ambiguous(error) } else { error })?;
-                let result = match decide(&mut lease)? {
-                    Decision::Write(result) => result,
-                    Decision::Keep(result) => return Ok(result),
-                };
-                if self.put(&lease, &mut conflicts).await.map_err(after_write)? {
-                    return Ok(result);
-                }
-                // In a race the pause does not grow, because a renewal that has lost often is the most urgent one.
-                let is_race = conflicts.count == 1;
-                env.sleep(env.jitter(if is_race { (2 * (env.now() - begun)).min(PAUSE) } else { PAUSE })).await;
-            }
-        });
+        // This future only begins when it is awaited below.
+        let mut change = pin!(self.attempt_until_done(name, decide));
         let turns = self.turns(name);
-        let among_others = if is_renewal { None } else { Some(turns.others.lock().await) };
+        let turn_among_others = match priority {
+            Priority::Renewal => None,
+            Priority::Usual => Some(turns.others.lock().await),
+        };
         let turn = turns.all.lock().await;
-        if let Some(result) = env.timeout(TURN, &mut change).await {
+        let done_in_time = Env::system().timeout(LONGEST_TURN, &mut change).await;
+        if let Some(result) = done_in_time {
             return result;
         }
-        drop((turn, among_others));
+        // A change that hangs goes on, but lets the next one begin.
+        drop(turn);
+        drop(turn_among_others);
         change.await
     }
 
-    fn turns(&self, name: &str) -> Arc<Turns> {
-        let mut turns = self.turns.lock();
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        turns.entry(name.to_owned()).or_default().clone()
+    async fn attempt_until_done<T>(
+        &self,
+        name: &str,
+        mut decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
+    ) -> Result<T> {
+        let env = Env::system();
+        let mut conflicts = Conflicts::default();
+        loop {
+            let begun = env.now();
+            let has_sent_write = conflicts.count > 0;
+            let mut lease = match self.get(name).await {
+                Ok(lease) => lease,
+                // That write may have been carried out despite its conflict, if it was repeated on its way.
+                Err(error) if has_sent_write => return Err(ambiguous(error)),
+                Err(error) => return Err(error),
+            };
+            let result = match decide(&mut lease)? {
+                Decision::Write(result) => result,
+                Decision::Keep(result) => return Ok(result),
+            };
+            let written = self.put(&lease, &mut conflicts).await.map_err(after_write)?;
+            if written == Write::Done {
+                return Ok(result);
+            }
+            // The first conflict on a version is a race with another client. The pause does not grow from race to race, because a
+            // renewal that has lost often is the most urgent one.
+            let is_race = conflicts.count == 1;
+            let pause = if is_race {
+                let attempt_took = env.now() - begun;
+                (2 * attempt_took).min(LONGEST_PAUSE)
+            } else {
+                LONGEST_PAUSE
+            };
+            env.sleep(env.jitter(pause)).await;
+        }
     }
 
-    /// Returns `false` after a conflict. The conditions are the `resourceVersion` and the `uid` in the Lease: without the `uid`, a
-    /// late write would bring back a deleted Lease. PUT also creates, because a Role with `resourceNames` allows no POST.
-    async fn put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<bool> {
+    fn turns(&self, name: &str) -> Arc<Turns> {
+        let mut by_name = self.turns.lock();
+        let is_in_use = |turns: &Arc<Turns>| Arc::strong_count(turns) > 1;
+        by_name.retain(|_, turns| is_in_use(turns));
+        by_name.entry(name.to_owned()).or_default().clone()
+    }
+
+    /// Writes the Lease, on the condition of the `resourceVersion` and the `uid` in it. Without the `uid`, a late write would bring
+    /// back a deleted Lease. PUT also creates, because a Role with `resourceNames` allows no POST.
+    async fn put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let mut answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
+        if matches!(answer.code, 200 | 201) && answer.body["kind"] == "Lease" {
+            return Ok(Write::Done);
+        }
         // If another client has created the Lease since our read, the server reports that conflict as 422.
-        let was_created = !lease.exists() && answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion";
-        if answer.code == 422 && was_created {
-            answer.code = 409;
+        let blames_version = answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion";
+        if answer.code == 422 && blames_version && !lease.exists() {
+            answer.code = CONFLICT;
         }
-        match answer.code {
-            200 | 201 if answer.body["kind"] == "Lease" => Ok(true),
-            409 if conflicts.may_pass(lease) => Ok(false),
-            _ => Err(self.refused(&answer, if lease.exists() { "update" } else { "create, update" })),
+        if answer.code == CONFLICT {
+            conflicts.add(lease);
+            if conflicts.allow_another_attempt() {
+                return Ok(Write::Conflict);
+            }
         }
+        let needed_rights = if lease.exists() { "update" } else { "create, update" };
+        Err(self.refused(&answer, needed_rights))
     }
 
     /// Deletes the Lease of that name, if tenure has written it as that kind.
@@ -216,38 +314,47 @@ impl Api {
         let mut conflicts = Conflicts::default();
         loop {
             let lease = self.get(name).await?;
-            if lease.key(kind).is_none() || self.delete(&lease, &mut conflicts).await.map_err(after_write)? {
+            let is_ours = lease.key(kind).is_some();
+            if !is_ours {
+                return Ok(());
+            }
+            let deleted = self.delete(&lease, &mut conflicts).await.map_err(after_write)?;
+            if deleted == Write::Done {
                 return Ok(());
             }
         }
     }
 
-    /// Returns `false` if the Lease has changed since it was read.
-    pub(super) async fn delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<bool> {
-        let metadata = &lease.json["metadata"];
-        let options =
-            json!({ "preconditions": { "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"] } });
+    /// Deletes the Lease, unless it has changed since it was read.
+    pub(super) async fn delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
+        let uid = &lease.json["metadata"]["uid"];
+        let options = json!({ "preconditions": { "uid": uid, "resourceVersion": lease.version() } });
         let answer = self.send(Method::DELETE, &format!("/{}", lease.name()), Some(&options)).await?;
-        match answer.code {
-            200 | 202 => Ok(true),
-            409 if conflicts.may_pass(lease) => Ok(false),
-            _ if is_absent(&answer) => Ok(true),
-            _ => Err(self.refused(&answer, "delete")),
+        if matches!(answer.code, 200 | 202) || is_absent(&answer) {
+            return Ok(Write::Done);
         }
+        if answer.code == CONFLICT {
+            conflicts.add(lease);
+            if conflicts.allow_another_attempt() {
+                return Ok(Write::Conflict);
+            }
+        }
+        Err(self.refused(&answer, "delete"))
     }
 
+    /// Sends a request to the path of the namespace's Leases, followed by `rest`.
     async fn send(&self, method: Method, rest: &str, body: Option<&Value>) -> Result<Answer> {
-        self.connection
-            .send(request(method, &format!("{GROUP}/namespaces/{}/leases{rest}", self.namespace), body))
-            .await
+        let path = format!("{GROUP}/namespaces/{}/leases{rest}", self.namespace);
+        self.connection.send(request(method, &path, body)).await
     }
 
+    /// The error for an answer that was not as expected. The request needed the rights `verbs` on Leases.
     pub(super) fn refused(&self, answer: &Answer, verbs: &str) -> Error {
         explain(answer.code, &answer.body, &self.namespace, verbs)
     }
 }
 
-/// The 404 of a proxy does not say that a lock is free.
+/// Whether the API server says that the Lease does not exist. The 404 of a proxy does not count, because the lock may be held.
 fn is_absent(answer: &Answer) -> bool {
     answer.code == 404 && answer.body["details"]["kind"] == "leases"
 }

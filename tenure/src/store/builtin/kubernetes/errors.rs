@@ -4,27 +4,34 @@ use serde_json::Value;
 
 use crate::base::error::{Error, ErrorKind};
 
+/// The `verbs` of a request that each user may send who has logged in.
+pub(super) const NO_RIGHTS: &str = "";
+/// How many characters of the server's message an error shows.
+const MAX_SHOWN: usize = 500;
+
 /// Explains the `status` in a reply. The request needed the rights `verbs` on Leases.
 pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -> Error {
-    let said = status["message"].as_str().unwrap_or("no reason given");
-    let said: String = said.chars().filter(|c| !c.is_control()).take(500).collect();
+    let message = status["message"].as_str().unwrap_or("no reason given");
+    let said: String = message.chars().filter(|character| !character.is_control()).take(MAX_SHOWN).collect();
     let add_rule = format!(
         "Add this rule to the account's Role in the namespace {namespace}: \
          {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}. If the Role has it, check its RoleBinding"
     );
-    // A policy chooses its code itself.
     let is_policy = said.starts_with("admission webhook") || said.contains("ValidatingAdmissionPolicy '");
+    let is_timeout_or_overload = matches!(code, 408 | 429);
     let (kind, advice) = match code {
-        400..500 if is_policy && ![408, 429].contains(&code) => (ErrorKind::Denied, "Let that policy admit Leases"),
+        // An admission policy can refuse with any code that it likes.
+        400..500 if is_policy && !is_timeout_or_overload => (ErrorKind::Denied, "Let that policy admit Leases"),
         401 => (ErrorKind::Denied, "The token is missing, wrong or expired: give a valid one"),
         403 if said.contains("exceeded quota") => (ErrorKind::Denied, "Raise the namespace's quota of Leases"),
         403 if said.contains("status unknown for quota") => (ErrorKind::Unavailable, "Wait until the quota is counted"),
         403 if said.contains("being terminated") => (ErrorKind::Denied, "Use another namespace"),
-        403 if verbs.is_empty() => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
-        403 => (ErrorKind::Denied, &*add_rule),
+        403 if verbs == NO_RIGHTS => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
+        403 => (ErrorKind::Denied, add_rule.as_str()),
         404 if status["details"]["kind"] == "namespaces" => {
             (ErrorKind::Invalid, "Create the namespace, or name another")
         }
+        // A conflict only gets here after several attempts on the same version of the Lease.
         409 => (ErrorKind::Unavailable, "Nobody changes the Lease, so look for a caching proxy or a webhook"),
         408 | 429 | 500.. => (ErrorKind::Unavailable, "Check that it and its etcd are up and not overloaded"),
         400 | 413 | 422 if status["kind"] == "Status" => {
@@ -32,10 +39,8 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         }
         _ => (ErrorKind::Unsupported, "Check that the address is that of an API server, with https:// if it has TLS"),
     };
-    Error::new(
-        kind,
-        format!("the Kubernetes API server answered {code}: {}. {advice}", said.trim_end_matches([' ', ':', '.'])),
-    )
+    let reason = said.trim_end_matches([' ', ':', '.']);
+    Error::new(kind, format!("the Kubernetes API server answered {code}: {reason}. {advice}"))
 }
 
 /// A request got no complete reply.
@@ -45,7 +50,7 @@ pub(super) fn unanswered(cause: impl Into<Box<dyn std::error::Error + Send + Syn
     Error::with_source(ErrorKind::Unavailable, message, cause)
 }
 
-/// The same error for an operation that has sent a write, which the server may have carried out.
+/// The error of a write. Unless the server has clearly refused the write, it may have carried it out.
 pub(super) fn after_write(error: Error) -> Error {
     match error.kind() {
         ErrorKind::Unavailable | ErrorKind::Unsupported | ErrorKind::Corrupt => ambiguous(error),
@@ -53,7 +58,8 @@ pub(super) fn after_write(error: Error) -> Error {
     }
 }
 
-/// The same for any error of a later request, because even a refusal says nothing about the write before it.
+/// Gives an error the kind which says that a write may have been carried out. Each error of a request that follows such a write
+/// needs this, because even a refusal says nothing about the write before it.
 pub(super) fn ambiguous(error: Error) -> Error {
     Error::with_source(ErrorKind::NoReply, error.to_string(), error)
 }

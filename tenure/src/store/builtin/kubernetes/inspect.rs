@@ -8,14 +8,18 @@ use hyper::body::Body;
 use serde_json::json;
 
 use super::Kubernetes;
-use super::api::GROUP;
+use super::api::{Api, GROUP};
 use super::connection::{BoxError, Connection, request};
+use super::errors::NO_RIGHTS;
 use super::lease::Kind;
 use super::url::{self, Config, Pod};
 use crate::base::env::{Env, Executor};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::store::wrappers::Lazy;
+
+/// On how many new connections the servers are asked for their clocks. Behind a load balancer, each may reach another server.
+const CONNECTIONS: usize = 12;
 
 /// A `kubernetes://` URL.
 #[derive(Clone, Debug)]
@@ -38,7 +42,11 @@ impl KubernetesUrl {
 
     /// The namespace of the URL, or else that of the pod.
     pub fn namespace(&self) -> Option<String> {
-        self.0.namespace.clone().or_else(|| Some(self.0.clone().complete(Pod::here).ok()?.0))
+        if let Some(namespace) = &self.0.namespace {
+            return Some(namespace.clone());
+        }
+        let (namespace, _endpoint) = self.0.clone().complete(Pod::here).ok()?;
+        Some(namespace)
     }
 
     /// As [`Kubernetes::over`], with the URL's `skew`, and its namespace if it has one. It sends nothing.
@@ -98,29 +106,12 @@ impl KubernetesHealth {
     ///
     /// It changes nothing.
     pub async fn of(store: &Kubernetes) -> Result<Self> {
-        let (skew, connections, env) = (store.skew, 12, Env::system());
+        let skew = store.skew;
         let health = store.run(|inner| async move {
-            let (api, mut missing_rights) = (&inner.api, Vec::new());
-            for verb in ["get", "create", "update", "list", "delete"] {
-                let right = json!({ "namespace": api.namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb });
-                let review = json!({ "spec": { "resourceAttributes": right } });
-                let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-                let answer = api.connection.send(request(Method::POST, path, Some(&review))).await?;
-                if !answer.body["status"]["allowed"].as_bool().ok_or_else(|| api.refused(&answer, ""))? {
-                    missing_rights.push(verb);
-                }
-            }
-            // Each reply gives a lower and an upper bound for the offset of its server's clock from ours.
-            let (mut fastest, mut slowest) = (i64::MIN, i64::MAX);
-            for _ in 0..connections {
-                let (mut ask, sent) = (request(Method::GET, GROUP, None), env.now());
-                ask.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                let date = api.connection.send(ask).await?.date()? as i64;
-                fastest = fastest.max(date - env.now().0 as i64);
-                slowest = slowest.min(date + 1_000_000 - sent.0 as i64);
-            }
-            let clocks_apart = Duration::from_micros((fastest - slowest).try_into().unwrap_or(0));
-            Ok(Self { namespace: api.namespace.clone(), missing_rights, skew, clocks_apart, connections })
+            let api = &inner.api;
+            let missing_rights = missing_rights(api).await?;
+            let clocks_apart = clocks_apart(api).await?;
+            Ok(Self { namespace: api.namespace.clone(), missing_rights, skew, clocks_apart, connections: CONNECTIONS })
         });
         health.await
     }
@@ -138,4 +129,47 @@ impl KubernetesHealth {
         let name = Kind::Lock.name(key);
         store.run(|inner| async move { inner.api.remove(Kind::Lock, &name).await }).await
     }
+}
+
+/// Asks the server which rights on Leases the account lacks.
+async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
+    let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+    let mut missing = Vec::new();
+    for verb in ["get", "create", "update", "list", "delete"] {
+        let right =
+            json!({ "namespace": api.namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb });
+        let review = json!({ "spec": { "resourceAttributes": right } });
+        let answer = api.connection.send(request(Method::POST, path, Some(&review))).await?;
+        let Some(is_allowed) = answer.body["status"]["allowed"].as_bool() else {
+            return Err(api.refused(&answer, NO_RIGHTS));
+        };
+        if !is_allowed {
+            missing.push(verb);
+        }
+    }
+    Ok(missing)
+}
+
+/// How far the clocks of the servers are apart at least.
+async fn clocks_apart(api: &Api) -> Result<Duration> {
+    const SECOND: i64 = 1_000_000;
+    let our_clock = || Env::system().now().0 as i64;
+    // These are offsets of the servers' clocks from ours, in microseconds.
+    let mut fastest_at_least = i64::MIN;
+    let mut slowest_at_most = i64::MAX;
+    for _ in 0..CONNECTIONS {
+        let mut ask = request(Method::GET, GROUP, None);
+        let sent = our_clock();
+        // With this header, the request gets a new connection.
+        ask.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        let date = api.connection.send(ask).await?.date()? as i64;
+        let received = our_clock();
+        // The server has read its clock between `sent` and `received`, and has rounded it down to a second.
+        let offset_at_least = date - received;
+        let offset_at_most = date + SECOND - sent;
+        fastest_at_least = fastest_at_least.max(offset_at_least);
+        slowest_at_most = slowest_at_most.min(offset_at_most);
+    }
+    let apart = (fastest_at_least - slowest_at_most).max(0);
+    Ok(Duration::from_micros(apart as u64))
 }

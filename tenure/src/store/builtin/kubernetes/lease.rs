@@ -19,6 +19,11 @@ const DATA: &str = "tenure/data";
 /// Marks a Lease that tenure has created.
 const CREATED: &str = "tenure/created";
 
+/// The longest name that Kubernetes allows.
+const MAX_NAME: usize = 253;
+/// How many characters of a key stay readable in a name that is made from it.
+const READABLE_PART: usize = 40;
+
 /// The kind of data in a Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -34,11 +39,15 @@ impl Kind {
     /// The name of the Lease. All versions must agree on it. A lock keeps its name if it can, so that other libraries find it.
     pub(super) fn name(self, key: &Key) -> String {
         let key = key.as_str();
-        if self == Self::Lock && key.len() <= 253 && key.split('.').all(is_label) && !key.starts_with("tenure-") {
+        let is_valid_name = key.len() <= MAX_NAME && key.split('.').all(is_label);
+        // It could be the name that is made from another key.
+        let looks_made = key.starts_with("tenure-");
+        if self == Self::Lock && is_valid_name && !looks_made {
             return key.to_owned();
         }
-        let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-        let slug: String = key.chars().take(40).map(letter).collect();
+        let to_allowed =
+            |character: char| if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' };
+        let slug: String = key.chars().take(READABLE_PART).map(to_allowed).collect();
         format!("tenure-{}-{slug}-{:032x}", self.word(), hash(key))
     }
 }
@@ -68,9 +77,10 @@ impl Lease {
     pub(super) fn parse(json: Value, now: Micros) -> Option<Self> {
         let metadata = &json["metadata"];
         let maps = [&json["spec"], &metadata["labels"], &metadata["annotations"]];
-        let is_valid = ["name", "uid", "resourceVersion"].iter().all(|field| metadata[field].is_string())
-            && maps.iter().all(|map| map.is_object() || map.is_null());
-        is_valid.then_some(Self { json, now, first_seen: now })
+        let has_identity = ["name", "uid", "resourceVersion"].iter().all(|field| metadata[field].is_string());
+        // Setting a field of any other JSON value would panic.
+        let maps_can_be_set = maps.iter().all(|map| map.is_object() || map.is_null());
+        (has_identity && maps_can_be_set).then_some(Self { json, now, first_seen: now })
     }
 
     /// A Lease that does not exist yet.
@@ -88,6 +98,17 @@ impl Lease {
         self.json["metadata"]["name"].as_str().unwrap_or_default()
     }
 
+    /// Its `resourceVersion`, which changes with each write. Null if it does not exist.
+    pub(super) fn version(&self) -> &Value {
+        &self.json["metadata"]["resourceVersion"]
+    }
+
+    /// The times of the latest writes, as the server has recorded them in `managedFields`. Some of them may be null.
+    pub(super) fn write_times(&self) -> impl Iterator<Item = &Value> {
+        let managers = self.json["metadata"]["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
+        managers.iter().map(|manager| &manager["time"])
+    }
+
     /// The name of its lock or note. A copy of the Lease under another name has none.
     pub(super) fn key(&self, kind: Kind) -> Option<Key> {
         Key::new(self.annotation(NAME)?).ok().filter(|key| kind.name(key) == self.name())
@@ -102,17 +123,19 @@ impl Lease {
         self.annotation(CREATED).is_some()
     }
 
-    /// The record or the note, as `decode` reads it.
+    /// The record or the note, as `decode` reads it. `None` if the Lease has neither.
     pub(super) fn data<T>(&self, decode: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>> {
         let Some(text) = self.annotation(DATA) else { return Ok(None) };
-        STANDARD.decode(text).ok().and_then(|bytes| decode(&bytes)).map(Some).ok_or_else(|| {
+        let decoded = STANDARD.decode(text).ok().and_then(|bytes| decode(&bytes));
+        if decoded.is_none() {
             let message = format!(
                 "the annotation {DATA} of the Lease {} is damaged, or a later version of tenure wrote it. Upgrade this \
                  program, or delete the Lease when nobody uses it",
                 self.name()
             );
-            Error::new(ErrorKind::Corrupt, message)
-        })
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
+        Ok(decoded)
     }
 
     pub(super) fn set_data(&mut self, kind: Kind, key: &Key, data: &[u8]) {

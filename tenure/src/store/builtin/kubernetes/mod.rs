@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, join_all};
 use http::{Request, Response};
 use hyper::body::Body;
 
-use self::api::{Api, Decision};
+use self::api::{Api, Decision, Priority};
 use self::connection::{BoxError, Connection, direct};
 use self::lease::{KIND, Kind, Lease};
 use self::upkeep::Upkeep;
@@ -84,7 +84,7 @@ struct Inner {
 const TICK: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Up to so many locks are read one by one, and more by a listing.
-const FEW: usize = 3;
+const MAX_SINGLE_READS: usize = 3;
 
 impl Kubernetes {
     /// Connects to the API server of a URL: `kubernetes://[namespace][?option=value&…]`.
@@ -99,17 +99,11 @@ impl Kubernetes {
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
         let config = url::parse(url)?;
-        let (skew, (namespace, endpoint)) = (config.skew, unblock(move || config.complete(url::Pod::here)).await?);
-        let silent = errors::unanswered(format!("{} was silent for {CONNECT_TIMEOUT:?}", endpoint.address))
-            .because(Cause::Silent);
+        let skew = config.skew;
+        let (namespace, endpoint) = unblock(move || config.complete(url::Pod::here)).await?;
         let server = endpoint.address.to_string();
         let store = Self::new(direct::to(endpoint), namespace, skew, Executor::Thread);
-        store
-            .run(|inner| async move {
-                let ping = Box::pin(async move { inner.api.ping().await });
-                KnownServer::named(&server).connect(CONNECT_TIMEOUT, ping).await.ok_or(silent)?
-            })
-            .await?;
+        store.run(|inner| inner.first_ping(server)).await?;
         Ok(store)
     }
 
@@ -133,7 +127,9 @@ impl Kubernetes {
         B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
         E: Into<BoxError>,
     {
-        Ok(Self::new(Connection::over(send), url::namespace(namespace.as_ref())?, url::DEFAULT_SKEW, Executor::Caller))
+        let connection = Connection::over(send);
+        let namespace = url::namespace(namespace.as_ref())?;
+        Ok(Self::new(connection, namespace, url::DEFAULT_SKEW, Executor::Caller))
     }
 
     /// Sets how far the clocks of the API servers may be apart. The default is 5 s.
@@ -142,15 +138,17 @@ impl Kubernetes {
     ///
     /// [`ErrorKind::Invalid`] for more than ten minutes.
     pub fn with_skew(self, skew: Duration) -> Result<Self> {
-        within("skew", skew, url::SKEW).map(|()| Self { skew, ..self })
+        within("skew", skew, url::SKEW)?;
+        Ok(Self { skew, ..self })
     }
 
     fn new(connection: Connection, namespace: String, skew: Duration, executor: Executor) -> Self {
         let api = Api::new(connection, namespace);
         let inner = Inner { api, upkeep: Upkeep::default(), executor, process: Process::default(), hub: Hub::new() };
-        Self { inner: inner.into(), skew }
+        Self { inner: Arc::new(inner), skew }
     }
 
+    /// The time that is added to each stored duration, because the servers' clocks differ and are rounded down.
     fn padding(&self) -> Duration {
         self.skew + TICK
     }
@@ -161,6 +159,7 @@ impl Kubernetes {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let work: BoxFuture<'static, _> = Box::pin(work(self.inner.clone()));
+        // The task does the work, and `result` waits for its output.
         let (task, result) = with_result(work);
         Box::pin(async move {
             self.inner.process.check()?;
@@ -172,6 +171,7 @@ impl Kubernetes {
     async fn lease(&self, kind: Kind, key: &Key) -> Result<Lease> {
         let name = kind.name(key);
         let lease = self.run(|inner| async move { inner.api.get(&name).await }).await?;
+        // The server gives the same answer if the whole namespace is missing.
         if !lease.exists() {
             self.check_namespace().await?;
         }
@@ -179,13 +179,23 @@ impl Kubernetes {
     }
 
     async fn leases(&self, kind: Kind) -> Result<HashMap<Key, Lease>> {
-        // A Lease that only another library has used lacks our label.
-        let selector = format!("{KIND}{}=note", if kind == Kind::Lock { "!" } else { "" });
-        let leases = self.run(|inner| async move { inner.api.list(&selector, |_| false).await }).await?;
+        let selector = match kind {
+            // A Lease that only another library has used lacks our label. So this lists all Leases but the notes.
+            Kind::Lock => format!("{KIND}!=note"),
+            Kind::Note => format!("{KIND}=note"),
+        };
+        let leases = self.run(|inner| async move { inner.api.list_all(&selector).await }).await?;
+        // The server gives the same answer if the whole namespace is missing.
         if leases.is_empty() {
             self.check_namespace().await?;
         }
-        Ok(leases.into_iter().filter_map(|lease| Some((lease.any_key(kind)?, lease))).collect())
+        let mut by_key = HashMap::new();
+        for lease in leases {
+            if let Some(key) = lease.any_key(kind) {
+                by_key.insert(key, lease);
+            }
+        }
+        Ok(by_key)
     }
 
     async fn check_namespace(&self) -> Result<()> {
@@ -193,35 +203,56 @@ impl Kubernetes {
     }
 
     async fn names(&self, kind: Kind, is_listed: impl Fn(&Lease) -> bool) -> Result<Vec<Key>> {
-        let leases = self.leases(kind).await?.into_iter();
-        let mut names: Vec<Key> = leases.filter_map(|(key, lease)| is_listed(&lease).then_some(key)).collect();
+        let leases = self.leases(kind).await?;
+        let listed = leases.into_iter().filter(|(_, lease)| is_listed(lease));
+        let mut names: Vec<Key> = listed.map(|(key, _)| key).collect();
         names.sort();
         Ok(names)
     }
 }
 
 impl Inner {
+    /// Checks that the server at that address answers within the time for connecting.
+    async fn first_ping(self: Arc<Self>, server: String) -> Result<()> {
+        let ping = Box::pin(async move { self.api.ping().await });
+        match KnownServer::named(&server).connect(CONNECT_TIMEOUT, ping).await {
+            Some(answered) => answered,
+            None => {
+                Err(errors::unanswered(format!("{server} was silent for {CONNECT_TIMEOUT:?}")).because(Cause::Silent))
+            }
+        }
+    }
+
     async fn apply(self: Arc<Self>, key: Key, op: Op, padding: Duration) -> Result<Reply> {
-        let (mut role, mut created_at) = (Role::None, None);
+        let is_release = matches!(op, Op::Release(_));
+        // The role in which a release has found its request, also if that was before a conflict.
+        let mut released_role = Role::None;
+        // The server's time, if the latest attempt has tried to create the Lease.
+        let mut created_at = None;
+        // This runs once for each attempt.
         let decide = |lease: &mut Lease| {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
-            created_at = (!lease.exists() && matches!(decision, Decision::Write(_))).then_some(lease.now);
-            let (Decision::Write(reply) | Decision::Keep(reply)) = &mut decision;
-            // A release that finds its own write must not report the lock as lost.
-            match (&op, &mut reply.outcome) {
-                (Op::Release(_), Outcome::NotHeld { was: was @ Role::None }) => *was = role,
-                (_, Outcome::NotHeld { was }) => role = *was,
-                _ => {}
+            let creates_lease = !lease.exists() && matches!(decision, Decision::Write(_));
+            created_at = creates_lease.then_some(lease.now);
+            if is_release && let Outcome::NotHeld { was } = &mut decision.result_mut().outcome {
+                if *was == Role::None {
+                    // An earlier attempt may have been written despite its conflict. The release must not report the lock as lost then.
+                    *was = released_role;
+                } else {
+                    released_role = *was;
+                }
             }
             Ok(decision)
         };
-        let reply = self.api.change(&Kind::Lock.name(&key), matches!(op, Op::Renew(_)), decide).await;
-        // This also follows a refusal, because our old Leases may have used up the namespace's quota.
+        let priority = if matches!(op, Op::Renew(_)) { Priority::Renewal } else { Priority::Usual };
+        let reply = self.api.change(&Kind::Lock.name(&key), priority, decide).await;
+        // It also cleans up if the creation was refused, because our old Leases may have used up the namespace's quota.
         if let Some(now) = created_at {
             self.executor.spawn(async move { self.upkeep.after_creation(&self.api, now).await });
         }
-        // A proxy may have repeated the write, and passed on only the second answer. So the holder must not rely on a refusal.
-        if matches!(op, Op::Release(_)) && role == Role::Holder { reply.map_err(errors::ambiguous) } else { reply }
+        // A proxy may have repeated the write of a release, and passed on only the second answer. So after any error, the holder
+        // must assume that it may have released the lock.
+        if released_role == Role::Holder { reply.map_err(errors::ambiguous) } else { reply }
     }
 }
 
@@ -245,27 +276,37 @@ impl Store for Kubernetes {
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        let listed = if keys.len() > FEW { self.leases(Kind::Lock).await } else { Ok(HashMap::new()) };
-        let listed = &match listed {
-            Err(error) if error.kind() != ErrorKind::Denied => return vec![Err(error); keys.len()],
-            listed => listed.unwrap_or_default(),
-        };
+        let mut listed = HashMap::new();
+        if keys.len() > MAX_SINGLE_READS {
+            match self.leases(Kind::Lock).await {
+                Ok(leases) => listed = leases,
+                // An account without the right to list can still read the Leases one by one.
+                Err(error) if error.kind() == ErrorKind::Denied => {}
+                Err(error) => return vec![Err(error); keys.len()],
+            }
+        }
+        let listed = &listed;
         let read = |key| async move {
             match listed.get(key) {
                 Some(lease) => locks::read(lease, self.padding()),
                 None => self.read(key).await,
             }
         };
+        let reads_at_once = driver::DRIVER.properties.load.reads;
         let mut snapshots = Vec::with_capacity(keys.len());
-        for keys in keys.chunks(driver::DRIVER.properties.load.reads) {
-            snapshots.extend(join_all(keys.iter().map(read)).await);
+        for chunk in keys.chunks(reads_at_once) {
+            snapshots.extend(join_all(chunk.iter().map(read)).await);
         }
         snapshots
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        let has_expired = |seen: Snapshot| seen.record.expires <= seen.now;
-        self.names(Kind::Lock, |lease| !locks::read(lease, self.padding()).is_ok_and(has_expired)).await
+        let is_listed = |lease: &Lease| match locks::read(lease, self.padding()) {
+            Ok(snapshot) => snapshot.record.expires > snapshot.now,
+            // Nobody knows whether a damaged record has expired.
+            Err(_) => true,
+        };
+        self.names(Kind::Lock, is_listed).await
     }
 
     async fn ping(&self) -> Result<()> {

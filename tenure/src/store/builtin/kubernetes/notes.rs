@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 
 use super::Kubernetes;
-use super::api::Decision;
+use super::api::{Decision, Priority};
 use super::lease::{Kind, Lease};
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -16,15 +16,19 @@ impl NoteStore for Kubernetes {
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let (name, key, note) = (Kind::Note.name(key), key.clone(), note.clone());
+        let name = Kind::Note.name(key);
+        let key = key.clone();
+        let note = note.clone();
         let raise = move |lease: &mut Lease| {
-            if let Some(stored) = lease.data(decode)?.filter(|stored| stored.version >= note.version) {
+            if let Some(stored) = lease.data(decode)?
+                && stored.version >= note.version
+            {
                 return Ok(Decision::Keep(stored));
             }
-            lease.set_data(Kind::Note, &key, &[&note.version.to_be_bytes(), &note.value[..]].concat());
+            lease.set_data(Kind::Note, &key, &encode(&note));
             Ok(Decision::Write(note.clone()))
         };
-        self.run(|inner| async move { inner.api.change(&name, false, raise).await }).await
+        self.run(|inner| async move { inner.api.change(&name, Priority::Usual, raise).await }).await
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
@@ -35,6 +39,11 @@ impl NoteStore for Kubernetes {
         let name = Kind::Note.name(key);
         self.run(|inner| async move { inner.api.remove(Kind::Note, &name).await }).await
     }
+}
+
+/// The 16 bytes of the version, and then the value.
+fn encode(note: &Note) -> Vec<u8> {
+    [&note.version.to_be_bytes(), &note.value[..]].concat()
 }
 
 fn decode(bytes: &[u8]) -> Option<Note> {

@@ -19,7 +19,7 @@ const TLS: &Conventions = &Conventions {
 };
 
 pub(super) const DEFAULT_SKEW: Duration = Duration::from_secs(5);
-/// It stays far below the hour after which an unused Lease is deleted with its last fence.
+/// The least and the most that `skew` may be. It stays far below the hour after which an unused Lease is deleted with its last fence.
 pub(super) const SKEW: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(600));
 
 /// A parsed and checked URL.
@@ -27,10 +27,16 @@ pub(super) const SKEW: (Duration, Duration) = (Duration::ZERO, Duration::from_se
 pub(super) struct Config {
     pub(super) namespace: Option<String>,
     pub(super) skew: Duration,
-    /// The address, and whether it has TLS.
-    server: Option<(Address, bool)>,
+    server: Option<Server>,
     tls: Tls,
     token_file: Option<PathBuf>,
+}
+
+/// The value of the option `server`.
+#[derive(Clone, Debug)]
+struct Server {
+    address: Address,
+    is_tls: bool,
 }
 
 /// An API server, and how to log in there.
@@ -59,18 +65,26 @@ impl Pod {
 
 pub(super) fn parse(text: &str) -> Result<Config> {
     let mut url = parse_url(text)?;
-    if url.scheme.family.name() != "kubernetes" || url.login.is_some() || !matches!(url.path, "" | "/") {
+    let has_path = !matches!(url.path, "" | "/");
+    if url.scheme.family.name() != "kubernetes" || url.login.is_some() || has_path {
         return Err(invalid(
             "invalid Kubernetes URL: expected kubernetes://, or kubernetes://namespace?server=https://host:port&token_file=FILE",
         ));
     }
-    let namespace = url.hosts.filter(|name| !name.is_empty()).map(namespace).transpose()?;
+    // The namespace stands where other URLs have their host.
+    let namespace = match url.hosts {
+        None | Some("") => None,
+        Some(name) => Some(namespace(name)?),
+    };
     let options = &mut url.options;
-    let server = options.read("server", "https://host:port, or http://host:port for `kubectl proxy`", server)?;
+    let server = options.read("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
     let token_file = options.read("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
-    let (skew, tls) = (options.duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW), Tls::of_url(TLS, options)?);
+    let skew = options.duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW);
+    let tls = Tls::of_url(TLS, options)?;
     options.finish()?;
-    if matches!(server, Some((_, false))) && tls != Tls::new(TLS) {
+    let has_tls_options = tls != Tls::new(TLS);
+    let is_plain_http = server.as_ref().is_some_and(|server| !server.is_tls);
+    if has_tls_options && is_plain_http {
         return Err(invalid("the options ca, cert, key and server_name need TLS: use server=https://host:port"));
     }
     if server.is_some() && namespace.is_none() {
@@ -79,13 +93,18 @@ pub(super) fn parse(text: &str) -> Result<Config> {
     Ok(Config { namespace, skew, server, tls, token_file })
 }
 
-fn server(text: &str) -> Option<(Address, bool)> {
-    let (is_tls, port, host) = match text.trim_end_matches('/').split_once("://")? {
-        ("https", host) => (true, 443, host),
-        ("http", host) => (false, 80, host),
+fn parse_server(text: &str) -> Option<Server> {
+    let (scheme, host_and_port) = text.trim_end_matches('/').split_once("://")?;
+    let default_port = match scheme {
+        "https" => 443,
+        "http" => 80,
         _ => return None,
     };
-    Some((Address::parse(host, port).filter(|_| !host.contains(['/', '@', ' ']))?, is_tls))
+    // It must have neither a path nor a login.
+    if host_and_port.contains(['/', '@', ' ']) {
+        return None;
+    }
+    Some(Server { address: Address::parse(host_and_port, default_port)?, is_tls: scheme == "https" })
 }
 
 /// Checks the name of a namespace.
@@ -113,16 +132,25 @@ impl Config {
             "Run `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001"
         };
         let Self { namespace, server, mut tls, token_file, .. } = self;
-        if let (Some((address, is_tls)), Some(namespace)) = (server, &namespace) {
+        // `parse` has made sure that a URL with a server has a namespace too.
+        if let Some(Server { address, is_tls }) = server
+            && let Some(namespace) = &namespace
+        {
             return Ok((namespace.clone(), Endpoint { address, tls: is_tls.then_some(tls), token_file }));
         }
-        let Pod { address, account } = pod().ok_or_else(|| {
-            invalid(format!(
+        let Some(Pod { address, account }) = pod() else {
+            return Err(invalid(format!(
                 "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). {advice}"
-            ))
-        })?;
-        let namespace = namespace.map_or_else(|| own_namespace(&account.join("namespace")), Ok)?;
-        tls.ca.get_or_insert_with(|| account.join("ca.crt"));
+            )));
+        };
+        // The pod's files stand in for what the URL leaves out.
+        let namespace = match namespace {
+            Some(namespace) => namespace,
+            None => own_namespace(&account.join("namespace"))?,
+        };
+        if tls.ca.is_none() {
+            tls.ca = Some(account.join("ca.crt"));
+        }
         let token_file = token_file.or_else(|| Some(account.join("token")));
         Ok((namespace, Endpoint { address, tls: Some(tls), token_file }))
     }
@@ -155,7 +183,8 @@ mod tests {
             assert_eq!(endpoint.token_file, Some(account.path().join("token")));
             assert_eq!(endpoint.tls.unwrap().ca, Some(account.path().join("ca.crt")));
         }
-        assert_eq!(complete("kubernetes://b?server=https://127.0.0.1").unwrap().1.token_file, None);
+        let (_, other_server) = complete("kubernetes://b?server=https://127.0.0.1").unwrap();
+        assert_eq!(other_server.token_file, None);
         for (url, advice) in [("kubernetes://", "kubectl proxy"), ("kubernetes://b?token_file=t", "add server=")] {
             let error = parse(url).unwrap().complete(|| None).unwrap_err().to_string();
             assert!(error.contains("no pod") && error.contains(advice), "{error}");

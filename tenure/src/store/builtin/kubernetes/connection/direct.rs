@@ -19,102 +19,150 @@ use super::super::url::Endpoint;
 use super::{Connection, collect};
 use crate::base::env::{Env, Executor, Moment, call_program};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::store::shared::net::{dial, read_file};
 
-/// How long a token is used before its file is read again, and how long a connection may rest.
-const FRESH: Duration = Duration::from_secs(60);
-/// A connection that has not replied for so long may be dead, and so may those that have rested meanwhile.
+/// How long a token is used before its file is read again.
+const TOKEN_MAX_AGE: Duration = Duration::from_secs(60);
+/// The largest file with a token, in bytes.
+const MAX_TOKEN_FILE: usize = 64 * 1024;
+/// A connection that has been idle for so long is closed.
+const MAX_IDLE: Duration = Duration::from_secs(60);
+/// A connection that has not replied for so long may be dead, and so may those that have been idle meanwhile.
 const SUSPECT: Duration = Duration::from_millis(500);
 
 type Sender = SendRequest<Full<Bytes>>;
 
 struct Direct {
     endpoint: Endpoint,
-    /// The connections that rest, and since when.
-    idle: Mutex<Vec<(Sender, Moment)>>,
-    /// The header with the token, and when it was read.
-    token: Mutex<Option<(HeaderValue, Moment)>>,
+    /// The connections without a request. The last one was used most recently.
+    idle: Mutex<Vec<Idle>>,
+    token: Mutex<Option<Token>>,
+}
+
+struct Idle {
+    sender: Sender,
+    since: Moment,
+}
+
+#[derive(Clone)]
+struct Token {
+    header: HeaderValue,
+    read_at: Moment,
 }
 
 /// It connects at the first request, which must run on tenure's thread.
 pub(in super::super) fn to(endpoint: Endpoint) -> Connection {
     let direct = Arc::new(Direct { endpoint, idle: Mutex::default(), token: Mutex::default() });
-    let ours = direct.clone();
-    let connection = Connection::new(Box::new(move |request| Box::pin(ours.clone().send(request.map(Full::from)))));
-    Connection { disconnect: Box::new(move || lock(&direct.idle).clear()), ..connection }
+    let for_requests = direct.clone();
+    let connection =
+        Connection::new(Box::new(move |request| Box::pin(for_requests.clone().send(request.map(Full::from)))));
+    Connection { disconnect: Box::new(move || direct.close_idle()), ..connection }
 }
 
 impl Direct {
+    /// Adds the host and the token, and sends the request.
     async fn send(self: Arc<Self>, mut request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        request
-            .headers_mut()
-            .insert(HOST, HeaderValue::try_from(self.endpoint.address.to_string()).map_err(unanswered)?);
+        let host = HeaderValue::try_from(self.endpoint.address.to_string()).map_err(unanswered)?;
+        request.headers_mut().insert(HOST, host);
         let Some(file) = &self.endpoint.token_file else { return self.send_on_any(request).await };
-        let token = self.token(file, FRESH).await?;
+        let token = self.token(file, TOKEN_MAX_AGE).await?;
         request.headers_mut().insert(AUTHORIZATION, token.clone());
         let response = self.send_on_any(request.clone()).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            let rotated = self.token(file, Duration::ZERO).await?;
-            if rotated != token {
-                request.headers_mut().insert(AUTHORIZATION, rotated);
+            // The file may have a new token.
+            let max_age = Duration::ZERO;
+            let present_token = self.token(file, max_age).await?;
+            if present_token != token {
+                request.headers_mut().insert(AUTHORIZATION, present_token);
                 return self.send_on_any(request).await;
             }
         }
         Ok(response)
     }
 
+    /// The header with the token. It reads the file, unless it has done that within `max_age`.
     async fn token(&self, file: &Path, max_age: Duration) -> Result<HeaderValue> {
-        let (now, known, file) = (Env::system().now(), lock(&self.token).clone(), file.to_owned());
-        if let Some((token, _)) = known.as_ref().filter(|(_, read_at)| now - *read_at < max_age) {
-            return Ok(token.clone());
+        let now = Env::system().now();
+        let known = self.token.lock().clone();
+        if let Some(known) = &known
+            && now - known.read_at < max_age
+        {
+            return Ok(known.header.clone());
         }
-        // The file may be on a disk that hangs. While somebody replaces it, the old token still works.
+        // The file may be on a disk that hangs, so tenure's thread does not read it.
+        let file = file.to_owned();
         let read = call_program(async move { read_token(&file) }).await;
-        let token = read.or_else(|error| known.map(|(token, _)| token).ok_or(error))?;
-        *lock(&self.token) = Some((token.clone(), now));
-        Ok(token)
+        let header = match (read, known) {
+            (Ok(header), _) => header,
+            // While somebody replaces the file, the old token still works.
+            (Err(_), Some(known)) => known.header,
+            (Err(error), None) => return Err(error),
+        };
+        *self.token.lock() = Some(Token { header: header.clone(), read_at: now });
+        Ok(header)
     }
 
+    /// Sends the request on an idle connection. If there is none, or if the server has closed it, it sends it on a new one.
     async fn send_on_any(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        let mut lost_write = None;
-        // The server may have closed a connection that rested. A request that closes its connection wants a new one.
-        if !request.headers().contains_key(CONNECTION)
-            && let Some(mut sender) = self.take_idle()
-            && sender.ready().await.is_ok()
-        {
-            match self.send_on(sender, request.clone()).await {
-                Ok(response) => return Ok(response),
-                Err(error) => lost_write = (!request.method().is_safe()).then_some(error),
-            }
-        }
-        let result = async { self.send_on(self.connect().await?, request).await }.await;
-        // If the repetition is refused, the first write may still have been carried out.
-        let is_settled = result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 200..300 | 409));
-        lost_write.filter(|_| !is_settled).map_or(result, |error| Err(ambiguous(error)))
+        // The only value that we give this header is `close`, and such a request wants a connection of its own.
+        let wants_new_connection = request.headers().contains_key(CONNECTION);
+        let idle = if wants_new_connection { None } else { self.take_ready().await };
+        let Some(sender) = idle else { return self.send_on_new(request).await };
+        let first_error = match self.send_on(sender, request.clone()).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let only_reads = request.method().is_safe();
+        let repeated = self.send_on_new(request).await;
+        // The first write may have been carried out. The caller learns the truth after a success or a conflict (409), but not after
+        // any other answer.
+        let is_settled = repeated.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 200..300 | 409));
+        if only_reads || is_settled { repeated } else { Err(ambiguous(first_error)) }
+    }
+
+    /// The idle connection that was used last, if it can take a request.
+    async fn take_ready(&self) -> Option<Sender> {
+        let mut sender = self.take_idle()?;
+        sender.ready().await.ok()?;
+        Some(sender)
     }
 
     fn take_idle(&self) -> Option<Sender> {
-        let (now, mut idle) = (Env::system().now(), lock(&self.idle));
-        idle.retain(|(sender, since)| !sender.is_closed() && now - *since < FRESH);
-        idle.pop().map(|(sender, _)| sender)
+        let now = Env::system().now();
+        let mut all = self.idle.lock();
+        all.retain(|idle| !idle.sender.is_closed() && now - idle.since < MAX_IDLE);
+        all.pop().map(|idle| idle.sender)
     }
 
+    fn close_idle(&self) {
+        self.idle.lock().clear();
+    }
+
+    async fn send_on_new(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+        let sender = self.connect().await?;
+        self.send_on(sender, request).await
+    }
+
+    /// Sends the request, and then keeps the connection for the next one.
     async fn send_on(&self, mut sender: Sender, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+        // Unless the request is served, dropping this closes all idle connections.
         let mut attempt = Attempt { direct: self, is_served: false };
         sender.ready().await.map_err(|error| self.failed(error))?;
         let mut sent = pin!(sender.send_request(request));
-        let response = match Env::system().timeout(SUSPECT, &mut sent).await {
-            Some(response) => response,
+        let answered = match Env::system().timeout(SUSPECT, &mut sent).await {
+            Some(answered) => answered,
             None => {
-                lock(&self.idle).retain(|(_, since)| Env::system().now() - *since < SUSPECT);
+                // The server may be dead. Only the connections that it has answered on meanwhile stay.
+                self.idle.lock().retain(|idle| Env::system().now() - idle.since < SUSPECT);
                 sent.await
             }
         };
-        let response = collect(response.map_err(|error| self.failed(error))?).await?;
-        // Behind a load balancer, a new connection may reach a server that does not refuse.
-        attempt.is_served = !matches!(response.status().as_u16(), 401 | 429 | 500..);
-        lock(&self.idle).push((sender, Env::system().now()));
+        let response = collect(answered.map_err(|error| self.failed(error))?).await?;
+        // These refusals close the connections too. Behind a load balancer, a new one may reach a server that does not refuse.
+        let is_refused = matches!(response.status().as_u16(), 401 | 429 | 500..);
+        attempt.is_served = !is_refused;
+        self.idle.lock().push(Idle { sender, since: Env::system().now() });
         Ok(response)
     }
 
@@ -122,17 +170,22 @@ impl Direct {
         let Endpoint { address, tls, .. } = &self.endpoint;
         let stream =
             dial::tcp(&Env::system(), &address.host, address.port).await.map_err(|error| self.failed(error))?;
-        let Some(tls) = tls else { return start(stream).await };
-        let stream = TlsConnector::from(Arc::new(tls.config().await?)).connect(tls.name(&address.host)?, stream).await;
-        start(stream.map_err(|error| self.failed(error))?).await
+        let Some(tls) = tls else { return start_http(stream).await };
+        let connector = TlsConnector::from(Arc::new(tls.config().await?));
+        let encrypted =
+            connector.connect(tls.name(&address.host)?, stream).await.map_err(|error| self.failed(error))?;
+        start_http(encrypted).await
     }
 
     fn failed(&self, error: impl std::error::Error + Send + Sync + 'static) -> Error {
         let server = format!("the Kubernetes API server at {}", self.endpoint.address);
-        self.endpoint.tls.as_ref().and_then(|tls| tls.explain(&server, &error)).unwrap_or_else(|| {
-            let message = format!("{server} cannot be reached: {error}. Check its address, and any NetworkPolicy");
-            Error::with_source(ErrorKind::Unavailable, message, error)
-        })
+        if let Some(tls) = &self.endpoint.tls
+            && let Some(explained) = tls.explain(&server, &error)
+        {
+            return explained;
+        }
+        let message = format!("{server} cannot be reached: {error}. Check its address, and any NetworkPolicy");
+        Error::with_source(ErrorKind::Unavailable, message, error)
     }
 }
 
@@ -146,13 +199,14 @@ struct Attempt<'a> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.is_served {
-            lock(&self.direct.idle).clear();
+            self.direct.close_idle();
         }
     }
 }
 
-async fn start(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Sender> {
+async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Sender> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(unanswered)?;
+    // This task moves the bytes. The sender reports its errors.
     Executor::Thread.spawn(async move { drop(connection.await) });
     Ok(sender)
 }
@@ -166,14 +220,12 @@ fn read_token(file: &Path) -> Result<HeaderValue> {
         ))
         .because(Cause::BadFile)
     };
-    let bytes = read_file(file, 64 * 1024).map_err(|error| wrong(&error.to_string()))?;
+    let bytes = read_file(file, MAX_TOKEN_FILE).map_err(|error| wrong(&error.to_string()))?;
     let token = bytes.trim_ascii();
-    let header = HeaderValue::from_bytes(&[b"Bearer ", token].concat()).ok().filter(|_| !token.is_empty());
-    let mut header = header.ok_or_else(|| wrong("expected one line of text"))?;
+    let mut header = match HeaderValue::from_bytes(&[b"Bearer ", token].concat()) {
+        Ok(header) if !token.is_empty() => header,
+        _ => return Err(wrong("expected one line of text")),
+    };
     header.set_sensitive(true);
     Ok(header)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

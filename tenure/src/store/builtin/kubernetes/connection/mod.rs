@@ -37,6 +37,7 @@ pub(super) struct Connection {
     pub(super) disconnect: Box<dyn Fn() + Send + Sync>,
     /// The [`Moment`] before which the server wants no request.
     paused_until: AtomicU64,
+    /// The server has answered some request with 200, so it has accepted our login.
     has_succeeded: AtomicBool,
 }
 
@@ -59,9 +60,15 @@ impl Answer {
 
 impl Connection {
     fn new(transport: Box<Transport>) -> Self {
-        Self { transport, disconnect: Box::new(|| {}), paused_until: 0.into(), has_succeeded: false.into() }
+        Self {
+            transport,
+            disconnect: Box::new(|| {}),
+            paused_until: AtomicU64::new(0),
+            has_succeeded: AtomicBool::new(false),
+        }
     }
 
+    /// A connection over the program's function.
     pub(super) fn over<F, B, E>(send: impl Fn(Request<Vec<u8>>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Response<B>, E>> + Send + 'static,
@@ -69,12 +76,9 @@ impl Connection {
         E: Into<BoxError>,
     {
         Self::new(Box::new(move |request| {
-            let response = send(request);
+            let sent = send(request);
             Box::pin(async move {
-                let response = response.await.map_err(|error| {
-                    let cause: BoxError = error.into();
-                    cause.downcast::<Error>().map_or_else(unanswered, |ours| *ours)
-                })?;
+                let response = sent.await.map_err(|error| explain_error_of_program(error.into()))?;
                 collect(response).await
             })
         }))
@@ -87,46 +91,66 @@ impl Connection {
             answer = self.send_once(request).await?;
         }
         if answer.code == 403 && self.is_starting().await {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!(
-                    "the Kubernetes API server is not ready, and answered 403: {:.500}. Try again",
-                    answer.body["message"].as_str().unwrap_or_default()
-                ),
-            ));
+            let said = answer.body["message"].as_str().unwrap_or_default();
+            let message = format!("the Kubernetes API server is not ready, and answered 403: {said:.500}. Try again");
+            return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        self.has_succeeded.fetch_or(answer.code == 200, Relaxed);
+        if answer.code == 200 {
+            self.has_succeeded.store(true, Relaxed);
+        }
         Ok(answer)
     }
 
     /// A server that starts refuses everything until it has read the Roles, even the question whether it is ready.
     async fn is_starting(&self) -> bool {
-        let ready = self.send_once(request(Method::GET, "/readyz", None)).await;
-        ready.is_ok_and(|ready| ready.code >= 500 || (ready.code == 403 && self.has_succeeded.load(Relaxed)))
+        let Ok(ready) = self.send_once(request(Method::GET, "/readyz", None)).await else { return false };
+        match ready.code {
+            500.. => true,
+            // Without an earlier success, the cause may also be a missing login.
+            403 => self.has_succeeded.load(Relaxed),
+            _ => false,
+        }
     }
 
     /// Sends a request, and returns any answer as it is.
     pub(super) async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
+        self.wait_for_end_of_pause().await?;
+        let response = match Env::system().timeout(TIMEOUT, (self.transport)(request)).await {
+            Some(response) => response?,
+            None => return Err(unanswered(format!("{TIMEOUT:?} have passed")).because(Cause::Silent)),
+        };
+        let code = response.status().as_u16();
+        let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+        let date = header(DATE).and_then(parse_date);
+        let retry_after = header(RETRY_AFTER).and_then(|text| parse_retry_after(text, date));
+        let wants_pause = code == 429 || (code >= 500 && retry_after.is_some());
+        if wants_pause {
+            let pause = retry_after.unwrap_or(SHORT_PAUSE).min(LONGEST_PAUSE);
+            let until = Env::system().now() + pause;
+            self.paused_until.fetch_max(until.0, Relaxed);
+        }
+        Ok(Answer { code, date, body: serde_json::from_slice(response.body()).unwrap_or_default() })
+    }
+
+    /// Obeys an earlier `Retry-After`. It fails at once if the pause is long.
+    async fn wait_for_end_of_pause(&self) -> Result<()> {
         let env = Env::system();
+        // The difference is zero if the pause is over.
         let pause = Moment(self.paused_until.load(Relaxed)) - env.now();
         if pause > SHORT_PAUSE {
             let message = format!("the Kubernetes API server is overloaded (Retry-After). Try again in {pause:.0?}");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         env.sleep(pause).await;
-        let response = env.timeout(TIMEOUT, (self.transport)(request)).await;
-        let response =
-            response.ok_or_else(|| unanswered(format!("{TIMEOUT:?} have passed")).because(Cause::Silent))??;
-        let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
-        let (code, date) = (response.status().as_u16(), header(DATE).and_then(time));
-        let pause = header(RETRY_AFTER).and_then(|text| match text.parse() {
-            Ok(seconds) => Some(Duration::from_secs(seconds)),
-            Err(_) => Some(Duration::from_micros(time(text)?.saturating_sub(date?))),
-        });
-        if code == 429 || (code >= 500 && pause.is_some()) {
-            self.paused_until.fetch_max((env.now() + pause.unwrap_or(SHORT_PAUSE).min(LONGEST_PAUSE)).0, Relaxed);
-        }
-        Ok(Answer { code, date, body: serde_json::from_slice(response.body()).unwrap_or_default() })
+        Ok(())
+    }
+}
+
+/// If the program's function fails with an error of tenure, that error stays as it is.
+fn explain_error_of_program(error: BoxError) -> Error {
+    match error.downcast::<Error>() {
+        Ok(ours) => *ours,
+        Err(other) => unanswered(other),
     }
 }
 
@@ -143,11 +167,22 @@ pub(super) fn request(method: Method, path: &str, body: Option<&Value>) -> Reque
         .expect("each part of a path was checked or encoded")
 }
 
+/// Reads the whole body of a response.
 async fn collect<B: Body<Error: Into<BoxError>>>(response: Response<B>) -> Result<Response<Bytes>> {
     let (head, body) = response.into_parts();
-    Ok(Response::from_parts(head, Limited::new(body, MAX_REPLY).collect().await.map_err(unanswered)?.to_bytes()))
+    let collected = Limited::new(body, MAX_REPLY).collect().await.map_err(unanswered)?;
+    Ok(Response::from_parts(head, collected.to_bytes()))
 }
 
-fn time(header: &str) -> Option<Micros> {
+fn parse_date(header: &str) -> Option<Micros> {
     DateTimeParser::new().parse_timestamp(header).ok()?.as_microsecond().try_into().ok()
+}
+
+/// `Retry-After` is a number of seconds, or the date at which the pause ends.
+fn parse_retry_after(header: &str, date_of_reply: Option<Micros>) -> Option<Duration> {
+    if let Ok(seconds) = header.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let end = parse_date(header)?;
+    Some(Duration::from_micros(end.saturating_sub(date_of_reply?)))
 }

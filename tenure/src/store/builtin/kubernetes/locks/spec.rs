@@ -9,60 +9,93 @@ use super::super::lease::{Lease, hash};
 use crate::record::{Entry, Inbox, Micros, Owner, Permits, Record, RequestId, micros};
 
 const SECOND: Micros = 1_000_000;
+/// How far the clock of another library may be behind that of the server.
+const FOREIGN_CLOCK_LAG: Micros = 60 * SECOND;
+/// client-go releases a Lease by writing this duration, in seconds, and an empty holder.
+const DURATION_AT_RELEASE: u64 = 1;
 
 /// Writes the record's holders into the `spec`, so that other libraries stay out until the last of them has expired.
 pub(super) fn mirror(lease: &mut Lease, record: &Record) {
-    let (now, is_new) = (lease.now, lease.exists() && !names_holder_of(lease, record));
+    let now = lease.now;
+    let has_new_holder = lease.exists() && !names_holder_of(lease, record);
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
         // client-go releases a Lease in this form. The Java clients fail on one that lacks a field.
         spec["holderIdentity"] = "".into();
-        spec["leaseDurationSeconds"] = 1.into();
-        spec["acquireTime"] = text(now);
-        spec["renewTime"] = text(now);
+        spec["leaseDurationSeconds"] = DURATION_AT_RELEASE.into();
+        spec["acquireTime"] = format_time(now);
+        spec["renewTime"] = format_time(now);
         return;
     };
-    let meta: Value = serde_json::from_slice(&first.meta).unwrap_or_default();
-    let process = meta["host"].as_str().zip(meta["pid"].as_u64()).map(|(host, pid)| format!("{host}:{pid}:"));
-    let until = record.holders.iter().map(|holder| holder.until).fold(now, Micros::max);
-    let int32 = |number: u64| Value::from(number.min(i32::MAX as u64));
-    spec["holderIdentity"] = format!("tenure:{}{}", process.unwrap_or_default(), first.id).into();
-    spec["acquireTime"] = text(first.since);
-    spec["renewTime"] = text(now);
-    spec["leaseDurationSeconds"] = int32((until - now).div_ceil(SECOND));
-    spec["leaseTransitions"] = int32(spec["leaseTransitions"].as_u64().unwrap_or(0).saturating_add(is_new.into()));
+    let last_expiry = record.holders.iter().map(|holder| holder.until).fold(now, Micros::max);
+    let mut transitions = spec["leaseTransitions"].as_u64().unwrap_or(0);
+    if has_new_holder {
+        transitions = transitions.saturating_add(1);
+    }
+    spec["holderIdentity"] = identity_of(first).into();
+    spec["acquireTime"] = format_time(first.since);
+    spec["renewTime"] = format_time(now);
+    spec["leaseDurationSeconds"] = int32((last_expiry - now).div_ceil(SECOND));
+    spec["leaseTransitions"] = int32(transitions);
 }
 
+/// The `holderIdentity` of one of our holders. It always ends with the request id.
+fn identity_of(holder: &Entry) -> String {
+    let meta: Value = serde_json::from_slice(&holder.meta).unwrap_or_default();
+    match (meta["host"].as_str(), meta["pid"].as_u64()) {
+        (Some(host), Some(pid)) => format!("tenure:{host}:{pid}:{}", holder.id),
+        _ => format!("tenure:{}", holder.id),
+    }
+}
+
+/// The numbers in a `spec` have 32 bits.
+fn int32(number: u64) -> Value {
+    Value::from(number.min(i32::MAX as u64))
+}
+
+/// Whether the `spec` names the first holder of our record.
 pub(super) fn names_holder_of(lease: &Lease, record: &Record) -> bool {
-    identity(lease)
-        .zip(record.holders.first())
-        .is_some_and(|(identity, first)| identity.ends_with(&first.id.to_string()))
+    let Some(identity) = holder_identity(lease) else { return false };
+    let Some(first) = record.holders.first() else { return false };
+    identity.ends_with(&first.id.to_string())
 }
 
-/// Whether the `spec` is as we have left it. Our times are whole seconds, unlike those with which client-go releases a Lease.
+/// Whether the `spec` is as we have left it.
 pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
-    let is_our_time = time(&lease.json["spec"]["renewTime"]).is_some_and(|time| time % SECOND == 0);
-    names_holder_of(lease, record) || (identity(lease).is_none() && is_our_time)
+    let is_released_by_us = holder_identity(lease).is_none() && renew_time(lease).is_some_and(is_our_time);
+    names_holder_of(lease, record) || is_released_by_us
 }
 
-/// Whether another library has written its time since our holders came. That library's clock may be a minute behind. A manifest may
-/// also have the time, so a `spec` without a holder only counts in the form in which client-go releases a Lease.
+/// Whether another library has written its `renewTime` since our holders came.
 pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
-    let since = record.holders.first().map_or(0, |first| first.since);
-    (identity(lease).is_some() || lease.json["spec"]["leaseDurationSeconds"] == 1)
-        && time(&lease.json["spec"]["renewTime"]).is_some_and(|time| time % SECOND != 0 && time + 60 * SECOND > since)
+    // A manifest may also have a `renewTime`. So a `spec` without a holder only counts in the form of a release by client-go.
+    let has_holder = holder_identity(lease).is_some();
+    let is_released = lease.json["spec"]["leaseDurationSeconds"] == DURATION_AT_RELEASE;
+    if !has_holder && !is_released {
+        return false;
+    }
+    let Some(renewed) = renew_time(lease) else { return false };
+    let ours_since = record.holders.first().map_or(0, |first| first.since);
+    !is_our_time(renewed) && renewed + FOREIGN_CLOCK_LAG > ours_since
+}
+
+/// Our times are whole seconds, unlike those of client-go.
+fn is_our_time(time: Micros) -> bool {
+    time.is_multiple_of(SECOND)
 }
 
 /// The holder in the `spec`, unless it has expired.
 pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> {
-    let (identity, metadata, spec) = (identity(lease)?, &lease.json["metadata"], &lease.json["spec"]);
-    // The server writes the times in `managedFields`. `renewTime` is on the holder's clock, so it never counts.
-    let written =
-        metadata["managedFields"].as_array().into_iter().flatten().filter_map(|entry| time(&entry["time"])).max();
-    let renewed = written.unwrap_or(lease.first_seen);
-    let duration = Duration::from_secs(spec["leaseDurationSeconds"].as_u64().unwrap_or(0));
+    let identity = holder_identity(lease)?;
+    // The server records the times of the writes. `renewTime` is on the holder's clock, so it never counts.
+    let last_write = lease.write_times().filter_map(parse_time).max();
+    let renewed = last_write.unwrap_or(lease.first_seen);
+    let duration = Duration::from_secs(lease.json["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(0));
     let until = renewed + micros(duration) + micros(padding);
-    (until > lease.now).then(|| Entry {
+    if until <= lease.now {
+        return None;
+    }
+    Some(Entry {
         id: RequestId::new(hash(identity)),
         owner: Some(Owner::new(identity)),
         permits: Permits::ALL,
@@ -74,15 +107,22 @@ pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> 
     })
 }
 
-fn identity(lease: &Lease) -> Option<&str> {
+fn holder_identity(lease: &Lease) -> Option<&str> {
     lease.json["spec"]["holderIdentity"].as_str().filter(|identity| !identity.is_empty())
 }
 
-fn time(text: &Value) -> Option<Micros> {
+fn renew_time(lease: &Lease) -> Option<Micros> {
+    parse_time(&lease.json["spec"]["renewTime"])
+}
+
+fn parse_time(text: &Value) -> Option<Micros> {
     text.as_str()?.parse::<Timestamp>().ok()?.as_microsecond().try_into().ok()
 }
 
 /// Kubernetes wants exactly six decimals.
-fn text(time: Micros) -> Value {
-    Timestamp::from_microsecond(time as i64).ok().map(|time| format!("{time:.6}")).into()
+fn format_time(time: Micros) -> Value {
+    match Timestamp::from_microsecond(time as i64) {
+        Ok(timestamp) => Value::String(format!("{timestamp:.6}")),
+        Err(_) => Value::Null,
+    }
 }
