@@ -24,74 +24,120 @@ pub(super) fn apply(
     now: Micros,
     inbox: &Inbox,
 ) -> (Vec<Result<Reply>>, Vec<Notification>) {
-    let (mut replies, mut notifications) = (Vec::with_capacity(ops.len()), Vec::new());
-    // Only this client adds entries here, so the others are counted once.
-    let mut clients = None;
-    // The last outcome. The rule has then removed what has expired, and granted what fits.
-    let mut last = None;
-    let mut skipped = None;
+    let mut replies = Vec::with_capacity(ops.len());
+    let mut notifications = Vec::new();
+    // Only this client adds entries here, so the clients are counted once at most.
+    let mut counted_clients = None;
+    let mut last_outcome = None;
+    // The latest operation, if it has skipped the rule.
+    let mut skipped_op = None;
     for op in ops {
-        let size = record.holders.len() + record.queue.len();
-        if matches!(op, Op::Acquire(_)) && (size + 1).pow(2) > MOST_WORK {
-            let clients = *clients.get_or_insert_with(|| count_clients(record, now, inbox));
+        if matches!(op, Op::Acquire(_)) && may_be_full(record) {
+            let clients = *counted_clients.get_or_insert_with(|| count_clients(record, now, inbox));
             if let Err(error) = check_room(key, record, op, clients, now) {
                 replies.push(Err(error));
                 continue;
             }
         }
-        let quick = match (op, last) {
-            (Op::Renew(op), Some(_)) => renew(record, op, now),
-            (Op::Acquire(op), Some(Outcome::Busy { retry_in, .. })) => wait(record, op, retry_in, now, inbox),
-            _ => None,
+        let outcome = match try_shortcut(record, op, last_outcome, now, inbox) {
+            Some(outcome) => {
+                skipped_op = Some(op);
+                outcome
+            }
+            None => {
+                skipped_op = None;
+                let (reply, new_notifications) = record.apply(op, now, inbox);
+                notifications.extend(new_notifications);
+                reply.outcome
+            }
         };
-        skipped = quick.and(Some(op));
-        let outcome = quick.unwrap_or_else(|| {
-            let (reply, of_this) = record.apply(op, now, inbox);
-            notifications.extend(of_this);
-            reply.outcome
-        });
-        last = Some(outcome);
+        last_outcome = Some(outcome);
         replies.push(Ok(Reply { outcome, now }));
     }
-    // Only the rule sets the expiry of the record. Repeating an operation changes nothing else.
-    if let Some(op) = skipped {
+    // Only the rule sets the expiry of the record, so it has to run last. Repeating an operation changes nothing else.
+    if let Some(op) = skipped_op {
         record.apply(op, now, inbox);
     }
     (replies, notifications)
 }
 
-/// Does what the rule does for a holder that keeps its fence.
+/// Carries out an operation that only touches its own entry. `None` if it needs the rule. The record is then unchanged.
+fn try_shortcut(
+    record: &mut Record,
+    op: &Op,
+    last_outcome: Option<Outcome>,
+    now: Micros,
+    inbox: &Inbox,
+) -> Option<Outcome> {
+    // The first operation of a batch needs the rule, which removes what has expired and grants what fits.
+    let last_outcome = last_outcome?;
+    match (op, last_outcome) {
+        (Op::Renew(op), _) => renew(record, op, now),
+        (Op::Acquire(op), Outcome::Busy { retry_in, .. }) => wait(record, op, retry_in, now, inbox),
+        _ => None,
+    }
+}
+
+/// Does what the rule does for a holder that keeps its fence. `None` for any other request.
 fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
-    let holder = record.holders.iter_mut().find(|entry| entry.id == op.id).filter(|holder| op.fence <= holder.fence)?;
+    let holder = record.holders.iter_mut().find(|entry| entry.id == op.id)?;
+    if op.fence > holder.fence {
+        return None;
+    }
     holder.until = holder.until.max(now + micros(op.ttl));
     Some(Outcome::Held { fence: holder.fence, until: holder.until, waiting: record.queue.len() as u32 })
 }
 
-/// Does what the rule does for a waiter without an owner, if there is a queue. The lock has just been busy for another request.
-/// So the holder has been notified of waiters, and nothing expires sooner than `retry_in`.
+/// Does what the rule does for a waiter without an owner, if there is a queue. `None` for any other request.
+///
+/// The lock has just been busy for another request. So the holder has been notified of waiters, and nothing expires sooner than
+/// `retry_in`.
 fn wait(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbox: &Inbox) -> Option<Outcome> {
-    if op.owner.is_some() || op.queue_ttl.is_zero() || record.queue.is_empty() || record.limit != op.permits.limit() {
+    let is_plain_waiter = op.owner.is_none() && !op.queue_ttl.is_zero();
+    let has_same_limit = record.limit == op.permits.limit();
+    if !is_plain_waiter || !has_same_limit || record.queue.is_empty() {
         return None;
     }
-    let (id, permits, until) = (op.id, op.permits.count(), now + micros(op.queue_ttl));
-    let new =
-        Entry { id, owner: None, permits, since: now, until, fence: 0, inbox: inbox.clone(), meta: op.meta.clone() };
-    let ahead = record.queue.iter().position(|entry| entry.id == id).unwrap_or(record.queue.len());
-    if let Some(old) = record.queue.get_mut(ahead) {
-        // With other permits or another owner it might fit.
-        if old.permits != permits || old.owner.is_some() {
-            return None;
+    let new = Entry {
+        id: op.id,
+        owner: None,
+        permits: op.permits.count(),
+        since: now,
+        until: now + micros(op.queue_ttl),
+        fence: 0,
+        inbox: inbox.clone(),
+        meta: op.meta.clone(),
+    };
+    let ahead = match record.queue.iter().position(|waiter| waiter.id == op.id) {
+        Some(index) => {
+            let old = &mut record.queue[index];
+            // With other permits or another owner, the request might fit.
+            if old.permits != new.permits || old.owner.is_some() {
+                return None;
+            }
+            *old = Entry { since: old.since, until: old.until.max(new.until), ..new };
+            index
         }
-        *old = Entry { since: old.since, until: old.until.max(until), ..new };
-    } else {
-        let is_known = record.holders.iter().any(|it| it.id == id) || record.tombstones.iter().any(|it| it.id == id);
-        if is_known || record.holders.len() + ahead >= Record::MAX_REQUESTS {
-            return None;
+        None => {
+            let is_holder = record.holders.iter().any(|holder| holder.id == op.id);
+            let is_released = record.tombstones.iter().any(|tombstone| tombstone.id == op.id);
+            let is_full = record.holders.len() + record.queue.len() >= Record::MAX_REQUESTS;
+            if is_holder || is_released || is_full {
+                return None;
+            }
+            record.queue.push(new);
+            record.queue.len() - 1
         }
-        record.queue.push(new);
-    }
+    };
     record.retention = micros(op.retention);
     Some(Outcome::Busy { ahead: ahead as u32, retry_in: retry_in.min(op.queue_ttl) })
+}
+
+/// Whether one more request could exceed [`MOST_WORK`]. That is soonest the case if each request has a client of its own.
+fn may_be_full(record: &Record) -> bool {
+    let requests = record.holders.len() + record.queue.len() + 1;
+    let most_clients = requests;
+    requests * most_clients > MOST_WORK
 }
 
 /// The number of clients that hold the lock or wait for it, with this one.
@@ -103,10 +149,17 @@ fn count_clients(record: &Record, now: Micros, inbox: &Inbox) -> usize {
 
 /// Refuses a new request that would make the renewals of the others too slow.
 fn check_room(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
-    let entries = || record.holders.iter().chain(&record.queue).filter(|entry| entry.until > now);
     let most = MOST_WORK / clients;
-    // The rule has a limit of its own.
-    if most >= Record::MAX_REQUESTS || entries().count() < most || entries().any(|entry| entry.id == op.id()) {
+    // With few clients, the rule's own limit comes first.
+    if most >= Record::MAX_REQUESTS {
+        return Ok(());
+    }
+    let live_entries = || record.holders.iter().chain(&record.queue).filter(|entry| entry.until > now);
+    if live_entries().count() < most {
+        return Ok(());
+    }
+    let is_known = live_entries().any(|entry| entry.id == op.id());
+    if is_known {
         return Ok(());
     }
     let message = format!(
@@ -123,33 +176,48 @@ mod tests {
     use crate::record::{Owner, Permits, Release, RequestId};
 
     fn request(id: u64, permits: Permits, ttl: Duration) -> Acquire {
-        let (id, retention, meta) = (RequestId::new(id.into()), Duration::ZERO, Default::default());
-        Acquire { id, permits, ttl, queue_ttl: ttl, owner: None, owner_limit: 3, retention, meta, fence: 0 }
+        Acquire { queue_ttl: ttl, owner_limit: 3, ..Acquire::new(RequestId::new(id.into()), permits, ttl) }
+    }
+
+    /// A random number below `end`.
+    fn below(env: &Env, end: u64) -> u64 {
+        env.bits() as u64 % end
+    }
+
+    /// An operation of one of twelve requests.
+    fn random_op(env: &Env, now: Micros) -> Op {
+        let id = below(env, 12);
+        let ttl = Duration::from_micros(1 + below(env, 2_000));
+        let usually_writes = id.is_multiple_of(4);
+        let is_exception = below(env, 20) == 0;
+        let writes = if is_exception { !usually_writes } else { usually_writes };
+        let usual = request(id, if writes { Permits::EXCLUSIVE } else { Permits::SHARED }, ttl);
+        match below(env, 16) {
+            0 => {
+                let tombstone = if below(env, 2) == 0 { Duration::ZERO } else { ttl / 8 };
+                Op::Release(Release { id: usual.id, tombstone, fence: 0 })
+            }
+            1 => Op::Renew(Renew { id: usual.id, ttl, fence: now + below(env, 3) }),
+            2 => Op::Acquire(Acquire { owner: Some(Owner::new("o")), ..usual }),
+            3 => Op::Acquire(Acquire { queue_ttl: Duration::ZERO, ..usual }),
+            4 => Op::Acquire(Acquire { retention: ttl, ..usual }),
+            5 => Op::Acquire(Acquire { meta: "other".into(), ..usual }),
+            6..10 => Op::Renew(Renew { id: usual.id, ttl, fence: 0 }),
+            _ => Op::Acquire(usual),
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_batch_does_what_the_rule_does() {
-        let (env, key, inbox) = (Env::simulated(7), Key::new("a").unwrap(), Inbox::from("ours"));
-        let below = |end: u64| env.bits() as u64 % end;
-        let (mut record, mut now) = (Record::default(), 1_000_000);
+        let env = Env::simulated(7);
+        let key = Key::new("a").unwrap();
+        let inbox = Inbox::from("ours");
+        let mut record = Record::default();
+        let mut now = 1_000_000;
         for _ in 0..3_000 {
-            now += below(300);
-            let op = |_| {
-                let (id, ttl) = (below(12), Duration::from_micros(1 + below(2_000)));
-                let permits = if (id % 4 == 0) ^ (below(20) == 0) { Permits::EXCLUSIVE } else { Permits::SHARED };
-                let usual = request(id, permits, ttl);
-                match below(16) {
-                    0 => Op::Release(Release { id: usual.id, tombstone: ttl * below(2) as u32 / 8, fence: 0 }),
-                    1 => Op::Renew(Renew { id: usual.id, ttl, fence: now + below(3) }),
-                    2 => Op::Acquire(Acquire { owner: Some(Owner::new("o")), ..usual }),
-                    3 => Op::Acquire(Acquire { queue_ttl: Duration::ZERO, ..usual }),
-                    4 => Op::Acquire(Acquire { retention: ttl, ..usual }),
-                    5 => Op::Acquire(Acquire { meta: "other".into(), ..usual }),
-                    6..10 => Op::Renew(Renew { id: usual.id, ttl, fence: 0 }),
-                    _ => Op::Acquire(usual),
-                }
-            };
-            let (ops, mut expected): (Vec<Op>, _) = ((0..below(12)).map(op).collect(), record.clone());
+            now += below(&env, 300);
+            let ops: Vec<Op> = (0..below(&env, 12)).map(|_| random_op(&env, now)).collect();
+            let mut expected = record.clone();
             let (replies, notifications) = apply(&key, &mut record, &ops.iter().collect::<Vec<_>>(), now, &inbox);
             for (op, reply) in ops.iter().zip(replies) {
                 let (by_rule, of_rule) = expected.apply(op, now, &inbox);
@@ -167,20 +235,20 @@ mod tests {
 
     #[test]
     fn a_lock_of_many_clients_refuses_new_requests_and_serves_those_that_it_has() {
-        let (key, reader) =
-            (Key::new("a").unwrap(), |id| Op::Acquire(request(id, Permits::SHARED, Duration::from_secs(30))));
+        let key = Key::new("a").unwrap();
+        let reader = |id| Op::Acquire(request(id, Permits::SHARED, Duration::from_secs(30)));
         for (clients, most) in [(1_000, 1_000), (500, 2_000)] {
             let mut record = Record::default();
             let mut ask = |id: u64, now| {
                 let inbox = Inbox::from((id % clients).to_string());
-                apply(&key, &mut record, &[&reader(id)], now, &inbox)
-                    .0
-                    .remove(0)
-                    .map(drop)
-                    .map_err(|error| error.kind())
+                let (mut replies, _) = apply(&key, &mut record, &[&reader(id)], now, &inbox);
+                replies.remove(0).map(drop).map_err(|error| error.kind())
             };
-            assert!((0..most).all(|id| ask(id, 1).is_ok()));
-            assert_eq!((ask(most, 1), ask(0, 1)), (Err(ErrorKind::Overloaded), Ok(())));
+            for id in 0..most {
+                assert_eq!(ask(id, 1), Ok(()));
+            }
+            assert_eq!(ask(most, 1), Err(ErrorKind::Overloaded));
+            assert_eq!(ask(0, 1), Ok(()), "a holder may ask again");
             assert_eq!(ask(most, 31_000_000), Ok(()), "the others have expired");
         }
     }

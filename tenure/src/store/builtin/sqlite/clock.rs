@@ -20,7 +20,7 @@ use crate::record::Micros;
 #[derive(Debug)]
 pub(super) struct Clock {
     env: Env,
-    /// If it is empty, the wall clock is used.
+    /// The system's name for its clock, which is another one after each start. If it is empty, the wall clock is used.
     name: String,
     /// The time at which the machine was started, on this clock.
     zero: Cell<i64>,
@@ -34,28 +34,45 @@ impl Clock {
             let message = format!("the clock of a SQLite file needs /proc, which cannot be read: {error}. Mount it");
             Error::with_source(ErrorKind::Unsupported, message, error)
         })?;
+        // With this `zero`, `now` is not ahead of the wall clock until `follow` has read the true one.
         let clock = Self { env, name, zero: Cell::new(i64::MIN) };
-        file.run(|connection| clock.follow(connection, file.format)).map(|()| clock)
+        file.run(|connection| clock.follow(connection, file.format))?;
+        Ok(clock)
     }
 
     /// Reads the clock's row, and adds it if it is missing. A restore may have changed or removed it since the last call.
     pub(super) fn follow(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
-        let (stored, values) = format.clock_name();
-        let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {stored} = ?1"))?;
+        let name_of_row = format.clock_name().of_row;
+        let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {name_of_row} = ?1"))?;
         loop {
-            if let Some(zero) = find.query_row([&self.name], |row| row.get(0)).optional()? {
+            let stored_zero = find.query_row([&self.name], |row| row.get(0)).optional()?;
+            if let Some(zero) = stored_zero {
                 self.zero.set(zero);
                 return Ok(());
             }
-            let set = format!(
-                "INSERT OR IGNORE INTO clock SELECT {values}, max(?2, ifnull(max(seen), 0)) - ?3, ?2 FROM clock"
-            );
-            connection
-                .execute(&set, params![self.name, self.env.wall().max(self.now()) as i64, self.env.now().0 as i64])?;
+            // Another process may add the row first, so it is read again.
+            self.add_row(connection, format)?;
         }
     }
 
+    /// Lets this clock begin at the present time, or at the latest time that any clock of the file has seen, if that is later.
+    fn add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
+        let name_values = format.clock_name().values;
+        // The columns are the name, `zero` and `seen`.
+        let insert = format!(
+            "INSERT OR IGNORE INTO clock SELECT {name_values}, max(?2, ifnull(max(seen), 0)) - ?3, ?2 FROM clock"
+        );
+        let present = self.env.wall().max(self.now());
+        connection.execute(&insert, params![self.name, present as i64, self.since_start() as i64])?;
+        Ok(())
+    }
+
     pub(super) fn now(&self) -> Micros {
-        if self.name.is_empty() { self.env.wall() } else { self.env.now().0.saturating_add_signed(self.zero.get()) }
+        if self.name.is_empty() { self.env.wall() } else { self.since_start().saturating_add_signed(self.zero.get()) }
+    }
+
+    /// The time since the machine was started.
+    fn since_start(&self) -> Micros {
+        self.env.now().0
     }
 }

@@ -30,7 +30,7 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             let message = format!("{} cannot be written: {}", path.display(), why_denied(path));
             return Error::with_source(ErrorKind::Denied, message, error);
         }
-        // A disk without room for the shared memory is a failure of the system.
+        // If the disk has no room for the shared memory, SQLite reports `SystemIoFailure`.
         Some(DiskFull | SystemIoFailure) => (ErrorKind::Unavailable, "cannot be written: its disk is full or fails"),
         Some(NotADatabase) => {
             (ErrorKind::Foreign, "is no SQLite database, or its header is damaged. It was left alone. Use another file")
@@ -42,12 +42,13 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             (ErrorKind::Corrupt, "has lost some of its contents. If it has locks, `tenure migrate` repairs its tables")
         }
     };
-    // SQLite has no code for this.
+    // SQLite has no code for a missing table.
     let cause = if error.to_string().starts_with("no such table") { Cause::NeedsMigration } else { Cause::Other };
     Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error).because(cause)
 }
 
-/// A dump in SQL is loaded after its tables were dropped. That must end no wait, campaign or schedule.
+/// Makes a missing table a transient error once the store is open. An operator who restores a dump in SQL drops the tables first.
+/// That must not end a wait for a lock, a campaign or a schedule.
 pub(super) fn of_open_file(error: Error) -> Error {
     if error.cause() == Cause::NeedsMigration { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

@@ -9,26 +9,41 @@ use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags, Transaction, TransactionBehavior};
 
+use super::create::{create, create_folders};
 use super::errors::{explain, is_busy, missing};
 use super::fork::OpenFile;
 use super::format::{APPLICATION_ID, Format, SCHEMA};
-use super::place::{Files, check_only_path, create, create_folders, missing_beside, removed_in_use};
+use super::place::{Files, check_only_path, missing_beside, removed_in_use};
 use super::url::{Create, Options};
 use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// The longest pause between two attempts to get the file: for a holder, and for a process that only asks for locks. So holders come
-/// first, and a crowd of waiters leaves the processor to the one that has the file.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
-/// In a long wait, the pause grows to the time waited divided by these. Otherwise hundreds of holders that renew at the same moment
-/// would take the processor from the one that has the file, and none of them would get it in time.
-const SHARES: (u32, u32) = (8, 4);
+/// How often a process tries to get the file while another one has it. Holders are urgent, so they come first. A crowd of waiters is
+/// patient, so it leaves the processor to the process that has the file.
+#[derive(Clone, Copy)]
+pub(super) enum Urgency {
+    Urgent,
+    Patient,
+}
+
+impl Urgency {
+    /// The longest pause between two attempts.
+    ///
+    /// In a long wait, it grows with the time waited. Otherwise hundreds of holders that renew at the same moment would take the
+    /// processor from the one that has the file, and none of them would get it in time.
+    fn longest_pause(self, waited: Duration) -> Duration {
+        match self {
+            Self::Urgent => Duration::from_millis(2).max(waited / 8),
+            Self::Patient => Duration::from_millis(50).max(waited / 4),
+        }
+    }
+}
 
 /// By how many bytes the write-ahead log grows before it is cut.
 const LOG_GROWS_BY: u64 = 8 << 20;
-/// The length at which it is cut when the file is opened. Processes that were killed may have left it on a small disk.
-const LEFT_LOG: u64 = 256 << 10;
+/// The length at which the log is cut when the file is opened. Processes that were killed may have left a long log on a small disk.
+const LOG_LIMIT_AT_OPEN: u64 = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct File {
@@ -52,7 +67,10 @@ impl File {
             Create::Nothing if matches!(path.try_exists(), Ok(false)) => return Err(missing(path)),
             Create::Nothing => {}
             Create::File => create(path)?,
-            Create::Folders => create_folders(path).and_then(|()| create(path))?,
+            Create::Folders => {
+                create_folders(path)?;
+                create(path)?;
+            }
         }
         let open = OpenFile::new(path)?;
         check_only_path(path)?;
@@ -61,8 +79,10 @@ impl File {
         if file.format == Format::Second {
             return Ok(file);
         }
+        // The file has the first format. It can only be migrated while no other connection is open, not even this one.
         drop(file);
-        if let Err(error) = alone(path).and_then(|mut connection| Format::migrate(&mut connection)) {
+        let migrated = connect_alone(path).and_then(|mut connection| Format::migrate(&mut connection));
+        if let Err(error) = migrated {
             tracing::debug!(path = %path.display(), %error, "the file keeps its first format for now");
         }
         Self::connect(options, open)
@@ -70,65 +90,93 @@ impl File {
 
     fn connect(options: &Options, open: OpenFile) -> Result<Self> {
         let mut file = Self {
-            connection: connection(&options.path).map_err(|error| explain(&options.path, error))?,
+            connection: new_connection(&options.path).map_err(|error| explain(&options.path, error))?,
             format: Format::Second,
             path: options.path.clone(),
             busy_timeout: options.busy_timeout,
             is_durable: options.is_durable,
             env: Env::system(),
             files: Files::default(),
-            log_limit: Cell::new(LEFT_LOG),
+            log_limit: Cell::new(LOG_LIMIT_AT_OPEN),
             _open: open,
         };
+        // The format and the files above are placeholders, until the connection has read the file.
         file.format = file.set_up(options)?;
         file.files = Files::opened(&file.path);
         file.checkpoint();
         Ok(file)
     }
 
+    /// Gives an empty file its tables, and gives the connection its settings. Returns the file's format.
     fn set_up(&self, options: &Options) -> Result<Format> {
-        let mut format = self.read_format()?;
-        if format.is_none() {
-            if options.create == Create::Nothing {
-                return Err(missing(&self.path));
+        let format = match self.read_format()? {
+            Some(format) => format,
+            None if options.create == Create::Nothing => return Err(missing(&self.path)),
+            None => {
+                self.use_write_ahead_log()?;
+                self.create_tables()?
             }
-            let mode: String = self.run(|c| c.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)))?;
-            if mode != "wal" {
-                let message = format!(
-                    "the file system of {} has no shared memory, which SQLite needs for several processes. Use a local disk",
-                    self.path.display()
-                );
-                return Err(Error::new(ErrorKind::Unsupported, message));
-            }
-            let tx = self.write(|| true)?;
-            format = self.read_format()?;
-            if format.is_none() {
-                let marks = format!("PRAGMA application_id = {APPLICATION_ID};");
-                tx.execute_batch(&(SCHEMA.to_owned() + &marks)).map_err(|error| self.explain(error))?;
-            }
-            tx.commit().map_err(|error| self.explain(error))?;
-        }
+        };
+        // `checkpoint` replaces SQLite's automatic checkpoints.
         self.run(|connection| connection.execute_batch("PRAGMA wal_autocheckpoint = 0"))?;
-        self.set_durable(self.is_durable)?;
-        Ok(format.unwrap_or(Format::Second))
+        self.sync_as_configured()?;
+        Ok(format)
     }
 
-    fn set_durable(&self, is_durable: bool) -> Result<()> {
-        let setting = if is_durable { "PRAGMA synchronous = FULL" } else { "PRAGMA synchronous = NORMAL" };
-        self.run(|connection| connection.execute_batch(setting))
+    fn use_write_ahead_log(&self) -> Result<()> {
+        let new_mode: String =
+            self.run(|connection| connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)))?;
+        if new_mode != "wal" {
+            let message = format!(
+                "the file system of {} has no shared memory, which SQLite needs for several processes. Use a local disk",
+                self.path.display()
+            );
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        Ok(())
+    }
+
+    /// Creates the tables, unless another process has just done that. Returns the file's format.
+    fn create_tables(&self) -> Result<Format> {
+        let tx = self.begin_write(|| Urgency::Urgent)?;
+        let format_of_other_process = self.read_format()?;
+        if format_of_other_process.is_none() {
+            let statements = format!("{SCHEMA}PRAGMA application_id = {APPLICATION_ID};");
+            tx.execute_batch(&statements).map_err(|error| self.explain(error))?;
+        }
+        tx.commit().map_err(|error| self.explain(error))?;
+        Ok(format_of_other_process.unwrap_or(Format::Second))
+    }
+
+    /// From now on, a commit waits for the disk.
+    fn sync_each_commit(&self) -> Result<()> {
+        self.run(|connection| connection.execute_batch("PRAGMA synchronous = FULL"))
+    }
+
+    /// From now on, a commit waits for the disk only if the option `synchronous` says so.
+    fn sync_as_configured(&self) -> Result<()> {
+        if self.is_durable {
+            self.sync_each_commit()
+        } else {
+            self.run(|connection| connection.execute_batch("PRAGMA synchronous = NORMAL"))
+        }
     }
 
     /// Runs `work` in a transaction that is on the disk when this returns, whatever the option `synchronous` says.
     pub(super) fn write_durably<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
-        self.set_durable(true)?;
-        let written = self.write(|| true).and_then(|tx| {
-            let value = work(&tx).map_err(|error| self.explain(error))?;
-            self.commit(tx).map(|()| value)
-        });
+        self.sync_each_commit()?;
+        let written = self.in_transaction(work);
         // If this fails, later transactions are only slower.
-        let _ = self.set_durable(self.is_durable);
+        let _ = self.sync_as_configured();
         self.checkpoint();
         written
+    }
+
+    fn in_transaction<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
+        let tx = self.begin_write(|| Urgency::Urgent)?;
+        let value = work(&tx).map_err(|error| self.explain(error))?;
+        self.commit(tx)?;
+        Ok(value)
     }
 
     /// `None` if the file is empty.
@@ -140,31 +188,32 @@ impl File {
         let sql = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
                    FROM pragma_application_id, pragma_user_version";
         let (application, version, tables): (i64, i64, i64) =
-            self.run(|c| c.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))))?;
-        let found = match (application, version) {
+            self.run(|connection| connection.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))))?;
+        let problem = match (application, version) {
             (APPLICATION_ID, 1) => return Ok(Some(Format::First)),
             (APPLICATION_ID, 2) => return Ok(Some(Format::Second)),
+            // These are the values of a new database.
             (0, 0) if tables == 0 => return Ok(None),
             (APPLICATION_ID, _) => "was made by another version of tenure. It was left alone. Upgrade this program",
             _ => {
                 "is a SQLite database with something else in it. It was left alone. Use another file, or `tenure migrate` if it was restored from a dump"
             }
         };
-        let message = format!("{} {found}", self.path.display());
+        let message = format!("{} {problem}", self.path.display());
         Err(Error::new(ErrorKind::Foreign, message))
     }
 
     /// Runs a statement. While others keep the file locked, it tries again.
     pub(super) fn run<'a, T>(&'a self, mut statement: impl FnMut(&'a Connection) -> rusqlite::Result<T>) -> Result<T> {
-        retry(&self.env, self.busy_timeout, || true, || statement(&self.connection))
+        retry(&self.env, self.busy_timeout, || Urgency::Urgent, || statement(&self.connection))
             .map_err(|error| self.explain(error))
     }
 
-    /// Begins a transaction that writes. It waits for those of other processes, and tries more often while it `is_urgent`.
-    pub(super) fn write(&self, is_urgent: impl FnMut() -> bool) -> Result<Transaction<'_>> {
+    /// Begins a transaction that writes. It waits for those of other processes, and asks for its `urgency` after each pause.
+    pub(super) fn begin_write(&self, urgency: impl FnMut() -> Urgency) -> Result<Transaction<'_>> {
         let begin = || Transaction::new_unchecked(&self.connection, TransactionBehavior::Immediate);
-        let tx = retry(&self.env, self.busy_timeout, is_urgent, begin).map_err(|error| self.explain(error))?;
-        // The wait may have taken long.
+        let tx = retry(&self.env, self.busy_timeout, urgency, begin).map_err(|error| self.explain(error))?;
+        // Somebody may have removed the file during the wait.
         self.check_in_place()?;
         Ok(tx)
     }
@@ -183,7 +232,7 @@ impl File {
         }
         let cut = "PRAGMA busy_timeout = 100; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 0";
         let done = self.connection.execute_batch(cut);
-        // It cannot be cut while somebody reads old data. Then the next attempt is made when the log has grown further.
+        // The log cannot be cut while somebody reads old data. Then the next attempt is made when the log has grown further.
         let left = self.files.log_length();
         self.log_limit.set(left + LOG_GROWS_BY);
         tracing::debug!(path = %self.path.display(), left, ?done, "checkpoint");
@@ -208,14 +257,15 @@ impl File {
 }
 
 /// A connection that has not read anything yet.
-fn connection(path: &Path) -> rusqlite::Result<Connection> {
+fn new_connection(path: &Path) -> rusqlite::Result<Connection> {
     let connection =
         Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     // SQLite's own waits are too long for a lock, and do not cover each step. See `retry`.
     connection.busy_timeout(Duration::ZERO)?;
-    // Even reading would create a log that belongs to this user, and that keeps the file's owner out.
+    // A user who may only read is refused. Even a read would create a log of that user, which would keep the file's owner out.
     if connection.is_readonly("main")? {
-        return Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_READONLY), None));
+        let read_only = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_READONLY);
+        return Err(rusqlite::Error::SqliteFailure(read_only, None));
     }
     // On macOS, a plain sync leaves the data in the disk's cache. Other systems ignore this.
     connection.execute_batch("PRAGMA fullfsync = ON")?;
@@ -223,41 +273,56 @@ fn connection(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 /// A connection that keeps all others out of a store's file. It is busy, and creates no log, if anybody else has the file open.
-fn alone(path: &Path) -> rusqlite::Result<Connection> {
-    let connection = connection(path)?;
+fn connect_alone(path: &Path) -> rusqlite::Result<Connection> {
+    let connection = new_connection(path)?;
+    // SQLite takes the lock at the first read, here that of `user_version`.
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA user_version")?;
     Ok(connection)
 }
 
 /// Refuses a file whose log was removed while others use it. SQLite would begin a second log, in which their locks are free.
-fn check_log(Options { path, busy_timeout, .. }: &Options) -> Result<()> {
-    // The log is also missing for a moment while another process opens or closes the file.
-    let is_new = || path.metadata().is_ok_and(|file| file.len() == 0);
-    let check = || if is_new() || missing_beside(path).is_none() { Ok(()) } else { alone(path).map(drop) };
-    match (retry(&Env::system(), *busy_timeout, || false, check), missing_beside(path)) {
-        (Err(error), Some(missing)) if is_busy(&error) => Err(removed_in_use(&missing)),
-        (checked, _) => checked.map_err(|error| explain(path, error)),
+fn check_log(options: &Options) -> Result<()> {
+    let path = &options.path;
+    let check = || {
+        let is_new = path.metadata().is_ok_and(|file| file.len() == 0);
+        if is_new || missing_beside(path).is_none() {
+            return Ok(());
+        }
+        // A file may lack its log if nobody has it open. Only then does this connection succeed.
+        connect_alone(path).map(drop)
+    };
+    // The log is also missing for a moment while another process opens or closes the file. So a busy file is checked again.
+    let checked = retry(&Env::system(), options.busy_timeout, || Urgency::Patient, check);
+    let Err(error) = checked else { return Ok(()) };
+    if is_busy(&error)
+        && let Some(missing_file) = missing_beside(path)
+    {
+        return Err(removed_in_use(&missing_file));
     }
+    Err(explain(path, error))
 }
 
-/// Repeats an attempt while others keep the file locked, for at most `limit`.
+/// Repeats an attempt while others keep the file locked, for at most `limit`. It asks for the `urgency` after each pause.
 fn retry<T>(
     env: &Env,
     limit: Duration,
-    mut is_urgent: impl FnMut() -> bool,
+    mut urgency: impl FnMut() -> Urgency,
     mut attempt: impl FnMut() -> rusqlite::Result<T>,
 ) -> rusqlite::Result<T> {
     let begun = env.now();
+    let deadline = begun + limit;
     let mut backoff = Backoff::new(Duration::from_micros(50), Duration::MAX);
     let mut pause = backoff.next_delay();
     loop {
-        match attempt() {
-            Err(error) if is_busy(&error) && env.now() - begun < limit => {
-                env.pause(env.jitter(pause).min(begun + limit - env.now()));
-                let (longest, share) = if is_urgent() { (PAUSES.0, SHARES.0) } else { (PAUSES.1, SHARES.1) };
-                pause = backoff.next_delay().min(longest.max((env.now() - begun) / share));
-            }
-            done => return done,
+        let result = attempt();
+        let should_retry = result.as_ref().is_err_and(is_busy) && env.now() - begun < limit;
+        if !should_retry {
+            return result;
         }
+        let random_pause = env.jitter(pause);
+        let time_left = deadline - env.now();
+        env.pause(random_pause.min(time_left));
+        let longest_pause = urgency().longest_pause(env.now() - begun);
+        pause = backoff.next_delay().min(longest_pause);
     }
 }

@@ -8,23 +8,29 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::place::{Identity, identity};
+use super::place::{Identity, identity_at};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
 /// Marks a file as open in this process. It has to outlive the connection.
 #[derive(Clone, Debug)]
-pub struct OpenFile(Arc<Identity>);
+pub struct OpenFile(Arc<Option<Identity>>);
+
+/// The files that a process has open.
+///
+/// This is the mutex of the standard library, because a child must neither wait for a mutex that it has inherited, nor trust a
+/// poisoned one.
+type OpenFiles = Mutex<Vec<Weak<Option<Identity>>>>;
 
 impl OpenFile {
     /// # Errors
     ///
     /// [`ErrorKind::Unsupported`] if the file was open before a fork.
     pub fn new(path: &Path) -> Result<Self> {
-        static OPEN: PerProcess<Mutex<Vec<Weak<Identity>>>> = PerProcess::new();
-        let this = Self(path.metadata().ok().map(identity).into());
-        let lacks_it = |files: &[Weak<Identity>]| files.iter().filter_map(Weak::upgrade).all(|file| file != this.0);
-        if !OPEN.inherited().all(|files| files.try_lock().is_ok_and(|files| lacks_it(&files))) {
+        static OPEN: PerProcess<OpenFiles> = PerProcess::new();
+        let this = Self(Arc::new(identity_at(path)));
+        let may_be_inherited = OPEN.inherited().any(|of_ancestor| this.may_be_among(of_ancestor));
+        if may_be_inherited {
             let fix = "Open it only after the fork, or let the child call exec";
             let message =
                 format!("{} was open before a fork, so SQLite cannot lock it in this process. {fix}", path.display());
@@ -34,5 +40,13 @@ impl OpenFile {
         files.retain(|file| file.strong_count() > 0);
         files.push(Arc::downgrade(&this.0));
         Ok(this)
+    }
+
+    fn may_be_among(&self, of_ancestor: &OpenFiles) -> bool {
+        match of_ancestor.try_lock() {
+            Ok(files) => files.iter().filter_map(Weak::upgrade).any(|file| file == self.0),
+            // A thread of the ancestor had the list at the fork, or has panicked with it. So the list proves nothing.
+            Err(_) => true,
+        }
     }
 }

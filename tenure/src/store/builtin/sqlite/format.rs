@@ -28,6 +28,14 @@ pub(super) enum Format {
     Second,
 }
 
+/// The SQL for the name of a clock, whose columns depend on the format.
+pub(super) struct ClockName {
+    /// An expression for the name of a row.
+    pub(super) of_row: &'static str,
+    /// The values of the columns that store the name `?1`.
+    pub(super) values: &'static str,
+}
+
 impl Format {
     pub(super) fn decode(self, bytes: &[u8]) -> Option<Record> {
         match self {
@@ -44,11 +52,10 @@ impl Format {
         connection.prepare_cached(save)?.execute(params![name, bytes, record.expires as i64]).map(drop)
     }
 
-    /// SQL for the name of a clock: what a row's name is, and which values store the name `?1`.
-    pub(super) fn clock_name(self) -> (&'static str, &'static str) {
+    pub(super) fn clock_name(self) -> ClockName {
         match self {
-            Self::First => legacy::CLOCK_NAME,
-            Self::Second => ("name", "?1"),
+            Self::First => ClockName { of_row: legacy::CLOCK_NAME_OF_ROW, values: legacy::CLOCK_NAME_VALUES },
+            Self::Second => ClockName { of_row: "name", values: "?1" },
         }
     }
 

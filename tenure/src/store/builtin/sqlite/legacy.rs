@@ -7,55 +7,65 @@ use crate::record::{Entry, Inbox, Micros, Owner, Record, RequestId, Tombstone};
 
 pub(super) const SAVE: &str = "INSERT OR REPLACE INTO record VALUES (?1, ?2, ?3, ?3)";
 
-/// The name of a clock has two columns.
-pub(super) const CLOCK_NAME: (&str, &str) = (
-    "iif(boot = '', '', boot || ' ' || namespace)",
-    "substr(?1, 1, instr(?1, ' ') - 1), substr(?1, instr(?1, ' ') + 1)",
-);
+/// The name of a clock has two columns, `boot` and `namespace`. This joins them with a space.
+pub(super) const CLOCK_NAME_OF_ROW: &str = "iif(boot = '', '', boot || ' ' || namespace)";
+/// Splits the name `?1` into these two columns.
+pub(super) const CLOCK_NAME_VALUES: &str = "substr(?1, 1, instr(?1, ' ') - 1), substr(?1, instr(?1, ' ') + 1)";
 
-/// The first format also has the last place in the queue, and a time before which nothing expires.
+/// The first byte of a record.
+const ENCODING: u8 = 1;
+
+/// A record as it is stored. [`decode`] names its fields. Two of them are only in this format: the last place in the queue, and the
+/// next expiry.
 type FirstRecord = (u64, u32, i64, Micros, Micros, Micros, Vec<FirstEntry>, Vec<FirstEntry>, Vec<Tombstone>);
-/// It also has each entry's place in the queue.
+/// An entry as it is stored. [`decode_entry`] names its fields. Only this format has the entry's place in the queue.
 type FirstEntry = (RequestId, Option<Owner>, u32, Micros, Micros, u64, i64, Inbox, Bytes);
 
 pub(super) fn decode(bytes: &[u8]) -> Option<Record> {
-    let (fence, limit, _, _, retention, expires, holders, queue, tombstones): FirstRecord =
-        rmp_serde::from_slice(bytes.strip_prefix(&[1])?).ok()?;
-    let entry = |(id, owner, permits, since, until, fence, _, inbox, meta): FirstEntry| Entry {
-        id,
-        owner,
-        permits,
-        since,
-        until,
-        fence,
-        inbox,
-        meta,
-    };
-    let [holders, queue] = [holders, queue].map(|entries| entries.into_iter().map(entry).collect());
+    let stored: FirstRecord = rmp_serde::from_slice(bytes.strip_prefix(&[ENCODING])?).ok()?;
+    let (fence, limit, _last_place, _next_expiry, retention, expires, holders, queue, tombstones) = stored;
+    let holders = holders.into_iter().map(decode_entry).collect();
+    let queue = queue.into_iter().map(decode_entry).collect();
     Some(Record { fence, limit, retention, expires, holders, queue, tombstones })
 }
 
-pub(super) fn encode(Record { fence, limit, retention, expires, holders, queue, tombstones }: Record) -> Vec<u8> {
-    let entry = |(it, place): (Entry, i64)| {
-        (it.id, it.owner, it.permits, it.since, it.until, it.fence, place, it.inbox, it.meta)
-    };
-    let last = queue.len() as i64;
-    let [holders, queue] = [holders, queue].map(|entries| entries.into_iter().zip(1..).map(entry).collect());
-    let record: FirstRecord = (fence, limit, last, 0, retention, expires, holders, queue, tombstones);
-    let mut bytes = vec![1];
-    rmp_serde::encode::write(&mut bytes, &record).expect("every record can be encoded");
+fn decode_entry(stored: FirstEntry) -> Entry {
+    let (id, owner, permits, since, until, fence, _place, inbox, meta) = stored;
+    Entry { id, owner, permits, since, until, fence, inbox, meta }
+}
+
+pub(super) fn encode(record: Record) -> Vec<u8> {
+    let Record { fence, limit, retention, expires, holders, queue, tombstones } = record;
+    let last_place = queue.len() as i64;
+    // This field promises that nothing expires before it. Zero is always true.
+    let next_expiry = 0;
+    let holders = encode_entries(holders);
+    let queue = encode_entries(queue);
+    let stored: FirstRecord = (fence, limit, last_place, next_expiry, retention, expires, holders, queue, tombstones);
+    let mut bytes = vec![ENCODING];
+    rmp_serde::encode::write(&mut bytes, &stored).expect("every record can be encoded");
     bytes
+}
+
+/// Gives the entries their places, from 1 on.
+fn encode_entries(entries: Vec<Entry>) -> Vec<FirstEntry> {
+    let mut stored = Vec::with_capacity(entries.len());
+    for (place, entry) in (1..).zip(entries) {
+        let Entry { id, owner, permits, since, until, fence, inbox, meta } = entry;
+        stored.push((id, owner, permits, since, until, fence, place, inbox, meta));
+    }
+    stored
 }
 
 /// Moves everything into the new tables that `schema` creates, in one transaction.
 pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Result<()> {
     let tx = connection.transaction()?;
-    let (clock_name, _) = CLOCK_NAME;
     tx.execute_batch(&format!(
         "ALTER TABLE record RENAME TO first_record; ALTER TABLE clock RENAME TO first_clock; {schema}
-         INSERT INTO clock SELECT {clock_name}, zero, seen FROM first_clock;
+         INSERT INTO clock SELECT {CLOCK_NAME_OF_ROW}, zero, seen FROM first_clock;
          INSERT INTO record SELECT name, value, expires FROM first_record;"
     ))?;
+    // The records were copied in their old encoding.
     for row in tx.prepare("SELECT name, value FROM first_record")?.query_map([], |row| row.try_into())? {
         let (name, value): (String, Vec<u8>) = row?;
         // A damaged record stays as it is.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! SQLite blocks, so all tasks send their operations to this thread. `batch.rs` applies them to a record, `clock.rs`
-//! has the time, `format.rs` has the tables, and `place.rs` creates the file.
+//! has the time, `format.rs` has the tables, `create.rs` creates the file, and `place.rs` checks that it stays at its path.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -33,6 +33,7 @@ use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Propertie
 
 mod batch;
 mod clock;
+mod create;
 pub(super) mod driver;
 mod errors;
 mod file;
@@ -144,31 +145,62 @@ impl Sqlite {
     pub async fn connect(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
         let path = options.path.clone();
-        let (thread, path) = unblock(move || FileThread::of(&path).map(|thread| (thread, path))).await?;
+        let thread = unblock(move || FileThread::of(&path)).await?;
+        let path = options.path.clone();
         let (reply_to, opened) = oneshot::channel();
-        thread.send(move || drop(reply_to.send(Self::with(&options))));
-        opened.await.map_err(|_| ended(&path))?
+        thread.send(move || {
+            // It fails if the caller has given up.
+            let _ = reply_to.send(Self::with(&options));
+        });
+        opened.await.map_err(|_| panicked(&path))?
     }
 
+    /// Opens the file. This blocks.
     fn with(options: &Options) -> Result<Self> {
         let file = File::open(options)?;
-        let (clock, hub, format) = (Clock::of(&file)?, Hub::new(), file.format);
+        let format = file.format;
+        let clock = Clock::of(&file)?;
+        let hub = Hub::new();
         let receiver = Receiver::new(hub.clone()).ok();
-        let inbox = receiver.as_ref().map_or_else(|| Inbox::from(""), |receiver| receiver.name.clone());
+        let inbox = match &receiver {
+            Some(receiver) => receiver.name.clone(),
+            // An empty inbox says that this process cannot be notified.
+            None => Inbox::from(""),
+        };
         let (requests, arrived) = mpsc::channel();
         let worker = Arc::new(Mutex::new(Worker { file, clock, hub: hub.clone(), inbox, requests: arrived }));
-        let (path, is_durable, process) = (options.path.clone(), options.is_durable, Process::default());
-        let thread = FileThread::of(&path)?;
-        Ok(Self(Arc::new(Inner { path, is_durable, format, hub, receiver, requests, worker, thread, process })))
+        let process = Process::default();
+        let thread = FileThread::of(&options.path)?;
+        Ok(Self(Arc::new(Inner {
+            path: options.path.clone(),
+            is_durable: options.is_durable,
+            format,
+            hub,
+            receiver,
+            requests,
+            worker,
+            thread,
+            process,
+        })))
     }
 
     /// Runs `work` on the file's thread, and waits for its result.
     async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Worker) -> Result<T> + Send + 'static) -> Result<T> {
         let (reply_to, answer) = oneshot::channel();
-        self.start(move |worker| drop(reply_to.send(work(worker))))?;
-        answer.await.map_err(|_| ended(&self.0.path))?.map_err(errors::of_open_file)
+        self.start(move |worker| {
+            // It fails if the caller has given up.
+            let _ = reply_to.send(work(worker));
+        })?;
+        self.receive(answer).await
     }
 
+    /// Waits for the answer of the file's thread.
+    async fn receive<T>(&self, answer: oneshot::Receiver<Result<T>>) -> Result<T> {
+        let result = answer.await.map_err(|_| panicked(&self.0.path))?;
+        result.map_err(errors::of_open_file)
+    }
+
+    /// Sends `work` to the file's thread, and does not wait for it.
     fn start(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
         self.0.process.check()?;
         let worker = self.0.worker.clone();
@@ -177,13 +209,13 @@ impl Sqlite {
     }
 }
 
-fn ended(path: &Path) -> Error {
+fn panicked(path: &Path) -> Error {
     Error::new(ErrorKind::NoReply, format!("an operation on {} has panicked. Try again", path.display()))
 }
 
 // For the journal of `tenure-transactions`.
 #[cfg(feature = "internals")]
-pub use self::{errors::explain as sqlite_explain, fork::OpenFile as SqliteOpenFile, place::create as sqlite_create};
+pub use self::{create::create as sqlite_create, errors::explain as sqlite_explain, fork::OpenFile as SqliteOpenFile};
 
 /// The `application_id` of a file, and the statements that create its tables.
 #[cfg(feature = "internals")]
@@ -196,7 +228,9 @@ pub const SQLITE_SCHEMA: (i64, [&str; 2]) = (format::APPLICATION_ID, [format::SC
 /// [`ErrorKind::Invalid`] for an invalid URL.
 #[cfg(feature = "internals")]
 pub fn sqlite_options(url: &str) -> Result<(PathBuf, std::time::Duration, bool)> {
-    Options::parse(url).map(|options| (options.path, options.busy_timeout, options.create != url::Create::Nothing))
+    let options = Options::parse(url)?;
+    let may_create = options.create != url::Create::Nothing;
+    Ok((options.path, options.busy_timeout, may_create))
 }
 
 impl fmt::Debug for Sqlite {
@@ -210,8 +244,9 @@ impl Store for Sqlite {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let (reply_to, answer) = oneshot::channel();
         let _ = self.0.requests.send(Request { key: key.clone(), op: op.clone(), reply_to });
+        // The worker takes all requests that have arrived by then.
         self.start(Worker::apply)?;
-        answer.await.map_err(|_| ended(&self.0.path))?.map_err(errors::of_open_file)
+        self.receive(answer).await
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {

@@ -53,15 +53,22 @@ async fn read<T: Default + Send + 'static>(
     store: &Sqlite,
     query: impl Fn(&Connection) -> rusqlite::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let read = move |connection: &Connection| {
+    let read_if_has_table = move |connection: &Connection| {
         let has_table = connection.prepare_cached("SELECT 1 FROM sqlite_schema WHERE name = 'note'")?.exists([])?;
         if has_table { query(connection) } else { Ok(T::default()) }
     };
-    store.run(|worker| worker.file.check_in_place().and_then(|()| worker.file.run(read))).await
+    store
+        .run(|worker| {
+            worker.file.check_in_place()?;
+            worker.file.run(read_if_has_table)
+        })
+        .await
 }
 
 fn load(connection: &Connection, key: &Key) -> rusqlite::Result<Note> {
     connection.prepare_cached("SELECT version, value FROM note WHERE name = ?1")?.query_row([key.as_str()], |row| {
-        Ok(Note { version: u128::from_be_bytes(row.get(0)?), value: row.get::<_, Vec<u8>>(1)?.into() })
+        let version: [u8; 16] = row.get(0)?;
+        let value: Vec<u8> = row.get(1)?;
+        Ok(Note { version: u128::from_be_bytes(version), value: value.into() })
     })
 }

@@ -19,9 +19,11 @@ use crate::record::{Inbox, Notification};
 use crate::store::shared::Hub;
 
 /// The longest datagram, in bytes.
-const MOST: usize = 64 << 10;
+const MAX_DATAGRAM: usize = 64 << 10;
 /// The most notifications in a datagram. Each grant takes about 60 bytes.
-const AT_ONCE: usize = 500;
+const PER_DATAGRAM: usize = 500;
+/// The text between two notifications in a datagram.
+const SEPARATOR: &str = "\0";
 
 /// Receives the notifications of other processes, on tenure's own thread.
 #[derive(Debug)]
@@ -36,8 +38,12 @@ impl Receiver {
         let name = Inbox::from(format!("tenure/{:032x}", Env::system().bits()));
         let socket = UnixDatagram::bind_addr(&address(&name)?)?;
         socket.set_nonblocking(true)?;
-        let task = Executor::Thread.spawn(async move { _ = receive(socket, hub).await });
-        Ok(Self { name, task: task.ok_or_else(|| io::Error::other("tenure's thread cannot start"))? })
+        let spawned = Executor::Thread.spawn(async move {
+            // After an error, this process gets no more notifications. Its waiters still ask from time to time.
+            let _ = receive(socket, hub).await;
+        });
+        let task = spawned.ok_or_else(|| io::Error::other("tenure's thread cannot start"))?;
+        Ok(Self { name, task })
     }
 }
 
@@ -49,13 +55,17 @@ impl Drop for Receiver {
 
 async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
     let socket = tokio::net::UnixDatagram::from_std(socket)?;
-    let mut datagram = Vec::with_capacity(MOST);
+    let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
     loop {
         datagram.clear();
         socket.recv_buf(&mut datagram).await?;
         let text = String::from_utf8_lossy(&datagram);
-        let notifications = text.split('\0').filter_map(|text| Notification::parse(text, Inbox::from("")));
-        notifications.for_each(|notification| hub.deliver(&notification));
+        for part in text.split(SEPARATOR) {
+            // The notification has arrived, so it needs no inbox any more.
+            if let Some(notification) = Notification::parse(part, Inbox::from("")) {
+                hub.deliver(&notification);
+            }
+        }
     }
 }
 
@@ -63,17 +73,19 @@ async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
 /// process reads them.
 pub(super) fn send(mut notifications: Vec<Notification>) {
     notifications.sort_by(|one, other| one.inbox.cmp(&other.inbox));
-    let for_each_process = notifications.chunk_by(|one, other| one.inbox == other.inbox);
-    for some in for_each_process.flat_map(|all| all.chunks(AT_ONCE)) {
-        let texts: Vec<String> = some.iter().map(ToString::to_string).collect();
-        // Notifications are best effort.
-        let _ = send_datagram(&some[0].inbox, &texts.join("\0"));
+    for for_one_inbox in notifications.chunk_by(|one, other| one.inbox == other.inbox) {
+        let inbox = &for_one_inbox[0].inbox;
+        for chunk in for_one_inbox.chunks(PER_DATAGRAM) {
+            let texts: Vec<String> = chunk.iter().map(ToString::to_string).collect();
+            // Notifications are best effort.
+            let _ = send_datagram(inbox, &texts.join(SEPARATOR));
+        }
     }
 }
 
 fn send_datagram(inbox: &Inbox, text: &str) -> Result<usize> {
     let socket = UnixDatagram::unbound()?;
-    // Nobody may have to wait for a process that does not read its inbox.
+    // The sender must not wait for a process that does not read its inbox.
     socket.set_nonblocking(true)?;
     socket.send_to_addr(text.as_bytes(), &address(inbox)?)
 }

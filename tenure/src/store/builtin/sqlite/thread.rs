@@ -20,6 +20,7 @@ type Job = Box<dyn FnOnce() + Send>;
 pub(super) struct FileThread(Arc<mpsc::Sender<Job>>);
 
 impl FileThread {
+    /// The thread of that file. It is started if this process has none yet.
     pub(super) fn of(path: &Path) -> Result<Self> {
         static THREADS: PerProcess<Mutex<HashMap<PathBuf, Weak<mpsc::Sender<Job>>>>> = PerProcess::new();
         let mut threads = THREADS.get().lock();
@@ -27,14 +28,18 @@ impl FileThread {
             return Ok(Self(jobs));
         }
         let (jobs, queue) = mpsc::channel::<Job>();
-        // A panic in the job of one store must not stop the other stores.
-        let work = move || queue.into_iter().for_each(|job| _ = catch_unwind(AssertUnwindSafe(job)));
+        let work = move || {
+            for job in queue {
+                // A panic in the job of one store must not stop the other stores.
+                let _ = catch_unwind(AssertUnwindSafe(job));
+            }
+        };
         spawn_thread("tenure-sqlite", work).map_err(|error| {
             let message = format!("the operating system refused a thread for {}: {error}", path.display());
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
         let jobs = Arc::new(jobs);
-        threads.retain(|_, jobs| jobs.strong_count() > 0);
+        threads.retain(|_, other| other.strong_count() > 0);
         threads.insert(path.to_owned(), Arc::downgrade(&jobs));
         Ok(Self(jobs))
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use crate::base::duration::parse;
+use crate::base::duration;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::store::builtin::parse_url;
 use crate::store::shared::url::{Url, short};
@@ -57,38 +57,48 @@ impl Options {
             return Err(invalid("invalid URL of a SQLite file: expected sqlite:path"));
         }
         let Url { path, options: mut given, .. } = parse_url(url)?;
-        // Messages omit the options, because the command may have added some.
-        let url = format!("sqlite:{}", short(path));
-        let path = match path.strip_prefix("//") {
-            Some(path) if path.starts_with('/') => path,
-            Some(_) => {
-                return Err(invalid(format!("{url:?} names a host. Use sqlite:path or sqlite:///path")));
-            }
-            None => path,
-        };
-        let path =
-            percent_decode_str(path).decode_utf8().map_err(|_| invalid(format!("the path in {url:?} is not UTF-8")))?;
-        if path.is_empty() {
-            return Err(invalid(format!("{url:?} names no file. Use sqlite:path")));
-        }
-        let usual = Self::new(Path::new(&*path))?;
-        let time = |text: &str| parse(text).ok().filter(|time| *time <= Duration::from_secs(60));
-        let create = |text: &str| match text {
-            "true" | "file" => Some(Create::File),
-            "false" | "nothing" => Some(Create::Nothing),
-            "all" => Some(Create::Folders),
-            _ => None,
-        };
+        let defaults = Self::new(&decode_path(path)?)?;
         given.keep_last();
-        let options = Self {
-            busy_timeout: given
-                .read("busy_timeout", "a time such as 500ms, up to 60s", time)?
-                .unwrap_or(usual.busy_timeout),
-            is_durable: given.choice("synchronous", &[("normal", false), ("full", true)])?.unwrap_or(usual.is_durable),
-            create: given.read("create", "true or false, or all for the folders too", create)?.unwrap_or(usual.create),
-            path: usual.path,
-        };
-        given.finish().map(|()| options)
+        let busy_timeout = given.read("busy_timeout", "a time such as 500ms, up to 60s", parse_busy_timeout)?;
+        let is_durable = given.choice("synchronous", &[("normal", false), ("full", true)])?;
+        let create = given.read("create", "true or false, or all for the folders too", parse_create)?;
+        given.finish()?;
+        Ok(Self {
+            path: defaults.path,
+            busy_timeout: busy_timeout.unwrap_or(defaults.busy_timeout),
+            is_durable: is_durable.unwrap_or(defaults.is_durable),
+            create: create.unwrap_or(defaults.create),
+        })
+    }
+}
+
+/// The path in the text between `sqlite:` and the options.
+fn decode_path(written: &str) -> Result<PathBuf> {
+    // Messages omit the options, because the command may have added some.
+    let url = format!("sqlite:{}", short(written));
+    let encoded = match written.strip_prefix("//") {
+        Some(absolute) if absolute.starts_with('/') => absolute,
+        Some(_) => return Err(invalid(format!("{url:?} names a host. Use sqlite:path or sqlite:///path"))),
+        None => written,
+    };
+    let path =
+        percent_decode_str(encoded).decode_utf8().map_err(|_| invalid(format!("the path in {url:?} is not UTF-8")))?;
+    if path.is_empty() {
+        return Err(invalid(format!("{url:?} names no file. Use sqlite:path")));
+    }
+    Ok(PathBuf::from(path.into_owned()))
+}
+
+fn parse_busy_timeout(text: &str) -> Option<Duration> {
+    duration::parse(text).ok().filter(|time| *time <= Duration::from_secs(60))
+}
+
+fn parse_create(text: &str) -> Option<Create> {
+    match text {
+        "true" | "file" => Some(Create::File),
+        "false" | "nothing" => Some(Create::Nothing),
+        "all" => Some(Create::Folders),
+        _ => None,
     }
 }
 

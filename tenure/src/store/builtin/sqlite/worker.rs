@@ -7,8 +7,7 @@ use tokio::sync::oneshot;
 
 use super::batch;
 use super::clock::Clock;
-use super::file::File;
-use super::format::Format;
+use super::file::{File, Urgency};
 use super::notifications::send;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -32,7 +31,7 @@ pub(super) struct Request {
 }
 
 /// The most operations in one transaction, so that none takes too long.
-const MOST: usize = 256;
+const MAX_BATCH: usize = 256;
 
 impl Worker {
     /// Carries out all requests that have arrived, in one transaction: it costs much more than an operation in it.
@@ -40,18 +39,20 @@ impl Worker {
         // The call for an earlier request may have taken all of them.
         let Ok(first) = self.requests.try_recv() else { return };
         let mut requests = vec![first];
-        // More may arrive while it waits for other processes.
-        let mut gather = || {
-            requests.extend(self.requests.try_iter().take(MOST - requests.len()));
-            requests.iter().any(|request| !matches!(request.op, Op::Acquire(_)))
-        };
-        let tx = self.file.write(&mut gather);
-        gather();
+        // More requests may arrive while it waits for other processes, and they may make the wait urgent.
+        let begun = self.file.begin_write(|| {
+            self.gather(&mut requests);
+            urgency_of(&requests)
+        });
+        self.gather(&mut requests);
+        // A request is left out if its caller has given up.
         requests.retain(|request| !request.reply_to.is_closed());
-        // The operations on one lock keep their order.
+        // The sort is stable, so the operations on one lock keep their order.
         requests.sort_by(|one, other| one.key.cmp(&other.key));
-        let replies = tx.and_then(|tx| self.carry_out(tx, &requests));
-        let replies = replies.unwrap_or_else(|error| requests.iter().map(|_| Err(error.clone())).collect());
+        let replies = match begun.and_then(|tx| self.carry_out(tx, &requests)) {
+            Ok(replies) => replies,
+            Err(error) => vec![Err(error); requests.len()],
+        };
         for (request, reply) in requests.into_iter().zip(replies) {
             // It fails if the caller has given up.
             let _ = request.reply_to.send(reply);
@@ -59,26 +60,46 @@ impl Worker {
         self.file.checkpoint();
     }
 
+    /// Adds the requests that have arrived, as far as the batch has room.
+    fn gather(&self, requests: &mut Vec<Request>) {
+        let room = MAX_BATCH - requests.len();
+        requests.extend(self.requests.try_iter().take(room));
+    }
+
+    /// Returns a reply for each of the requests, which are sorted by their locks.
+    ///
     /// An error of SQLite rolls back the whole transaction. An error of a single operation is its answer.
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
-        self.clock.follow(&tx, self.file.format).map_err(|error| self.file.explain(error))?;
+        let explain = |error| self.file.explain(error);
+        self.clock.follow(&tx, self.file.format).map_err(explain)?;
         let mut notifications = Vec::new();
         let mut replies = Vec::with_capacity(requests.len());
-        for requests in requests.chunk_by(|one, other| one.key == other.key) {
-            replies.extend(
-                self.apply_to_lock(&tx, requests, &mut notifications).map_err(|error| self.file.explain(error))?,
-            );
+        for of_one_lock in requests.chunk_by(|one, other| one.key == other.key) {
+            let new_replies = self.apply_to_lock(&tx, of_one_lock, &mut notifications).map_err(explain)?;
+            replies.extend(new_replies);
         }
-        self.purge(&tx).map_err(|error| self.file.explain(error))?;
+        self.purge(&tx).map_err(explain)?;
         self.file.commit(tx)?;
-        // These go before the answers, because the process may end as soon as it has them.
-        let (ours, others): (Vec<_>, Vec<_>) = notifications.into_iter().partition(|one| one.inbox == self.inbox);
-        ours.iter().for_each(|notification| self.hub.deliver(notification));
-        send(others);
+        // The notifications go before the replies, because the process may end as soon as it has its reply.
+        self.notify(notifications);
         Ok(replies)
     }
 
+    fn notify(&self, notifications: Vec<Notification>) {
+        let mut for_other_clients = Vec::new();
+        for notification in notifications {
+            if notification.inbox == self.inbox {
+                self.hub.deliver(&notification);
+            } else {
+                for_other_clients.push(notification);
+            }
+        }
+        send(for_other_clients);
+    }
+
     /// Carries out operations on one lock. Its record may be long, so it is read and written once for all of them.
+    ///
+    /// Returns a reply for each request, unless SQLite fails.
     fn apply_to_lock(
         &self,
         tx: &Transaction<'_>,
@@ -86,13 +107,16 @@ impl Worker {
         notifications: &mut Vec<Notification>,
     ) -> rusqlite::Result<Vec<Result<Reply>>> {
         let key = &requests[0].key;
-        let before = match load(tx, self.file.format, key)? {
+        let stored = load(tx, key)?;
+        let before = match self.decode(key, stored) {
             Ok(record) => record,
+            // A damaged record only fails the operations on its own lock.
             Err(error) => return Ok(vec![Err(error); requests.len()]),
         };
-        let (mut record, ops): (_, Vec<_>) = (before.clone(), requests.iter().map(|request| &request.op).collect());
-        let (replies, of_these) = batch::apply(key, &mut record, &ops, self.clock.now(), &self.inbox);
-        notifications.extend(of_these);
+        let mut record = before.clone();
+        let ops: Vec<&Op> = requests.iter().map(|request| &request.op).collect();
+        let (replies, new_notifications) = batch::apply(key, &mut record, &ops, self.clock.now(), &self.inbox);
+        notifications.extend(new_notifications);
         if record.expires <= self.clock.now() {
             tx.prepare_cached("DELETE FROM record WHERE name = ?1")?.execute([key.as_str()])?;
         } else if record != before {
@@ -107,43 +131,63 @@ impl Worker {
     /// ahead, so that most transactions need not write it.
     fn purge(&self, tx: &Transaction<'_>) -> rusqlite::Result<()> {
         let now = self.clock.now() as i64;
-        let is_due = tx.prepare_cached("UPDATE clock SET seen = ?1 + 1000000 WHERE seen <= ?1")?.execute([now])? > 0;
+        let updated_rows =
+            tx.prepare_cached("UPDATE clock SET seen = ?1 + 1000000 WHERE seen <= ?1")?.execute([now])?;
+        let is_due = updated_rows > 0;
         if is_due {
             tx.prepare_cached("DELETE FROM record WHERE expires <= ?1")?.execute([now])?;
         }
         Ok(())
     }
 
+    /// Reads the locks in one transaction. A damaged record is an error for its own lock only.
     pub(super) fn read(&self, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
         self.file.check_in_place()?;
-        let records: Vec<_> = self.file.run(|connection| {
+        let records = self.file.run(|connection| {
             let tx = connection.unchecked_transaction()?;
-            keys.iter().map(|key| load(&tx, self.file.format, key)).collect()
+            let mut records = Vec::new();
+            for key in keys {
+                let stored = load(&tx, key)?;
+                records.push(self.decode(key, stored));
+            }
+            Ok(records)
         })?;
         let now = self.clock.now();
-        Ok(records.into_iter().map(|record| Ok(Snapshot { record: record?.snapshot_at(now), now })).collect())
+        let snapshot = |record: Record| Snapshot { record: record.snapshot_at(now), now };
+        Ok(records.into_iter().map(|decoded| decoded.map(snapshot)).collect())
     }
 
     pub(super) fn scan(&self) -> Result<Vec<Key>> {
         self.file.check_in_place()?;
-        // Names compare byte by byte, here as in Rust.
+        // SQLite compares names byte by byte, as Rust does.
         let scan = "SELECT name FROM record WHERE expires > ?1 ORDER BY name";
         let names: Vec<String> = self.file.run(|connection| {
             connection.prepare_cached(scan)?.query_map([self.clock.now() as i64], |row| row.get(0))?.collect()
         })?;
         names.into_iter().map(Key::new).collect()
     }
+
+    /// The record in the bytes from [`load`]. A lock without a row has an empty record.
+    fn decode(&self, key: &Key, stored: Option<Vec<u8>>) -> Result<Record> {
+        let Some(bytes) = stored else { return Ok(Record::default()) };
+        self.file.format.decode(&bytes).ok_or_else(|| {
+            let message = format!(
+                "lock {key:?}: its record in the file is damaged. It was left alone. Use another name, or delete its row of the table \
+                 `record` when nobody holds the lock"
+            );
+            Error::new(ErrorKind::Corrupt, message)
+        })
+    }
 }
 
-fn load(connection: &Connection, format: Format, key: &Key) -> rusqlite::Result<Result<Record>> {
+/// Renewals and releases are urgent. Requests for locks can wait.
+fn urgency_of(requests: &[Request]) -> Urgency {
+    let only_asks_for_locks = requests.iter().all(|request| matches!(request.op, Op::Acquire(_)));
+    if only_asks_for_locks { Urgency::Patient } else { Urgency::Urgent }
+}
+
+/// The bytes of a lock's record. `None` if it has no row.
+fn load(connection: &Connection, key: &Key) -> rusqlite::Result<Option<Vec<u8>>> {
     let mut find = connection.prepare_cached("SELECT value FROM record WHERE name = ?1")?;
-    let value: Option<Vec<u8>> = find.query_row([key.as_str()], |row| row.get(0)).optional()?;
-    let record = value.map_or(Some(Record::default()), |value| format.decode(&value));
-    Ok(record.ok_or_else(|| {
-        let message = format!(
-            "lock {key:?}: its record in the file is damaged. It was left alone. Use another name, or delete its row of the table \
-             `record` when nobody holds the lock"
-        );
-        Error::new(ErrorKind::Corrupt, message)
-    }))
+    find.query_row([key.as_str()], |row| row.get(0)).optional()
 }

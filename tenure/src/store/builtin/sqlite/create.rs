@@ -1,0 +1,172 @@
+//! Creates a file and its folders, with the right owner and mode.
+
+use std::ffi::OsStr;
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
+use std::io;
+use std::io::ErrorKind::{AlreadyExists, NotFound, PermissionDenied, ReadOnlyFilesystem};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::Path;
+
+use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock, fstat, mkdirat, open, openat};
+use rustix::io::Errno;
+
+use super::place::{Beside, GROUP_READS_AND_WRITES, removed_in_use};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::process::PerProcess;
+use crate::base::sync::Mutex;
+use crate::store::shared::url::short;
+
+/// The bits of a folder's mode that make it shared: set-group-ID, and the group may write.
+const SHARED_FOLDER: u32 = 0o2020;
+const ROOT: u32 = 0;
+
+/// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so. Root creates it
+/// for the owner of the folder.
+///
+/// # Errors
+///
+/// [`ErrorKind::Missing`] without its folder, [`ErrorKind::Denied`] if this user may not create it.
+#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+pub fn create(path: &Path) -> Result<()> {
+    // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of SQLite.
+    // So this opens only a file that is new, and other threads wait until it is closed again.
+    static ONE_AT_A_TIME: PerProcess<Mutex<()>> = PerProcess::new();
+    let _only = ONE_AT_A_TIME.get().lock();
+
+    if was_removed_in_use(path) {
+        return Err(removed_in_use(path));
+    }
+    let file = match new_file(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == AlreadyExists && path.is_file() => return Ok(()),
+        Err(error) => return Err(why_not_created(path, error)),
+    };
+    let folder_is_shared =
+        folder_of(path).metadata().is_ok_and(|folder| folder.mode() & SHARED_FOLDER == SHARED_FOLDER);
+    let umask_admits_group =
+        || file.metadata().is_ok_and(|file| file.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES);
+    // The group may read and write, or neither: somebody who can only read could not lock anything, but could send false
+    // notifications.
+    let mode = if folder_is_shared || umask_admits_group() { 0o660 } else { 0o600 };
+    // Some file systems have no modes.
+    let _ = file.set_permissions(Permissions::from_mode(mode));
+    Ok(())
+}
+
+/// Whether the file is missing while another process has locks on its shared memory.
+fn was_removed_in_use(path: &Path) -> bool {
+    let shared_memory = Beside::of(path).shared_memory;
+    // The shared memory is looked for first, because another process may create the file and then its shared memory just now.
+    let has_only_shared_memory = shared_memory.is_file() && matches!(path.try_exists(), Ok(false));
+    if !has_only_shared_memory {
+        return false;
+    }
+    let Ok(handle) = OpenOptions::new().write(true).open(shared_memory) else { return false };
+    let locked = fcntl_lock(&handle, FlockOperation::NonBlockingLockExclusive);
+    // POSIX allows either error if another process has a lock.
+    matches!(locked, Err(Errno::AGAIN | Errno::ACCESS))
+}
+
+fn why_not_created(path: &Path, error: io::Error) -> Error {
+    let whole_path = path.to_string_lossy();
+    let shown = short(&whole_path);
+    let has_too_many_open_files = matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE));
+    if has_too_many_open_files {
+        let message = format!("{shown} cannot be opened: {error}. Raise `ulimit -n`, or share a client");
+        return Error::with_source(ErrorKind::Unavailable, message, error);
+    }
+    let (kind, why) = match error.kind() {
+        NotFound => (ErrorKind::Missing, format!("there is no folder {}", folder_of(path).display())),
+        PermissionDenied | ReadOnlyFilesystem => (ErrorKind::Denied, error.to_string()),
+        AlreadyExists => (ErrorKind::Invalid, "it is a folder, a device, or a link to nothing".to_owned()),
+        _ => (ErrorKind::Invalid, error.to_string()),
+    };
+    let message = format!("{shown} cannot be made: {why}. Use a file in a folder that you may write to");
+    Error::with_source(kind, message, error)
+}
+
+/// Creates the file. It fails if something has that path already.
+fn new_file(path: &Path) -> io::Result<File> {
+    let Some(InUserFolder { folder, name, owner }) = InUserFolder::of(path) else {
+        return OpenOptions::new().write(true).create_new(true).mode(0o660).open(path);
+    };
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let file = openat(folder, name, flags, Mode::from_raw_mode(0o660))?;
+    // SQLite gives the log and the shared memory to the owner of the file.
+    give_to(&file, owner);
+    Ok(File::from(file))
+}
+
+/// Creates the missing folders on the way to a file, for this user alone. Root creates them for the owner of the folder above.
+pub(super) fn create_folders(path: &Path) -> Result<()> {
+    let folder = folder_of(path);
+    new_folders(folder).map_err(|error| {
+        let kind = match error.kind() {
+            PermissionDenied | ReadOnlyFilesystem => ErrorKind::Denied,
+            _ => ErrorKind::Invalid,
+        };
+        let message = format!("{} cannot be made: {error}. Use another folder", short(&folder.to_string_lossy()));
+        Error::with_source(kind, message, error)
+    })
+}
+
+/// Creates a folder, and the missing ones above it.
+fn new_folders(path: &Path) -> io::Result<()> {
+    if let Some(above) = path.parent()
+        && matches!(above.try_exists(), Ok(false))
+    {
+        new_folders(above)?;
+    }
+    match new_folder(path) {
+        // It was there already, or another process has created it just now.
+        Err(_) if path.is_dir() => Ok(()),
+        created => created,
+    }
+}
+
+fn new_folder(path: &Path) -> io::Result<()> {
+    let Some(InUserFolder { folder: above, name, owner }) = InUserFolder::of(path) else {
+        return DirBuilder::new().mode(0o700).create(path);
+    };
+    mkdirat(&above, name, Mode::RWXU)?;
+    // The user may have replaced the new folder with a link, so this follows none.
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    if let Ok(folder) = openat(&above, name, flags, Mode::empty()) {
+        give_to(&folder, owner);
+    }
+    Ok(())
+}
+
+/// Changes the owner, and keeps the group. An error is ignored, because some file systems have no owners.
+fn give_to(file: &OwnedFd, owner: u32) {
+    let _ = fchown(file, Some(owner), None);
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}
+
+/// A path that root is about to create in the folder of another user. A file or folder of root would keep that user out.
+struct InUserFolder<'a> {
+    /// The folder is open, because its owner could let the path lead elsewhere at any moment, and so get a file in a folder of root.
+    folder: OwnedFd,
+    /// The last part of the path.
+    name: &'a OsStr,
+    owner: u32,
+}
+
+impl<'a> InUserFolder<'a> {
+    /// `None` if this process is not root, if the folder belongs to root, or if it cannot be opened.
+    fn of(path: &'a Path) -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return None;
+        }
+        let folder = open(path.parent()?, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?;
+        let owner = fstat(&folder).ok()?.st_uid;
+        if owner == ROOT {
+            return None;
+        }
+        Some(Self { folder, name: path.file_name()?, owner })
+    }
+}
