@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::{Inbox, Micros, Notification, Op, Record, Reply, RequestId};
 use crate::store::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Snapshot, Store, Watch};
 
@@ -31,9 +31,20 @@ struct Inner {
 #[derive(Default)]
 struct Records {
     by_key: HashMap<Key, Record>,
-    /// At this size expired records are removed. It is twice the size after the last time.
+    /// Above this number of records, the expired ones are removed.
     purge_at: usize,
     notes: BTreeMap<Key, Note>,
+}
+
+impl Records {
+    /// Removes the expired records each time that the number of records has doubled, so that this costs little for each operation.
+    fn purge_if_due(&mut self, now: Micros) {
+        const LEAST_GROWTH: usize = 64;
+        if self.by_key.len() > self.purge_at {
+            self.by_key.retain(|_, record| record.expires > now);
+            self.purge_at = 2 * self.by_key.len() + LEAST_GROWTH;
+        }
+    }
 }
 
 impl Memory {
@@ -49,17 +60,12 @@ impl Memory {
     }
 
     pub(crate) fn on(env: Env) -> Self {
-        let (hub, inbox, records) = (Hub::new(), Inbox::from(""), Mutex::default());
         let epoch = env.wall().saturating_sub(env.now().0);
-        Self(Arc::new(Inner { env, epoch, hub, inbox, records }))
+        Self(Arc::new(Inner { env, epoch, hub: Hub::new(), inbox: Inbox::from(""), records: Mutex::default() }))
     }
 
     fn now(&self) -> Micros {
         self.0.epoch + self.0.env.now().0
-    }
-
-    fn records(&self) -> MutexGuard<'_, Records> {
-        self.0.records.lock()
     }
 }
 
@@ -71,39 +77,41 @@ impl Default for Memory {
 
 impl fmt::Debug for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Memory").field("records", &self.records().by_key.len()).field("hub", &self.0.hub).finish()
+        f.debug_struct("Memory")
+            .field("records", &self.0.records.lock().by_key.len())
+            .field("hub", &self.0.hub)
+            .finish()
     }
 }
 
 #[async_trait]
 impl Store for Memory {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        let mut records = self.records();
-        // Under the lock, so that the clock never goes back between two operations.
+        let mut records = self.0.records.lock();
+        // The clock is read under the mutex, so that it never goes back between two operations.
         let now = self.now();
-        if records.by_key.len() > records.purge_at {
-            records.by_key.retain(|_, record| record.expires > now);
-            records.purge_at = 2 * records.by_key.len() + 64;
-        }
+        records.purge_if_due(now);
         let record = records.by_key.entry(key.clone()).or_default();
         let (reply, notifications) = record.apply(op, now, &self.0.inbox);
         if record.expires <= now {
             records.by_key.remove(key);
         }
         drop(records);
-        notifications.iter().for_each(|notification| self.0.hub.deliver(notification));
+        for notification in &notifications {
+            self.0.hub.deliver(notification);
+        }
         Ok(reply)
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
         let now = self.now();
-        let record = self.records().by_key.get(key).cloned().unwrap_or_default().snapshot_at(now);
+        let record = self.0.records.lock().by_key.get(key).cloned().unwrap_or_default().snapshot_at(now);
         Ok(Snapshot { record, now })
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
         let now = self.now();
-        let records = self.records();
+        let records = self.0.records.lock();
         let live = records.by_key.iter().filter(|(_, record)| record.expires > now);
         let mut keys: Vec<Key> = live.map(|(key, _)| key.clone()).collect();
         keys.sort();
@@ -135,11 +143,11 @@ impl Store for Memory {
 #[async_trait]
 impl NoteStore for Memory {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        Ok(self.records().notes.get(key).cloned())
+        Ok(self.0.records.lock().notes.get(key).cloned())
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let mut records = self.records();
+        let mut records = self.0.records.lock();
         let stored = records.notes.entry(key.clone()).or_insert_with(|| note.clone());
         if note.version > stored.version {
             *stored = note.clone();
@@ -148,11 +156,11 @@ impl NoteStore for Memory {
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        Ok(self.records().notes.keys().cloned().collect())
+        Ok(self.0.records.lock().notes.keys().cloned().collect())
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.records().notes.remove(key);
+        self.0.records.lock().notes.remove(key);
         Ok(())
     }
 }
