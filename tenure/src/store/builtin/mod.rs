@@ -138,8 +138,9 @@ impl Lazy {
     where
         F: Future<Output = Result<S>> + Send + 'static,
     {
-        let shared = |store: Result<S>| -> Result<Arc<dyn Store>> { Ok(Arc::new(store?)) };
-        Self::of(kind, Properties { executor, ..properties_of(kind) }, move || open().map(shared).boxed())
+        let into_arc = |opened: Result<S>| -> Result<Arc<dyn Store>> { Ok(Arc::new(opened?)) };
+        let properties = Properties { executor, ..properties_of(kind) };
+        Self::of(kind, properties, move || open().map(into_arc).boxed())
     }
 }
 
@@ -151,8 +152,10 @@ pub(crate) fn properties(store: &dyn Store) -> Properties {
 /// The properties of a store that only says its [`kind`](crate::store::Capabilities::kind). It may be a wrapper of the
 /// program, which needs the program's runtime.
 pub(crate) fn properties_of(kind: &str) -> Properties {
-    let driver = DRIVERS.iter().find(|driver| driver.kind == kind);
-    driver.map_or(Properties::new(), |driver| Properties { executor: Executor::Caller, ..driver.properties })
+    match DRIVERS.iter().find(|driver| driver.kind == kind) {
+        Some(driver) => Properties { executor: Executor::Caller, ..driver.properties },
+        None => Properties::new(),
+    }
 }
 
 /// Checks a URL, and opens nothing.
@@ -163,16 +166,16 @@ fn check(url: &str) -> Result<()> {
 /// Takes a URL apart, in the dialect of its store.
 #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "the memory store does not use it"))]
 fn parse_url(url: &str) -> Result<Url<'_>> {
-    Url::parse(url, |url| Ok(find(url)?.1))
+    Url::parse(url, |url| find(url).map(|(_driver, scheme)| scheme))
 }
 
 /// The code of the URL's store, if this program was built with it.
 fn code_for(url: &str) -> Result<&'static Code> {
     let (driver, Scheme { name, .. }) = find(url)?;
-    driver.code.as_ref().map_err(|feature| {
-        let advice = match *feature {
+    driver.code.as_ref().map_err(|missing_feature| {
+        let advice = match *missing_feature {
             "sqlite" if cfg!(windows) => "That store does not work on Windows: use Redis, Postgres or etcd".to_owned(),
-            _ => format!("Build it with the feature `{feature}` of the crate `tenure`"),
+            _ => format!("Build it with the feature `{missing_feature}` of the crate `tenure`"),
         };
         invalid(format!("this program cannot use {name}: URLs. {advice}"))
     })
@@ -181,34 +184,74 @@ fn code_for(url: &str) -> Result<&'static Code> {
 /// The driver and the scheme of a URL.
 fn find(url: &str) -> Result<(&'static Driver, Scheme)> {
     let given = url.split_once(':').map_or("", |(scheme, _)| scheme);
-    let of = |driver: &'static Driver| Some((driver, driver.urls.iter().find_map(|family| family.find(given))?));
-    DRIVERS.iter().find_map(of).ok_or_else(|| unknown(url, given))
+    for driver in DRIVERS {
+        if let Some(scheme) = driver.urls.iter().find_map(|family| family.find(given)) {
+            return Ok((driver, scheme));
+        }
+    }
+    Err(unknown_scheme(url, given))
 }
 
-fn unknown(url: &str, scheme: &str) -> Error {
-    let drivers = DRIVERS.iter().filter(|driver| driver.code.is_ok());
-    let mut examples: Vec<String> = drivers.clone().map(|driver| driver.urls[0].example_url()).collect();
+/// The error for a URL whose text before the first colon is no known scheme.
+fn unknown_scheme(url: &str, scheme: &str) -> Error {
+    let mut examples: Vec<String> = usable_drivers().map(|driver| driver.urls[0].example_url()).collect();
     // The first store is memory. It excludes no other process, so we only advise it to a program that has no other store.
     if examples.len() > 1 {
         examples.remove(0);
     }
-    // The text before the first colon may be a whole URL without a scheme, with a password in it.
-    let is_plain = scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
-    let named = match is_plain && (1..=16).contains(&scheme.len()) {
-        true => format!("no store has the URL scheme {scheme:?}"),
-        false => "the store's URL has no scheme".to_owned(),
+    // The text before the first colon may be a part of a login. So it is only shown if it looks like a scheme.
+    let problem = if looks_like_scheme(scheme) {
+        format!("no store has the URL scheme {scheme:?}")
+    } else {
+        "the store's URL has no scheme".to_owned()
     };
-    let names = drivers.flat_map(|driver| driver.urls).flat_map(|family| family.names.iter().chain(family.tls_names));
-    let similar = names.map(|name| (strsim::osa_distance(name, scheme.get(..24).unwrap_or(scheme)), name)).min();
-    let port = url.rsplit(':').next().and_then(|rest| rest.split('/').next()?.parse::<u16>().ok());
-    let guess = match (port.filter(|_| !url.contains("://")), similar) {
-        (Some(5432 | 6432), _) => " Did you mean postgres://HOST:PORT/DATABASE?".to_owned(),
-        (Some(2379), _) => " Did you mean etcd://HOST:PORT?".to_owned(),
-        (Some(_), _) => " Did you mean redis://HOST:PORT?".to_owned(),
-        (None, Some((..=2, name))) => format!(" Did you mean {name:?}?"),
-        (None, _) => String::new(),
+    let question = match guess_what_was_meant(url, scheme) {
+        Some(meant) => format!(" Did you mean {meant}?"),
+        None => String::new(),
     };
-    invalid(format!("{named}.{guess} Use a URL such as {}", examples.join(", ")))
+    invalid(format!("{problem}.{question} Use a URL such as {}", examples.join(", ")))
+}
+
+/// The drivers of the stores that this program was built with.
+fn usable_drivers() -> impl Iterator<Item = &'static Driver> {
+    DRIVERS.iter().filter(|driver| driver.code.is_ok())
+}
+
+fn looks_like_scheme(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+    (1..=16).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+/// For `host:port`, the URL of the store that usually has that port. For a mistyped scheme, the right one.
+fn guess_what_was_meant(url: &str, scheme: &str) -> Option<String> {
+    match port_of_bare_address(url) {
+        // 6432 is the port of PgBouncer.
+        Some(5432 | 6432) => Some("postgres://HOST:PORT/DATABASE".to_owned()),
+        Some(2379) => Some("etcd://HOST:PORT".to_owned()),
+        Some(_) => Some("redis://HOST:PORT".to_owned()),
+        None => similar_scheme(scheme).map(|name| format!("{name:?}")),
+    }
+}
+
+/// The port of `host:port` or `host:port/path`. `None` if the text has `://`.
+fn port_of_bare_address(text: &str) -> Option<u16> {
+    if text.contains("://") {
+        return None;
+    }
+    let after_last_colon = text.rsplit(':').next()?;
+    let before_path = after_last_colon.split('/').next()?;
+    before_path.parse().ok()
+}
+
+/// The known scheme that is nearest to the given one, if only a few letters differ.
+fn similar_scheme(given: &str) -> Option<&'static str> {
+    const MAX_TYPOS: usize = 2;
+    const MAX_COMPARED_BYTES: usize = 24;
+    let given = given.get(..MAX_COMPARED_BYTES).unwrap_or(given);
+    let families = usable_drivers().flat_map(|driver| driver.urls);
+    let names = families.flat_map(|family| family.names.iter().chain(family.tls_names));
+    let (typos, nearest) = names.map(|name| (strsim::osa_distance(name, given), *name)).min()?;
+    (typos <= MAX_TYPOS).then_some(nearest)
 }
 
 #[cfg(test)]
