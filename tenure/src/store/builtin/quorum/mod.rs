@@ -238,7 +238,7 @@ impl Inner {
         self.node(node).query(&self.env, self.time_limit(node), query).await
     }
 
-    /// How long a node may take to answer, if a majority of the nodes is enough.
+    /// How long a node may take to answer about a mutex.
     fn time_limit(&self, node: usize) -> Duration {
         self.time_limit_for_lock(node, || Permits::ALL)
     }
