@@ -131,7 +131,7 @@ pub(crate) async fn release(
 ) -> Verdict {
     let held_ms = ms(guard.held_for());
     let was_known_lost = !guard.is_held();
-    // We wait until the deadline at most. If the store does not answer, the lock then expires by itself.
+    // We wait until the deadline, but at least `SHORTEST_RELEASE`. If the store does not answer, the lock then expires by itself.
     let limit = guard.remaining().max(SHORTEST_RELEASE);
     let released = match clock::timeout(limit, guard.release()).await {
         Some(released) => released,

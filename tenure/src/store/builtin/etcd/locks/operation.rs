@@ -5,7 +5,8 @@
 //! or joins the queue. The winner of the next race grants the lock to the waiters in their order, and so works for the
 //! slow client too.
 //!
-//! Each write has a [`Basis`]: the condition under which etcd accepts it. With `Basis::Nothing` it changes only the request's own key.
+//! Each write has a [`Basis`]: the condition under which etcd accepts it. A write on `Basis::Nothing` grants nothing. It changes the
+//! request's own key, and may write the lock's clock and a notification.
 //!
 //! Of a lock with many requests, most operations read only a *sample*. If it shows a waiter ahead, that waiter looks after the
 //! grants. A renewal never reads more than a sample.
@@ -55,7 +56,7 @@ pub(crate) struct Operation<'a> {
     inbox: &'a Inbox,
     key: &'a Key,
     keys: Keys,
-    /// What the operations of this process on this lock share.
+    /// What the operations of this session on this lock share.
     crowd: Arc<Crowd>,
     /// The free locks that this connection has just taken.
     recent: Arc<Recent>,
@@ -100,7 +101,7 @@ impl<'a> Operation<'a> {
         let guesser = self.clone();
         let wants_whole_lock = matches!(op, Op::Acquire(acquire) if acquire.permits == Permits::EXCLUSIVE);
         let expects_free = wants_whole_lock && self.recent.expects_free();
-        // Only one operation of this process at a time may write a grant of this lock.
+        // Only one operation at a time guesses that this lock is free, because all others would conflict with it.
         let right_to_grant = if expects_free { guesser.crowd.begin_granting() } else { None };
         let may_guess_free = right_to_grant.is_some();
         let mut guess = pin!(guesser.guess(op, may_guess_free));

@@ -1,7 +1,8 @@
 //! Chooses the next step of an operation from the lock that it has read. These functions send nothing.
 //!
 //! Each write has a [`Basis`]: the condition under which etcd accepts it. A write on `Basis::Clock` or `Basis::Folder` may grant the
-//! lock, but another client can make it fail. A write on `Basis::Behind` or `Basis::Nothing` changes only the request's own key.
+//! lock, but another client can make it fail. A write on `Basis::Behind` or `Basis::Nothing` grants nothing. It changes the
+//! request's own key, and may write the lock's clock and a notification.
 
 use super::plan::{Basis, only_reads};
 use super::room::max_requests;
