@@ -4,8 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::{Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
 
 use crate::acquire::ClientCore;
 use crate::base::env::Env;
@@ -14,11 +13,13 @@ use crate::base::error::ErrorKind;
 use crate::base::error::Result;
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
-use crate::client::info::{Holder, LockInfo, Meta};
-use crate::client::lease::{Lease, Ticket};
+use crate::base::system;
+use crate::client::info::{Holder, LockInfo, time};
+use crate::client::lease::Lease;
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::{Options, option_setters};
-use crate::record::{Inbox, Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
+use crate::client::ticket::Ticket;
+use crate::record::{Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
 use crate::store::attempt::Purpose;
 use crate::store::{ClientStore, NoteWatch, Store, ask};
 use crate::telemetry::event::{Callback, Event, Events};
@@ -62,6 +63,26 @@ pub struct Client {
 /// How many locks a list reads from the store at a time.
 const BATCH: usize = 256;
 
+/// What a reader asks for, and by default also the user of a semaphore.
+const ONE_PERMIT: u32 = 1;
+
+/// The holders from which a lock is taken away.
+#[derive(Clone, Copy)]
+enum Target<'a> {
+    AllHolders,
+    Only(&'a Holder),
+}
+
+impl Target<'_> {
+    fn includes(self, holder: &Holder) -> bool {
+        match self {
+            Self::AllHolders => true,
+            // The attempts at one request have different ids, but they are the same holder.
+            Self::Only(wanted) => wanted.id.without_attempt() == holder.id.without_attempt(),
+        }
+    }
+}
+
 impl Client {
     /// A client with the default options.
     pub fn new(store: impl Store) -> Self {
@@ -70,15 +91,22 @@ impl Client {
 
     /// A client with other options. They are the defaults of its locks.
     pub fn builder(store: Arc<dyn Store>) -> ClientBuilder {
-        let options = Options { queue_ttl: crate::store::properties(&*store).waiting.queue_ttl, ..Options::default() };
-        let (on_event, export, note_watch) = Default::default();
-        ClientBuilder { store, options: options.into(), env: Env::system(), on_event, export, note_watch }
+        let queue_ttl = crate::store::properties(&*store).waiting.queue_ttl;
+        let options = Arc::new(Options { queue_ttl, ..Options::default() });
+        ClientBuilder {
+            store,
+            options,
+            env: Env::system(),
+            on_event: None,
+            export: Export::default(),
+            note_watch: None,
+        }
     }
 
     /// A lock that has one holder at a time.
     #[doc(alias("mutex", "new_mutex", "get_lock", "get_fair_lock", "get_fenced_lock", "acquire"))]
     pub fn lock(&self, name: impl Into<Arc<str>>) -> LockBuilder {
-        self.describe(name, Permits::ALL, Permits::ALL)
+        self.lock_builder(name, Permits::ALL, Permits::ALL)
     }
 
     /// The reading side of a reader-writer lock. Readers share it, and exclude [writers](Self::write).
@@ -87,13 +115,13 @@ impl Client {
     /// refuses old fences would refuse all readers but the last one, so let it check the fences of writers only.
     #[doc(alias("rwlock", "rw_lock", "read_lock", "get_read_write_lock"))]
     pub fn read(&self, name: impl Into<Arc<str>>) -> LockBuilder {
-        self.describe(name, 1, Permits::ALL)
+        self.lock_builder(name, ONE_PERMIT, Permits::ALL)
     }
 
     /// The writing side of a reader-writer lock. It is the same as [`lock`](Self::lock).
     #[doc(alias("write_lock"))]
     pub fn write(&self, name: impl Into<Arc<str>>) -> LockBuilder {
-        self.describe(name, Permits::ALL, Permits::ALL)
+        self.lock_builder(name, Permits::ALL, Permits::ALL)
     }
 
     /// A semaphore with `limit` permits. It takes one of them, or as many as [`LockBuilder::permits`] says.
@@ -114,12 +142,19 @@ impl Client {
     /// ```
     #[doc(alias("get_semaphore"))]
     pub fn semaphore(&self, name: impl Into<Arc<str>>, limit: u32) -> LockBuilder {
-        self.describe(name, 1, limit)
+        self.lock_builder(name, ONE_PERMIT, limit)
     }
 
-    fn describe(&self, name: impl Into<Arc<str>>, permits: u32, limit: u32) -> LockBuilder {
-        let (client, owner) = (self.client.clone(), self.owner.clone());
-        LockBuilder { client, name: name.into(), permits, limit, owner, options: self.options.clone() }
+    /// A builder for a lock that asks for `permits` out of `limit`. For an exclusive lock, both are [`Permits::ALL`].
+    fn lock_builder(&self, name: impl Into<Arc<str>>, permits: u32, limit: u32) -> LockBuilder {
+        LockBuilder {
+            client: self.client.clone(),
+            owner: self.owner.clone(),
+            name: name.into(),
+            permits,
+            limit,
+            options: self.options.clone(),
+        }
     }
 
     /// The same client for an owner. The owner may acquire a lock again that it holds already, also from another process, up to
@@ -153,12 +188,16 @@ impl Client {
     ///
     /// The stream has an error if the store does not answer. Locks are missing then.
     pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
-        let (store, limit) = (&self.client.store, self.options.op_timeout);
-        let batches = ask::list(store, limit, |store| async move { store.scan().await }).map_ok(move |mut keys| {
+        let store = &self.client.store;
+        let op_timeout = self.options.op_timeout;
+        let all_keys = ask::list(store, op_timeout, |store| async move { store.scan().await });
+        let read_in_batches = move |mut keys: Vec<Key>| {
             keys.retain(|key| wanted(key.as_str()));
-            stream::iter(keys).chunks(BATCH).then(move |keys| LockInfo::read_batch(store, keys, limit))
-        });
-        batches.try_flatten_stream().map_ok(stream::iter).try_flatten()
+            stream::iter(keys).chunks(BATCH).then(move |batch| LockInfo::read_batch(store, batch, op_timeout))
+        };
+        let batches = all_keys.map_ok(read_in_batches).try_flatten_stream();
+        // The caller gets the locks of each batch one by one.
+        batches.map_ok(stream::iter).try_flatten()
     }
 
     /// The holders and waiters of the lock with that name.
@@ -196,7 +235,7 @@ impl Client {
     /// Some of the holders may have lost the lock.
     #[doc(alias("force_unlock"))]
     pub async fn break_lock(&self, name: &str) -> Result<Vec<Holder>> {
-        self.break_holders(name, None).await
+        self.break_holders(name, Target::AllHolders).await
     }
 
     /// As [`break_lock`](Self::break_lock), but only for one holder that [`info`](Self::info) has shown. Returns whether it still
@@ -210,36 +249,56 @@ impl Client {
     ///
     /// The holder may have lost the lock.
     pub async fn break_holder(&self, name: &str, holder: &Holder) -> Result<bool> {
-        Ok(!self.break_holders(name, Some(holder)).await?.is_empty())
+        let broken = self.break_holders(name, Target::Only(holder)).await?;
+        Ok(!broken.is_empty())
     }
 
-    async fn break_holders(&self, name: &str, only: Option<&Holder>) -> Result<Vec<Holder>> {
-        let (key, store, limit) = (Key::new(name)?, &self.client.store, self.options.op_timeout);
-        let Meta { host, pid, .. } = Meta::here(None);
-        let purpose = self.options.purpose.as_ref().map(|purpose| format!(" ({purpose})")).unwrap_or_default();
-        let (mut broken, by) = (Vec::new(), Arc::<str>::from(format!("{host}:{pid}{purpose}")));
-        let seen = ask::read(store, &key, limit).await?;
-        let inboxes: Vec<Inbox> = seen.record.holders.iter().map(|entry| entry.inbox.clone()).collect();
-        let LockInfo { holders, read_at, .. } = LockInfo::new(&key, seen, false);
-        for (holder, inbox) in holders.into_iter().zip(inboxes) {
-            if only.is_some_and(|only| only.id.without_attempt() != holder.id.without_attempt()) {
+    /// Releases the holds of `target` and notifies their holders. Returns the holders that still had the lock.
+    async fn break_holders(&self, name: &str, target: Target<'_>) -> Result<Vec<Holder>> {
+        let key = Key::new(name)?;
+        let store = &self.client.store;
+        let op_timeout = self.options.op_timeout;
+        let broken_by = self.describe_process();
+        let snapshot = ask::read(store, &key, op_timeout).await?;
+        let read_at = time(snapshot.now);
+        let mut broken = Vec::new();
+        for entry in snapshot.record.holders {
+            let inbox = entry.inbox.clone();
+            let holder = Holder::from(entry);
+            if !target.includes(&holder) {
                 continue;
             }
-            // Renewals that were sent before may arrive until the hold would have expired.
-            let left = holder.until.and_then(|until| until.duration_since(read_at).ok());
-            let op = Op::Release(Release { id: holder.id, tombstone: left.unwrap_or_default(), fence: 0 });
-            let reply = ask::release(store, &key, op, limit).await?;
-            if reply.outcome == (Outcome::NotHeld { was: Role::Holder }) {
-                let notification = Notification { id: holder.id, inbox, kind: NotificationKind::Broken(by.clone()) };
-                let notified = ask::read_or_write(store, Purpose::Hint, &key, limit, move |store, key| {
-                    Box::pin(store.notify(key, notification.clone()).map(Ok))
-                });
-                // Without the notification, the holder learns of the break at its next renewal.
-                let _ = notified.await;
+            // The holder's renewals may be on their way. A tombstone refuses its id until the hold would have expired.
+            let time_left = holder.until.and_then(|until| until.duration_since(read_at).ok());
+            let op = Op::Release(Release { id: holder.id, tombstone: time_left.unwrap_or_default(), fence: 0 });
+            let reply = ask::release(store, &key, op, op_timeout).await?;
+            let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
+            if was_holder {
+                let kind = NotificationKind::Broken(broken_by.clone());
+                self.notify_holder(&key, Notification { id: holder.id, inbox, kind }).await;
                 broken.push(holder);
             }
         }
         Ok(broken)
+    }
+
+    /// Names this process for the holder of a broken lock: `host:pid`, or `host:pid (purpose)`.
+    fn describe_process(&self) -> Arc<str> {
+        let host = system::host_name();
+        let pid = std::process::id();
+        match &self.options.purpose {
+            Some(purpose) => Arc::from(format!("{host}:{pid} ({purpose})")),
+            None => Arc::from(format!("{host}:{pid}")),
+        }
+    }
+
+    /// Notifies the holder of a broken lock. If that fails, the holder learns of the break at its next renewal.
+    async fn notify_holder(&self, key: &Key, notification: Notification) {
+        let store = &self.client.store;
+        let notified = ask::read_or_write(store, Purpose::Hint, key, self.options.op_timeout, move |store, key| {
+            Box::pin(store.notify(key, notification.clone()).map(Ok))
+        });
+        let _ = notified.await;
     }
 
     /// Resumes the lease of a ticket, without extending it.
@@ -315,18 +374,23 @@ impl Client {
     /// ```
     pub fn health(&self) -> Vec<NodeHealth> {
         let store = &self.client.store;
-        // A thread of the parent may have had a mutex locked at the fork.
+        // A forked child must not lock the client's mutexes: a thread of the parent may have held one at the fork.
         if store.process.is_inherited() {
             return Vec::new();
         }
-        let (holds, soonest) = self.client.holds.census();
+        let (hold_count, soonest_deadline) = self.client.holds.census();
         let now = store.env.now();
-        let soonest = soonest.map(|deadline| deadline - now);
+        let time_to_deadline = soonest_deadline.map(|deadline| deadline - now);
         let mut nodes = store.inner.nodes();
-        // A hold has the same deadline at all of its nodes.
-        nodes.iter_mut().filter(|node| node.holds > 0).for_each(|node| node.soonest_deadline = soonest);
+        for node in &mut nodes {
+            // A hold has the same deadline at all of its nodes.
+            if node.holds > 0 {
+                node.soonest_deadline = time_to_deadline;
+            }
+        }
+        // A store that lists no nodes counts as one node.
         if nodes.is_empty() {
-            nodes.push(store.health.health(store.kind.to_owned(), holds, soonest));
+            nodes.push(store.health.health(store.kind.to_owned(), hold_count, time_to_deadline));
         }
         nodes
     }
@@ -371,7 +435,7 @@ pub struct ClientBuilder {
     pub(crate) env: Env,
     pub(crate) on_event: Option<Callback>,
     export: Export,
-    /// `None` gives each client its own.
+    /// Several clients share this one in tests. With `None`, each client has its own.
     pub(crate) note_watch: Option<Arc<NoteWatch>>,
 }
 
@@ -456,9 +520,11 @@ impl ClientBuilder {
         let Self { store, options, env, on_event, export, note_watch } = self;
         options.validate()?;
         let telemetry = Arc::new(Telemetry::new(on_event, export)?);
-        let mut store = ClientStore::new(store, env, telemetry);
-        store.note_watch = note_watch.unwrap_or(store.note_watch);
-        Ok(Client { client: ClientCore::new(store).into(), options, owner: None })
+        let mut client_store = ClientStore::new(store, env, telemetry);
+        if let Some(note_watch) = note_watch {
+            client_store.note_watch = note_watch;
+        }
+        Ok(Client { client: Arc::new(ClientCore::new(client_store)), options, owner: None })
     }
 }
 

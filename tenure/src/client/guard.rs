@@ -56,24 +56,26 @@ use tenure_fence::Fence;
 #[doc(alias("LockGuard", "MutexGuard", "SemaphorePermit"))]
 pub struct Guard {
     pub(crate) held: HeldLock,
-    /// It holds another lock, which a fallback handler named.
-    is_elsewhere: bool,
+    /// The guard holds a substitute for the lock that was asked for: another lock, which a fallback handler named.
+    holds_substitute: bool,
 }
 
 impl Guard {
     pub(crate) fn new(held: HeldLock) -> Self {
-        Self { held, is_elsewhere: false }
+        Self { held, holds_substitute: false }
     }
 
-    /// The same hold, in place of another lock.
+    /// Marks this guard as the one that a fallback handler chose instead of the lock that was asked for.
     pub(crate) fn into_degraded(mut self) -> Self {
-        self.is_elsewhere = !self.held.is_unlocked();
+        // The substitute may have fallen back too, to no lock at all. Such a guard is degraded already.
+        let holds_a_lock = !self.held.is_unlocked();
+        self.holds_substitute = holds_a_lock;
         self
     }
 
     /// A second guard of the same hold, which neither keeps nor releases it.
     pub(crate) fn view(&self) -> Self {
-        Self { held: self.held.view(), is_elsewhere: self.is_elsewhere }
+        Self { held: self.held.view(), holds_substitute: self.holds_substitute }
     }
 
     /// The lock's name.
@@ -86,7 +88,7 @@ impl Guard {
     /// It is [`Fence::NONE`] if the guard is [degraded](Self::is_degraded).
     #[doc(alias("token", "fencing_token", "get_token"))]
     pub fn fence(&self) -> Fence {
-        if self.is_elsewhere { Fence::NONE } else { self.held.hold.fence }
+        if self.holds_substitute { Fence::NONE } else { self.held.hold.fence }
     }
 
     /// Whether the guard does not hold the lock that was asked for: the store failed, and a
@@ -117,7 +119,8 @@ impl Guard {
     ///
     /// A wall clock can be set, so decide by [`remaining`](Self::remaining).
     pub fn expires_at(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_micros(self.store().env.wall()) + self.remaining()
+        let now = SystemTime::UNIX_EPOCH + Duration::from_micros(self.store().env.wall());
+        now + self.remaining()
     }
 
     /// How long the lock has been held.
@@ -139,10 +142,12 @@ impl Guard {
     /// How long the hold is certain without a further renewal. Zero if it is over.
     #[doc(alias("validity_time", "remain_time_to_live"))]
     pub fn remaining(&self) -> Duration {
+        // After a fork, the hold belongs to the parent.
         if self.store().process.is_inherited() {
             return Duration::ZERO;
         }
         let left = self.held.hold.remaining(self.store().env.now());
+        // A guard without a lock may have no deadline, so it reports its ttl at most.
         if self.held.is_unlocked() { left.min(self.held.hold.shared.terms.ttl) } else { left }
     }
 
@@ -193,7 +198,7 @@ impl Guard {
         tokio::select! {
             biased;
             loss = self.lost() => Err(self.held.lost_error(loss)),
-            output = work => output.ok_or_else(|| self.held.lost_error(self.held.hold.loss())),
+            output = work => output.ok_or_else(|| self.lost_error()),
         }
     }
 
@@ -214,7 +219,9 @@ impl Guard {
             return Ok(());
         }
         let answered = renewing::refresh(&self.held.client.holds, &self.held.hold.shared).await;
-        self.check().and(answered)
+        // A loss is reported before any other error of the renewal.
+        self.check()?;
+        answered
     }
 
     /// Makes sure, inside your own transaction on Postgres, that nobody else gets the lock before the transaction has ended. So it
@@ -253,19 +260,23 @@ impl Guard {
     /// The transaction may have been verified.
     #[cfg(feature = "postgres")]
     pub async fn verify(&self, transaction: &mut impl crate::store::PostgresTransaction) -> Result<()> {
-        if self.is_elsewhere || !self.store().properties.verifies_transactions {
+        let can_verify = !self.holds_substitute && self.store().properties.verifies_transactions;
+        if !can_verify {
             let message = format!(
                 "the lock {:?} is not in Postgres, so a transaction cannot verify it. Use its fence",
                 self.key()
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        // The next task of this process must not get the hold without the store, which knows of the transaction.
-        if !self.held.client.holds.begin_commit(&self.held.hold) {
-            return Err(self.held.lost_error(self.held.hold.loss()));
+        // Only the store can make the next holder wait for the transaction. So the hold must not pass directly to the next task of
+        // this process, and `begin_commit` prevents that.
+        let is_held = self.held.client.holds.begin_commit(&self.held.hold);
+        if !is_held {
+            return Err(self.lost_error());
         }
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
         if verified.as_ref().is_err_and(Error::is_lost) {
+            // After a loss, the process does not wait for its releases when it exits.
             self.held.hold.shared.exit_limit.note_loss();
         }
         verified
@@ -318,7 +329,12 @@ impl Guard {
     /// Fails with [`ErrorKind::Lost`] unless the lock is certainly still held.
     pub(crate) fn check(&self) -> Result<()> {
         self.store().process.check()?;
-        if self.is_held() { Ok(()) } else { Err(self.held.lost_error(self.held.hold.loss())) }
+        if self.is_held() { Ok(()) } else { Err(self.lost_error()) }
+    }
+
+    /// The error that says how the hold was lost.
+    fn lost_error(&self) -> Error {
+        self.held.lost_error(self.held.hold.loss())
     }
 
     pub(crate) fn store(&self) -> &Arc<ClientStore> {
@@ -330,8 +346,9 @@ impl Guard {
     }
 }
 
-/// Runs `work`, and looks at the clock before each time it is polled. `None` if the hold was over. After a pause of the process, a
-/// timer alone would fire too late for work that never waits.
+/// Runs `work`, and calls `is_held` before each poll of it. Returns `None` if the hold is over before the work is done.
+///
+/// A timer alone is not enough: after a pause of the process, it would fire too late for work that never waits.
 pub(crate) async fn while_held<T>(is_held: impl Fn() -> bool, work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     poll_fn(|context| if is_held() { work.as_mut().poll(context).map(Some) } else { Poll::Ready(None) }).await
@@ -365,7 +382,9 @@ impl Guards {
         if self.0.is_empty() {
             return std::future::pending().await;
         }
-        select_all(self.0.iter().map(|guard| Box::pin(guard.lost()))).await.0
+        let losses = self.0.iter().map(|guard| Box::pin(guard.lost()));
+        let (first_loss, ..) = select_all(losses).await;
+        first_loss
     }
 
     /// Runs `work` while all holds are certain.
@@ -378,11 +397,11 @@ impl Guards {
     ///
     /// Dropping the future drops the work.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let lost = |loss| Error::new(ErrorKind::Lost, format!("one of the locks is no longer held: {loss}"));
+        let lost_error = |loss| Error::new(ErrorKind::Lost, format!("one of the locks is no longer held: {loss}"));
         tokio::select! {
             biased;
-            loss = self.lost() => Err(lost(loss)),
-            output = while_held(|| self.are_held(), work) => output.ok_or_else(|| lost(Loss::Expired)),
+            loss = self.lost() => Err(lost_error(loss)),
+            output = while_held(|| self.are_held(), work) => output.ok_or_else(|| lost_error(Loss::Expired)),
         }
     }
 
@@ -396,7 +415,8 @@ impl Guards {
     ///
     /// When the future is dropped, the releases go on in the background.
     pub async fn release(self) -> Result<()> {
-        join_all(self.0.into_iter().map(Guard::release)).await.into_iter().collect()
+        let results = join_all(self.0.into_iter().map(Guard::release)).await;
+        results.into_iter().collect()
     }
 
     /// The guards one by one.

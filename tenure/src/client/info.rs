@@ -40,40 +40,50 @@ pub struct LockInfo {
 }
 
 impl LockInfo {
-    /// Reads it from the store, which may take as long as `limit`.
+    /// Reads the state of one lock from the store, which may take as long as `limit`.
     pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, limit: Duration) -> Result<Self> {
         let snapshot = ask::read(store, key, limit).await?;
         Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
     }
 
-    /// Reads a part of a list, and leaves out free locks.
+    /// Reads a part of a list, and leaves out free locks. The outer error is that of the whole batch, and an inner one that of one lock.
     pub(crate) async fn read_batch(
         store: &Arc<ClientStore>,
         keys: Vec<Key>,
         limit: Duration,
     ) -> Result<Vec<Result<Self>>> {
         let keys = Arc::<[Key]>::from(keys);
-        let wanted = keys.clone();
-        let read = move |store: Arc<dyn Store>| {
-            let keys = wanted.clone();
+        // `ask::list` may call the closure twice, and each of its futures has to own the keys.
+        let shared_keys = keys.clone();
+        let read_many = move |store: Arc<dyn Store>| {
+            let keys = shared_keys.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
-        let snapshots = ask::list(store, limit, read).await?;
+        let snapshots = ask::list(store, limit, read_many).await?;
         let stale = store.inner.capabilities().stale_reads;
-        let infos = keys.iter().zip(snapshots).filter_map(|(key, snapshot)| match snapshot {
-            Ok(seen) if seen.record.holders.is_empty() && seen.record.queue.is_empty() => None,
-            Ok(seen) => Some(Ok(Self::new(key, seen, stale))),
-            Err(error) if matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt) => {
-                Some(Ok(Self::unreadable(key, &error)))
+        let mut infos = Vec::new();
+        for (key, snapshot) in keys.iter().zip(snapshots) {
+            match snapshot {
+                Ok(snapshot) => {
+                    let is_free = snapshot.record.holders.is_empty() && snapshot.record.queue.is_empty();
+                    if !is_free {
+                        infos.push(Ok(Self::new(key, snapshot, stale)));
+                    }
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt) => {
+                    infos.push(Ok(Self::unreadable(key, &error)));
+                }
+                Err(error) => infos.push(Err(error)),
             }
-            Err(error) => Some(Err(error)),
-        });
-        Ok(infos.collect())
+        }
+        Ok(infos)
     }
 
-    pub(crate) fn new(key: &Key, seen: Snapshot, stale: bool) -> Self {
-        let Snapshot { record, now } = seen;
-        let limit = (!record.is_empty() && record.limit != Permits::ALL).then_some(record.limit);
+    /// `stale` says that the snapshot may come from a replica.
+    pub(crate) fn new(key: &Key, snapshot: Snapshot, stale: bool) -> Self {
+        let Snapshot { record, now } = snapshot;
+        let is_semaphore_in_use = !record.is_empty() && record.limit != Permits::ALL;
+        let limit = is_semaphore_in_use.then_some(record.limit);
         Self {
             name: key.as_str().to_owned(),
             limit,
@@ -87,8 +97,9 @@ impl LockInfo {
     }
 
     pub(crate) fn unreadable(key: &Key, error: &Error) -> Self {
-        let seen = Snapshot { record: Record::default(), now: 0 };
-        Self { unreadable: Some(error.to_string()), ..Self::new(key, seen, false) }
+        let empty = Snapshot { record: Record::default(), now: 0 };
+        let stale = false;
+        Self { unreadable: Some(error.to_string()), ..Self::new(key, empty, stale) }
     }
 
     /// Whether anybody holds the lock.
@@ -132,9 +143,9 @@ impl Holder {
     ///
     /// If it is no such value, or longer than 1 KiB.
     pub fn meta_as<T: DeserializeOwned>(&self, codec: &impl Codec) -> Result<T> {
-        let n = self.meta.len();
-        if n > META_MAX {
-            let message = format!("the metadata has {n} bytes, but no client writes more than {}", META_MAX);
+        let length = self.meta.len();
+        if length > META_MAX {
+            let message = format!("the metadata has {length} bytes, but no client writes more than {META_MAX}");
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
         codec.decode(&self.meta)
@@ -143,10 +154,7 @@ impl Holder {
 
 impl From<Entry> for Holder {
     fn from(entry: Entry) -> Self {
-        // Other programs can write metadata of any length.
-        let is_valid = entry.meta.len() <= META_MAX;
-        let process = is_valid.then(|| serde_json::from_slice(&entry.meta).ok()).flatten();
-        let (host, pid, purpose) = match process {
+        let (host, pid, purpose) = match Meta::decode(&entry.meta) {
             Some(Meta { host, pid, purpose }) => (Some(host), Some(pid), purpose),
             None => (None, None, None),
         };
@@ -154,6 +162,7 @@ impl From<Entry> for Holder {
             id: entry.id,
             owner: entry.owner.map(|owner| owner.as_str().to_owned()),
             permits: entry.permits,
+            // An entry has 0 if it has no beginning or no fence, and `Micros::MAX` if it never expires.
             since: (entry.since > 0).then(|| time(entry.since)),
             until: (entry.until < Micros::MAX).then(|| time(entry.until)),
             fence: (entry.fence > 0).then_some(Fence::new(entry.fence)),
@@ -178,16 +187,28 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// This process.
+    /// The metadata of this process.
     pub(crate) fn here(purpose: Option<String>) -> Self {
         Self { host: system::host_name(), pid: std::process::id(), purpose }
     }
 
-    /// This process, encoded.
+    /// The metadata of this process, encoded.
     pub(crate) fn bytes(purpose: Option<&String>) -> Bytes {
         // Most locks have no purpose, so they share one text.
-        static PLAIN: LazyLock<Bytes> = LazyLock::new(|| Meta::here(None).encoded());
-        purpose.map_or_else(|| PLAIN.clone(), |purpose| Self::here(Some(purpose.clone())).encoded())
+        static WITHOUT_PURPOSE: LazyLock<Bytes> = LazyLock::new(|| Meta::here(None).encoded());
+        match purpose {
+            Some(purpose) => Self::here(Some(purpose.clone())).encoded(),
+            None => WITHOUT_PURPOSE.clone(),
+        }
+    }
+
+    /// `None` if the bytes are other metadata than the default.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        // Other programs can write metadata of any length.
+        if bytes.len() > META_MAX {
+            return None;
+        }
+        serde_json::from_slice(bytes).ok()
     }
 
     fn encoded(&self) -> Bytes {
@@ -195,6 +216,7 @@ impl Meta {
     }
 }
 
+/// Converts microseconds since the Unix epoch.
 pub(crate) fn time(at: Micros) -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(at)
 }

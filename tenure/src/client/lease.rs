@@ -22,7 +22,7 @@ use crate::base::env::{ExitLimit, Moment, Trace, unless_exiting};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
-pub(crate) use crate::client::ticket::Ticket;
+use crate::client::ticket::Ticket;
 use crate::hold::state::{ClockReading, Granted};
 use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Role};
@@ -59,6 +59,7 @@ pub struct Lease {
     deadline: Moment,
     /// The store's clock at its last reply, for a guard that is made of the lease.
     store_clock: Option<ClockReading>,
+    /// When the process exits, it does not wait beyond the deadline of this lease, nor after its loss.
     exit_limit: ExitLimit,
 }
 
@@ -73,7 +74,8 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let now = client.store.env.now();
-        // This process has not worked under the lease yet, so a ticket that is too old is no loss.
+        // This process has not worked under the lease yet, so it has lost nothing if the ticket is too old. Therefore the lease
+        // begins with an empty `ExitLimit`, which notes no loss.
         let exit_limit = ExitLimit::default();
         let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None, exit_limit };
         // A renewal never shortens a hold, so the shortest one only reads its state.
@@ -82,17 +84,23 @@ impl Lease {
         unless_exiting(lease).await
     }
 
-    /// It fails if the term has passed meanwhile. Then, and if the future is dropped, `held` releases the lock.
+    /// Turns a granted lock into a lease. It fails if the term is over by then.
+    ///
+    /// After an error, and if the future is dropped, dropping `held` releases the lock.
     pub(crate) async fn new(held: HeldLock, request: &Request) -> Result<Self> {
         let client = held.client.clone();
-        let (store, Terms { key, ttl: term, op_timeout, .. }) = (&client.store, &*request.terms);
-        // A lease whose grant came late must not end during this wait. Timers count whole milliseconds.
-        let spare = held.hold.remaining(store.env.now()) / 4;
+        let store = &client.store;
+        let terms = &request.terms;
+        let key = &terms.key;
+        // `hand_over` tells the store that the hold becomes a lease. A quorum then waits until all its nodes have the hold. The
+        // lease must not end during that wait, so the wait gets only a quarter of the remaining time.
+        let longest_wait = held.hold.remaining(store.env.now()) / 4;
         let hand_over = store.inner.hand_over(key, held.hold.shared.id);
-        if spare < Duration::from_millis(1) {
+        if longest_wait < Duration::from_millis(1) {
+            // A timer counts whole milliseconds, and would wait too long. So poll the future only once.
             hand_over.now_or_never();
         } else {
-            store.env.timeout(spare.min(*op_timeout), hand_over).await;
+            store.env.timeout(longest_wait.min(terms.op_timeout), hand_over).await;
         }
         if held.hold.remaining(store.env.now()).is_zero() {
             let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
@@ -101,20 +109,23 @@ impl Lease {
         let held = unless_exiting(held).await?;
         let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
         let hold = held.into_hold();
-        let (deadline, store_clock) = (hold.shared.deadline(), hold.shared.store_clock());
+        let deadline = hold.shared.deadline();
+        let store_clock = hold.shared.store_clock();
+        let wall_now = store.env.wall();
+        let time_left = deadline - store.env.now();
         let ticket = Ticket {
             store: store.kind.to_owned(),
             key: key.clone(),
             id: hold.shared.id,
             owner: request.owner.clone().unwrap_or_else(|| Owner::new("nobody")),
             fence: hold.fence,
-            permits: request.terms.permits,
-            term: *term,
-            expires: store.env.wall() + (deadline - store.env.now()).as_micros() as Micros,
+            permits: terms.permits,
+            term: terms.ttl,
+            expires: wall_now + time_left.as_micros() as Micros,
+            // If a request got no reply, it may still reach the store. Then the release has to leave a tombstone.
             tombstone: hold.shared.ambiguous,
         };
-        let (since, op_timeout) = (hold.since, *op_timeout);
-        Ok(Self { client, op_timeout, ticket, since, deadline, store_clock, exit_limit })
+        Ok(Self { client, op_timeout: terms.op_timeout, ticket, since: hold.since, deadline, store_clock, exit_limit })
     }
 
     /// The lock's name.
@@ -183,41 +194,59 @@ impl Lease {
     ///
     /// The store may have released the lock.
     pub async fn release(&mut self) -> Result<()> {
-        let Ticket { key, id, term, tombstone, .. } = self.ticket.clone();
-        let op = Op::Release(Release { id, tombstone: if tombstone { term } else { Duration::ZERO }, fence: 0 });
-        // The store may have carried out an earlier release that got no reply. Then it does not have the lease any more.
-        let was_sent = self.client.unanswered.add(id, self.client.store.env.now());
-        // From now on, the store may have released it.
-        let deadline = std::mem::replace(&mut self.deadline, self.client.store.env.now());
-        let reply = ask::release(&self.client.store, &key, op, self.op_timeout).await;
-        if !reply.as_ref().is_err_and(|error| was_sent || error.is_ambiguous()) {
-            self.client.unanswered.remove(id);
-            if reply.is_err() {
-                self.deadline = deadline;
+        let Ticket { key, id, term, tombstone: needs_tombstone, .. } = self.ticket.clone();
+        let tombstone = if needs_tombstone { term } else { Duration::ZERO };
+        let op = Op::Release(Release { id, tombstone, fence: 0 });
+        // The client remembers this release until the store answers it. Meanwhile it refuses to renew the lease.
+        let has_earlier_release = self.client.unanswered.add(id, self.client.store.env.now());
+        // The store may carry out the release at any time from now on, so the lease no longer counts as held.
+        let deadline_before = self.deadline;
+        self.deadline = self.client.store.env.now();
+        let reply = match ask::release(&self.client.store, &key, op, self.op_timeout).await {
+            Ok(reply) => reply,
+            // This release or the earlier one may still reach the store.
+            Err(error) if has_earlier_release || error.is_ambiguous() => return Err(error),
+            // The store has certainly released nothing, so the lease is as before.
+            Err(error) => {
+                self.client.unanswered.remove(id);
+                self.deadline = deadline_before;
+                return Err(error);
             }
-        }
-        let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder } || was_sent;
+        };
+        self.client.unanswered.remove(id);
+        let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
+        // If the store did not have the lease, it may have carried out the earlier release, which got no reply. That is no loss.
+        let was_ours = was_holder || has_earlier_release;
         self.exit_limit.lift();
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
         store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
-        if was_ours { Ok(()) } else { Err(self.lose()) }
+        if was_ours { Ok(()) } else { Err(self.note_loss()) }
     }
 
     /// Turns the lease into a guard, which renews the lock in the background and releases it on drop.
     pub fn into_guard(self) -> Guard {
         let Self { client, op_timeout, ticket, deadline, store_clock, exit_limit, .. } = self;
-        let Ticket { key, id, owner, fence, permits, term: ttl, tombstone: ambiguous, .. } = ticket;
-        let (max_hold, renewal, keep_for) = (None, Renewal::Adaptive, Duration::ZERO);
-        let terms = Terms { key, permits, ttl, max_hold, renewal, op_timeout, keep_for };
-        let (now, is_wanted) = (client.store.env.now(), false);
-        let granted = Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted };
-        let hold = client.holds.begin(terms.into(), granted);
-        // The hold has a limit of its own.
+        let Ticket { key, id, owner, fence, permits, term, tombstone, .. } = ticket;
+        let terms = Terms {
+            key,
+            permits,
+            ttl: term,
+            max_hold: None,
+            renewal: Renewal::Adaptive,
+            op_timeout,
+            keep_for: Duration::ZERO,
+        };
+        let now = client.store.env.now();
+        let granted = Granted { id, fence, now, deadline, ambiguous: tombstone, store_clock, is_wanted: false };
+        let hold = client.holds.begin(Arc::new(terms), granted);
+        // From here on the hold limits the exit of the process, so the lease need not.
         exit_limit.lift();
-        Guard::new(HeldLock::new(client, Some(owner), hold, None))
+        let task_in_local_queue = None;
+        Guard::new(HeldLock::new(client, Some(owner), hold, task_in_local_queue))
     }
 
+    /// Makes the lease last for at least `ttl`, and takes its deadline from the reply.
     async fn renew(&mut self, ttl: Duration) -> Result<()> {
         let Ticket { key, id, fence, .. } = self.ticket.clone();
         let sent = self.client.store.env.now();
@@ -228,26 +257,26 @@ impl Lease {
         }
         let op = Op::Renew(Renew { id, ttl, fence: fence.get() });
         let reply = ask::apply(&self.client.store, Purpose::Lease, &key, op, self.op_timeout).await?.value;
-        let Outcome::Held { fence: at_store, until, .. } = reply.outcome else {
+        let Outcome::Held { fence: stored_fence, until, .. } = reply.outcome else {
             self.deadline = sent;
-            return Err(self.lose());
+            return Err(self.note_loss());
         };
-        if at_store != fence.get() {
+        if stored_fence != fence.get() {
             let message =
                 format!("the ticket for {key:?} has another fence than the store: give one that a lease returned");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let env = &self.client.store.env;
-        let left = Duration::from_micros(until.saturating_sub(reply.now));
-        self.deadline = certain_until(sent, left);
+        let time_left = Duration::from_micros(until.saturating_sub(reply.now));
+        self.deadline = certain_until(sent, time_left);
         self.exit_limit.move_to(self.deadline);
         self.store_clock = ClockReading::of(&reply, env.now());
-        self.ticket.expires = env.wall() + left.as_micros() as Micros;
+        self.ticket.expires = env.wall() + time_left.as_micros() as Micros;
         Ok(())
     }
 
     /// Notes that the store no longer has the lease, and returns the error.
-    fn lose(&self) -> Error {
+    fn note_loss(&self) -> Error {
         self.exit_limit.note_loss();
         let message = format!(
             "the store has no such lease on the lock {:?}: it has expired, was released, or is in another store",

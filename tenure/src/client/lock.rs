@@ -16,21 +16,25 @@ use crate::acquire::held_lock::HeldLock;
 use crate::acquire::outage::LONG_OUTAGE;
 use crate::acquire::request::Request;
 use crate::acquire::wait;
+use crate::base::duration::within;
 use crate::base::env::{Moment, NEVER};
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
-use crate::base::error::Result;
+use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::guard::Guard;
 use crate::client::info::{LockInfo, Meta};
 use crate::client::lease::Lease;
-use crate::client::lock::options::{Options, invalid, option_setters, within};
+use crate::client::lock::options::{Options, option_setters};
 use crate::client::wait::Wait;
 use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Owner, Permits, RequestId};
 
 /// How many requests an owner may have at once by default.
 const REENTRY_LIMIT: u32 = 16;
+
+/// [`LockBuilder::permits`] cannot fail. On a lock that is no semaphore it sets this number, which `build` refuses.
+const INVALID_PERMITS: u32 = 0;
 
 /// A lock that can be acquired any number of times. Creating one does not acquire it. It is cheap to clone, and each acquisition is
 /// independent of the others.
@@ -75,7 +79,10 @@ impl Lock {
     pub async fn try_lock(&self) -> Result<Option<Guard>> {
         match self.try_once().await {
             Ok(held) => Ok(held.map(Guard::new)),
-            Err(error) => fall_back(self, &error, Some(Duration::ZERO)).await,
+            Err(error) => {
+                let time_left = Some(Duration::ZERO);
+                fall_back(self, &error, time_left).await
+            }
         }
     }
 
@@ -116,20 +123,33 @@ impl Lock {
         Wait::new(async move |timeout| lock.acquire(timeout).await)
     }
 
+    /// Waits for the lock, and asks the fallback handler if the store fails.
     pub(crate) async fn acquire(&self, timeout: Option<Duration>) -> Result<Guard> {
-        let env = &self.client.store.env;
-        let give_up_at = timeout.map_or(NEVER, |timeout| env.now() + timeout);
+        let give_up_at = self.give_up_at(timeout);
         let error = match self.wait(give_up_at).await {
             Ok(held) => return Ok(Guard::new(held)),
             Err(error) => error,
         };
-        let left = timeout.map(|_| give_up_at - env.now());
-        fall_back(self, &error, left).await?.ok_or(error)
+        let time_left = if timeout.is_some() { Some(give_up_at - self.client.store.env.now()) } else { None };
+        match fall_back(self, &error, time_left).await? {
+            Some(guard) => Ok(guard),
+            // The handler named another lock, but that one is busy and no time is left to wait for it.
+            None => Err(error),
+        }
+    }
+
+    /// When a wait that begins now has to give up.
+    fn give_up_at(&self, timeout: Option<Duration>) -> Moment {
+        match timeout {
+            Some(timeout) => self.client.store.env.now() + timeout,
+            None => NEVER,
+        }
     }
 
     /// Waits for the lock without asking the fallback handler.
     pub(crate) fn wait(&self, give_up_at: Moment) -> impl Future<Output = Result<HeldLock>> {
-        let longest_outage = self.fallback.as_ref().map(|_| self.request.terms.ttl.max(LONG_OUTAGE));
+        // With a handler, a long outage ends the wait, so that the caller can ask the handler.
+        let longest_outage = if self.fallback.is_some() { Some(self.request.terms.ttl.max(LONG_OUTAGE)) } else { None };
         wait::wait(&self.client, &self.request, give_up_at, longest_outage)
     }
 
@@ -148,14 +168,15 @@ impl Lock {
     ///
     /// As [`lock`](Self::lock).
     pub fn lease(&self, term: Duration) -> Wait<Lease> {
-        let lock = self.for_lease(term);
+        let lock_or_error = self.for_lease(term);
         Wait::new(async move |timeout| {
-            let lock = lock?;
-            let env = &lock.client.store.env;
-            let give_up_at = timeout.map_or(NEVER, |timeout| env.now() + timeout);
+            let lock = lock_or_error?;
+            let give_up_at = lock.give_up_at(timeout);
+            // `Lease::new` fails if the term is already over, as after a pause of this process. Then the wait begins again.
             loop {
-                let lease = Lease::new(lock.wait(give_up_at).await?, &lock.request).await;
-                if lease.is_ok() || env.now() >= give_up_at {
+                let held = lock.wait(give_up_at).await?;
+                let lease = Lease::new(held, &lock.request).await;
+                if lease.is_ok() || lock.client.store.env.now() >= give_up_at {
                     return lease;
                 }
             }
@@ -177,14 +198,19 @@ impl Lock {
         Lease::new(held, &lock.request).await.map(Some)
     }
 
-    /// The same lock, held for a term without renewals. It has an owner, because the ticket contains its name.
+    /// The same lock, held for a term without renewals. It always has an owner, because a ticket needs the owner's name.
     fn for_lease(&self, term: Duration) -> Result<Self> {
         within("term", term, TTL)?;
-        let (max_hold, renewal, keep_for) = (None, Renewal::Off, Duration::ZERO);
-        let terms = Terms { ttl: term, max_hold, renewal, keep_for, ..(*self.request.terms).clone() };
+        let terms = Terms {
+            ttl: term,
+            max_hold: None,
+            renewal: Renewal::Off,
+            keep_for: Duration::ZERO,
+            ..Terms::clone(&self.request.terms)
+        };
         let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
         let request =
-            Request { terms: terms.into(), owner: Some(owner), may_pass_on: false, ..(*self.request).clone() };
+            Request { terms: Arc::new(terms), owner: Some(owner), may_pass_on: false, ..Request::clone(&self.request) };
         Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None })
     }
 
@@ -209,6 +235,7 @@ impl Lock {
         if let Some(is_held) = self.client.queue.is_held(self.request.key(), now) {
             return Ok(is_held);
         }
+        // A release of this client may be on its way to the store. Wait for it, or the read could still show that hold.
         if let Some(releases) = self.client.holds.first_attempts.answered(self.request.key()) {
             self.client.store.env.timeout(self.request.terms.op_timeout, releases).await;
         }
@@ -283,15 +310,17 @@ impl LockBuilder {
     /// How many of a semaphore's permits are requested: one by default.
     #[doc(alias("acquire_many"))]
     pub fn permits(mut self, permits: u32) -> Self {
-        // Zero is refused: an exclusive lock with fewer permits would be a shared one.
-        self.permits = if self.limit == Permits::ALL { 0 } else { permits };
+        // Only a semaphore may choose its permits: an exclusive lock with fewer permits would be a shared one.
+        let is_semaphore = self.limit != Permits::ALL;
+        self.permits = if is_semaphore { permits } else { INVALID_PERMITS };
         self
     }
 
     /// Waits until the lock is granted, for `timeout` at most: `build()?.lock().timeout(timeout)`.
     #[doc(alias("acquire", "acquire_owned", "acquire_timeout", "wait_time"))]
     pub fn timeout(self, timeout: Duration) -> Wait<Guard> {
-        Wait::new(async move |timeout| self.build()?.acquire(timeout).await).timeout(timeout)
+        let wait = Wait::new(async move |timeout| self.build()?.acquire(timeout).await);
+        wait.timeout(timeout)
     }
 
     /// Takes the lock if it is free now: `build()?.try_lock()`.
@@ -317,18 +346,19 @@ impl LockBuilder {
         let Self { client, name, permits, limit, owner, options } = self;
         let key = Key::new(name)?;
         options.validate()?;
-        if (permits, limit) == (0, Permits::ALL) {
-            return Err(invalid(format!("the lock {key:?} is no semaphore: call `permits` only after `semaphore`")));
-        }
-        let permits = Permits::new(permits, limit).map_err(|error| invalid(format!("the lock {key:?}: {error}")))?;
-        if let Some(n) = owner.as_ref().map(|owner| owner.as_str().len()).filter(|n| !(1..=Owner::MAX).contains(n)) {
-            return Err(invalid(format!("an owner's name of {n} bytes: give 1 to {}", Owner::MAX)));
-        }
-        let owner = owner.or_else(|| options.reentrant.map(|_| random_owner(&client)));
+        let permits = valid_permits(&key, permits, limit)?;
+        let owner = match owner {
+            Some(owner) => Some(valid_owner(owner)?),
+            // The `Lock` and its clones are the owner.
+            None if options.reentrant.is_some() => Some(random_owner(&client)),
+            None => None,
+        };
+        // A hold may pass directly to the next task of this process only if the options and the store allow it.
         let capabilities = client.store.inner.capabilities();
+        let store_allows_passing_on = capabilities.queue && capabilities.fence;
         let is_plain_mutex = permits == Permits::EXCLUSIVE && owner.is_none() && options.retries.is_none();
-        let may_pass_on = is_plain_mutex && options.local_queue && capabilities.queue && capabilities.fence;
-        // Other holds are never kept, and need their whole ttl from the start.
+        let may_pass_on = is_plain_mutex && options.local_queue && store_allows_passing_on;
+        // `keep_for` shortens the first ttl of a hold. A hold that is never kept, or never renewed, needs its whole ttl at once.
         let may_keep = may_pass_on && options.renewal != Renewal::Off;
         let terms = Terms {
             key,
@@ -339,22 +369,24 @@ impl LockBuilder {
             op_timeout: options.op_timeout,
             keep_for: if may_keep { options.keep_for } else { Duration::ZERO },
         };
+        let meta = match &options.meta {
+            Some(Ok(meta)) => meta.clone(),
+            // `validate` has already refused metadata that could not be encoded.
+            Some(Err(_)) | None => Meta::bytes(options.purpose.as_ref()),
+        };
         let request = Request {
-            terms: terms.into(),
+            terms: Arc::new(terms),
             may_reenter: owner.is_some(),
             owner,
             reentry_limit: options.reentrant.unwrap_or(REENTRY_LIMIT),
-            meta: match &options.meta {
-                Some(Ok(meta)) => meta.clone(),
-                _ => Meta::bytes(options.purpose.as_ref()),
-            },
+            meta,
             queue_ttl: options.queue_ttl,
             retries: options.retries.clone(),
             local_queue: options.local_queue,
             may_pass_on,
             may_be_kept: !options.keep_for.is_zero(),
         };
-        Ok(Lock { client, request: request.into(), fallback: options.fallback.clone() })
+        Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone() })
     }
 }
 
@@ -364,8 +396,26 @@ impl IntoFuture for LockBuilder {
     type IntoFuture = BoxFuture<'static, Result<Guard>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.build()?.acquire(None).await })
+        Box::pin(async move {
+            let timeout = None;
+            self.build()?.acquire(timeout).await
+        })
     }
+}
+
+fn valid_permits(key: &Key, permits: u32, limit: u32) -> Result<Permits> {
+    if permits == INVALID_PERMITS && limit == Permits::ALL {
+        return Err(invalid(format!("the lock {key:?} is no semaphore: call `permits` only after `semaphore`")));
+    }
+    Permits::new(permits, limit).map_err(|error| invalid(format!("the lock {key:?}: {error}")))
+}
+
+fn valid_owner(owner: Owner) -> Result<Owner> {
+    let length = owner.as_str().len();
+    if length == 0 || length > Owner::MAX {
+        return Err(invalid(format!("an owner's name of {length} bytes: give 1 to {}", Owner::MAX)));
+    }
+    Ok(owner)
 }
 
 fn random_owner(client: &ClientCore) -> Owner {

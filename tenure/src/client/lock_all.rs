@@ -1,7 +1,7 @@
 //! Several locks at once: all or none.
 //!
-//! Those who wait take the locks in the order of their names. So two clients that want some of the same locks never wait for each
-//! other.
+//! A caller that waits takes the locks in the order of their names. So two clients that want some of the same locks never wait for
+//! each other.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,19 +46,31 @@ impl Client {
     ///
     /// When the future is dropped, the client undoes in the background what the store may have done.
     pub async fn try_lock_all(&self, locks: &[Lock]) -> Result<Option<Guards>> {
-        check(&self.client, locks)?;
+        check_list(&self.client, locks)?;
         let env = &self.client.store.env;
-        let limit = locks.iter().map(|lock| lock.request.terms.op_timeout).max().unwrap_or_default();
-        let until = env.now() + limit;
-        let tried = join_all(locks.iter().map(Lock::try_lock)).await;
-        let (held, missing): (Vec<_>, Vec<_>) = tried.into_iter().partition(|tried| matches!(tried, Ok(Some(_))));
-        let guards = Guards(held.into_iter().flatten().flatten().collect());
-        // One may have expired while the store took long to grant another.
-        if missing.is_empty() && guards.are_held() {
+        let op_timeout = locks.iter().map(|lock| lock.request.terms.op_timeout).max().unwrap_or_default();
+        let return_by = env.now() + op_timeout;
+        let mut granted = Vec::new();
+        let mut errors = Vec::new();
+        for tried in join_all(locks.iter().map(Lock::try_lock)).await {
+            match tried {
+                Ok(Some(guard)) => granted.push(guard),
+                // The lock is busy.
+                Ok(None) => {}
+                Err(error) => errors.push(error),
+            }
+        }
+        let guards = Guards(granted);
+        // One hold may have expired while the store took long to grant another.
+        if guards.len() == locks.len() && guards.are_held() {
             return Ok(Some(guards));
         }
-        env.timeout(until - env.now(), guards.release()).await;
-        missing.into_iter().find(Result::is_err).map_or(Ok(None), |failed| failed.map(|_| None))
+        // A release that takes longer goes on in the background.
+        env.timeout(return_by - env.now(), guards.release()).await;
+        match errors.into_iter().next() {
+            Some(first_error) => Err(first_error),
+            None => Ok(None),
+        }
     }
 
     /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes plain names.
@@ -93,41 +105,64 @@ impl Client {
     pub fn lock_names(&self, names: impl IntoIterator<Item: AsRef<str>>) -> Wait<Guards> {
         // A generic `lock_all` would break the programs that rely on the type of its argument.
         let locks: Result<Vec<Lock>> = names.into_iter().map(|name| self.lock(name.as_ref()).build()).collect();
-        locks.map_or_else(|error| Wait::new(async move |_| Err(error)), |locks| self.lock_all(&locks))
+        match locks {
+            Ok(locks) => self.lock_all(&locks),
+            Err(error) => Wait::new(async move |_timeout| Err(error)),
+        }
     }
 }
 
+/// A lock that [`lock_all`] has to acquire.
+struct Wanted<'a> {
+    /// The lock's index in the caller's list.
+    position: usize,
+    lock: &'a Lock,
+}
+
+/// A lock that [`lock_all`] has acquired.
+struct Acquired {
+    /// The lock's index in the caller's list.
+    position: usize,
+    guard: Guard,
+}
+
+/// Acquires the locks in the order of their names, and returns their guards in the order of `locks`.
 pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: Option<Duration>) -> Result<Guards> {
-    check(client, locks)?;
+    check_list(client, locks)?;
     let env = &client.store.env;
     let give_up_at = timeout.map(|timeout| env.now() + timeout);
-    let mut wanted: Vec<(usize, &Lock)> = locks.iter().enumerate().collect();
-    wanted.sort_by(|(_, a), (_, b)| a.name().cmp(b.name()));
-    let mut held = Vec::new();
-    while let Some((place, lock)) = wanted.get(held.len()) {
-        let guard = lock.acquire(give_up_at.map(|give_up_at| give_up_at - env.now())).await?;
-        held.push((place, guard));
-        // Take again what was lost during the wait. If such a lock is busy, release all that come after it before waiting for it.
-        // Two clients that take their locks in different orders could wait for each other for ever.
-        while let Some(lost) = held.iter().position(|(_, guard)| !guard.is_held()) {
-            let left = give_up_at.map_or(Duration::MAX, |give_up_at| give_up_at - env.now());
-            match env.timeout(left, wanted[lost].1.try_once()).await {
-                Some(Ok(Some(again))) => held[lost].1 = Guard::new(again),
-                _ => held.truncate(lost),
+    let time_left = || give_up_at.map(|give_up_at| give_up_at - env.now());
+    let mut wanted: Vec<Wanted> = locks.iter().enumerate().map(|(position, lock)| Wanted { position, lock }).collect();
+    wanted.sort_by_key(|wanted| wanted.lock.name());
+    // `acquired[i]` is the guard of `wanted[i]`.
+    let mut acquired: Vec<Acquired> = Vec::new();
+    while acquired.len() < wanted.len() {
+        let next = &wanted[acquired.len()];
+        let guard = next.lock.acquire(time_left()).await?;
+        acquired.push(Acquired { position: next.position, guard });
+        // An earlier hold may have been lost during that wait. Try to take its lock again, but do not wait for it while holding later
+        // locks: two clients that take their locks in different orders could wait for each other for ever.
+        while let Some(lost) = acquired.iter().position(|acquired| !acquired.guard.is_held()) {
+            let limit = time_left().unwrap_or(Duration::MAX);
+            match env.timeout(limit, wanted[lost].lock.try_once()).await {
+                Some(Ok(Some(held))) => acquired[lost].guard = Guard::new(held),
+                // The lock is busy, the store failed, or the time is over. Release the later locks, and go on with the lost one.
+                Some(Ok(None) | Err(_)) | None => acquired.truncate(lost),
             }
         }
     }
-    held.sort_by_key(|(place, _)| *place);
-    Ok(Guards(held.into_iter().map(|(_, guard)| guard).collect()))
+    acquired.sort_by_key(|acquired| acquired.position);
+    Ok(Guards(acquired.into_iter().map(|acquired| acquired.guard).collect()))
 }
 
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] if a name is there twice, or a lock is another client's.
-fn check(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {
+fn check_list(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {
     let mut names = BTreeSet::new();
     for lock in locks {
-        if !names.insert(lock.name()) {
+        let is_new_name = names.insert(lock.name());
+        if !is_new_name {
             return Err(invalid(format!("the lock {:?} is in the list twice: give each once", lock.name())));
         }
         if !Arc::ptr_eq(&lock.client, client) {

@@ -177,7 +177,8 @@ impl Lock {
     where
         E: From<Error>,
     {
-        block_on(self.try_lock())?.map(|guard| run_blocking(guard, work)).transpose()
+        let Some(guard) = block_on(self.try_lock())? else { return Ok(None) };
+        run_blocking(guard, work).map(Some)
     }
 }
 
@@ -227,45 +228,74 @@ impl Wait<Guards> {
     {
         let guards = self.await?;
         let views = Arc::new(Guards(guards.iter().map(Guard::view).collect()));
-        let ended = AssertUnwindSafe(guards.protect(async { Box::pin(work(views)).await })).catch_unwind().await;
-        let released = join_all(guards.into_vec().into_iter().map(release)).await;
-        result(ended, released.into_iter().collect())
+        // The function `run` below says why the work is in a box, and why its panic is caught.
+        let work = async { Box::pin(work(views)).await };
+        let ended = AssertUnwindSafe(guards.protect(work)).catch_unwind().await;
+        let releases = join_all(guards.into_vec().into_iter().map(release)).await;
+        let released: Result<()> = releases.into_iter().collect();
+        result_of_run(ended, released)
     }
 }
 
+/// Runs `work` while the lock is held, and then releases the lock.
 async fn run<T, E, F>(guard: Guard, work: impl FnOnce(Arc<Guard>) -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
-    // Without the box, each wrapper would have a copy of the work's future, and a large one would overflow the stack.
-    let work = async { Box::pin(work(Arc::new(guard.view()))).await };
+    let work = async {
+        let view = Arc::new(guard.view());
+        // Without the box, each wrapper would have a copy of the work's future, and a large one would overflow the stack.
+        Box::pin(work(view)).await
+    };
     // A panic may end the process before a release in the background is sent. So the panic waits for the release.
     let ended = AssertUnwindSafe(guard.protect(work)).catch_unwind().await;
-    result(ended, release(guard).await)
+    let released = release(guard).await;
+    result_of_run(ended, released)
 }
 
+/// As [`run`], on the calling thread. It checks the hold only before the work begins.
 fn run_blocking<T, E: From<Error>>(guard: Guard, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<T, E> {
-    let work = || guard.check().map(|()| guard.span_for_work().in_span(|| work(&guard)));
-    let ended = catch_unwind(AssertUnwindSafe(work));
-    result(ended, block_on(release(guard)))
+    let work_if_held = || {
+        guard.check()?;
+        let output = guard.span_for_work().in_span(|| work(&guard));
+        Ok(output)
+    };
+    let ended = catch_unwind(AssertUnwindSafe(work_if_held));
+    let released = block_on(release(guard));
+    result_of_run(ended, released)
 }
 
 /// Releases the lock after the work, and fails only if the lock was lost. Any other error would make the caller repeat work that is
 /// done, although the client repeats a failed release by itself.
 async fn release(guard: Guard) -> Result<()> {
     let env = guard.store().env.clone();
-    let (ended, left) = (env.now(), guard.remaining());
-    match guard.release().await {
-        // If the release took so long that the lock could expire meanwhile, its answer says nothing about the time of the work.
-        Err(error) if error.is_lost() && (left.is_zero() || env.now() - ended < left) => Err(error),
-        _ => Ok(()),
+    let work_ended_at = env.now();
+    let time_left = guard.remaining();
+    let loss = match guard.release().await {
+        Err(error) if error.is_lost() => error,
+        Ok(()) | Err(_) => return Ok(()),
+    };
+    // The hold was already over when the work ended.
+    if time_left.is_zero() {
+        return Err(loss);
     }
+    // If the release took so long that the lock could expire meanwhile, the loss says nothing about the time of the work.
+    let release_took = env.now() - work_ended_at;
+    if release_took < time_left { Err(loss) } else { Ok(()) }
 }
 
 /// Returns the first of these: the work's panic, a loss that stopped the work, the work's error, and a loss that the release found.
-fn result<T, E: From<Error>>(ended: thread::Result<Result<Result<T, E>>>, released: Result<()>) -> Result<T, E> {
-    let value = ended.unwrap_or_else(|panic| resume_unwind(panic))??;
+fn result_of_run<T, E: From<Error>>(ended: thread::Result<Protected<T, E>>, released: Result<()>) -> Result<T, E> {
+    let protected = match ended {
+        Ok(protected) => protected,
+        Err(panic) => resume_unwind(panic),
+    };
+    let output_of_work = protected?;
+    let value = output_of_work?;
     released?;
     Ok(value)
 }
+
+/// What [`Guard::protect`] returns: the work's own result, or the loss that stopped the work.
+type Protected<T, E> = Result<Result<T, E>>;

@@ -31,7 +31,7 @@ pub struct Ticket {
     pub(crate) tombstone: bool,
 }
 
-/// The version of the form below.
+/// The version of [`Written`].
 const VERSION: u32 = 1;
 
 /// A ticket as it is serialised.
@@ -101,7 +101,7 @@ impl Ticket {
     ///
     /// [`ErrorKind::Invalid`] for other text, and for a ticket of a newer version.
     pub fn decode(text: &str) -> Result<Self> {
-        // The cause may quote the text, which is secret.
+        // The error of the parser is left out, because it may quote the secret text.
         serde_json::from_str(text).map_err(|_| refused("is not what `encode` wrote"))
     }
 }
@@ -122,7 +122,7 @@ impl TryFrom<Written> for Ticket {
         let id = RequestId::parse(&id).ok_or_else(|| refused("has no valid id"))?;
         let permits =
             Permits::new(permits, limit).map_err(|error| refused(&format!("has invalid permits ({error})")))?;
-        if !(1..=Owner::MAX).contains(&owner.len()) {
+        if owner.is_empty() || owner.len() > Owner::MAX {
             return Err(refused("has no valid owner"));
         }
         if fence == 0 {
@@ -130,10 +130,19 @@ impl TryFrom<Written> for Ticket {
         }
         let term = Duration::from_millis(term_ms);
         within("term", term, TTL)?;
-        // In the first release, a cluster was a kind of its own.
+        // Tickets of the first release have a kind of their own for Redis Cluster.
         let store = if store == "redis-cluster" { "redis".to_owned() } else { store };
-        let (owner, fence) = (Owner::new(owner), Fence::new(fence));
-        Ok(Self { store, key, id, owner, fence, permits, term, expires, tombstone })
+        Ok(Self {
+            store,
+            key,
+            id,
+            owner: Owner::new(owner),
+            fence: Fence::new(fence),
+            permits,
+            term,
+            expires,
+            tombstone,
+        })
     }
 }
 

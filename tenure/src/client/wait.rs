@@ -15,7 +15,7 @@ pub struct Wait<T> {
     timeout: Option<Duration>,
 }
 
-/// Begins the wait, which may take as long as the argument says.
+/// Begins the wait. The argument is its timeout.
 type Begin<T> = dyn FnOnce(Option<Duration>) -> BoxFuture<'static, Result<T>> + Send;
 
 impl<T> Wait<T> {

@@ -33,13 +33,15 @@ use crate::client::lock_all::lock_all;
 use crate::client::wait::Wait;
 use crate::hold::hold::Hold;
 use crate::hold::state::{ClockReading, Event};
-use crate::record::{Txid, micros};
+use crate::record::{Micros, Txid, micros};
 use crate::store::attempt::{Answer, Purpose};
 use crate::store::{ClientStore, ask};
 use crate::store::{Commit, CommitHold, CommitStep, CommitStore, Store, Verdict, properties_of};
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(3600);
 const RETENTION_LIMITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
+/// The store's clock may run faster than ours by a hundredth.
+const FASTEST_CLOCK_RATE: f64 = 1.01;
 /// The delays before the store is asked again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
@@ -109,9 +111,10 @@ impl Guards {
 }
 
 impl Transaction {
+    /// Waits for the locks, and begins a transaction that owns their guards.
     fn take_locks(client: Arc<ClientCore>, locks: Vec<Lock>) -> Wait<Self> {
         Wait::new(async move |timeout| {
-            commit_store(&*client.store.inner)?;
+            check_has_commits(&client.store)?;
             let guards = lock_all(&client, &locks, timeout).await?.into_vec();
             let begun = Self::begin(&guards)?;
             Ok(Self { guards, ..begun })
@@ -120,22 +123,17 @@ impl Transaction {
 
     fn begin(guards: &[Guard]) -> Result<Self> {
         let holds: Vec<Hold> = guards.iter().map(|guard| guard.held.hold.clone()).collect();
-        let Some(first) = holds.first() else { return Err(invalid("a transaction needs at least one lock")) };
+        let Some(first_hold) = holds.first() else { return Err(invalid("a transaction needs at least one lock")) };
         let client = guards[0].held.client.clone();
         client.check_open()?;
         let store = &client.store;
-        commit_store(&*store.inner)?;
+        check_has_commits(store)?;
         if guards.iter().any(Guard::is_degraded) {
             let message = "a transaction needs its lock, but the guard is degraded: try again later";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        // If the store did not tell its time, the fence is as good.
-        let granted = ClockReading { now: first.fence.get(), at: first.since };
-        let ClockReading { now, at } = first.shared.store_clock().unwrap_or(granted);
-        // The store's clock may run faster by a hundredth.
-        let clock = now + micros((store.env.now() - at).mul_f64(1.01));
-        let (lock, until) = (first.key().clone(), clock + micros(DEFAULT_RETENTION));
-        let txid = Txid { lock, until, bits: store.env.bits() };
+        let until = latest_store_time(store, first_hold) + micros(DEFAULT_RETENTION);
+        let txid = Txid { lock: first_hold.key().clone(), until, bits: store.env.bits() };
         Ok(Self { txid, client, holds, guards: Vec::new(), steps: Vec::new(), retention: DEFAULT_RETENTION })
     }
 
@@ -144,7 +142,8 @@ impl Transaction {
     ///
     /// The [id](Self::id) contains the time, so set it before you store the id.
     pub fn outcome_retention(mut self, retention: Duration) -> Self {
-        self.txid.until = self.txid.until - micros(self.retention) + micros(retention);
+        let begun_at = self.txid.until - micros(self.retention);
+        self.txid.until = begun_at + micros(retention);
         self.retention = retention;
         self
     }
@@ -186,16 +185,18 @@ impl Transaction {
     /// [`Client::resolve`] returns the outcome.
     pub async fn commit(mut self) -> Result<()> {
         let guards = Guards(std::mem::take(&mut self.guards));
-        let (mut report, txid) = (Report::begin(&self), self.txid.clone());
-        let verdict = report.span.clone().around(self.settle()).await;
+        let mut report = Report::begin(&self);
+        let txid = self.txid.clone();
+        let verdict = report.span.clone().around(self.send_to_store()).await;
         report.verdict = Some(verdict.clone());
+        // Dropping the report emits its event.
         drop(report);
-        // The outcome stands. A release that fails goes on in the background.
+        // A release that fails does not change the outcome, and goes on in the background.
         let _ = guards.release().await;
         match verdict {
             Ok(verdict) => match verdict.refusal() {
                 None => Ok(()),
-                Some((kind, _, why)) => Err(Error::new(kind, format!("the transaction was rolled back: {why}"))),
+                Some((kind, _cause, why)) => Err(Error::new(kind, format!("the transaction was rolled back: {why}"))),
             },
             Err(error) if is_uncertain(&error) => {
                 let message = format!("it is not known whether the transaction {txid} was committed: resolve it");
@@ -208,32 +209,58 @@ impl Transaction {
     /// Forgets the staged writes, as dropping it does.
     pub fn rollback(self) {}
 
-    async fn settle(self) -> Result<Verdict> {
+    /// Sends the commit, unless a hold is already over, and returns the verdict.
+    async fn send_to_store(self) -> Result<Verdict> {
         let Self { txid, client, holds, steps, retention, .. } = self;
         within("outcome_retention", retention, RETENTION_LIMITS)?;
-        commit_store(&*client.store.inner)?;
+        check_has_commits(&client.store)?;
         let now = client.store.env.now();
-        // While a commit may still arrive at the store, its hold is not passed on within the process. So the store
-        // learns of the hold's end, and refuses a late commit.
-        let end_commit = |hold: &Hold| _ = client.holds.handle(&hold.shared, Event::CommitAnswered);
-        for (n, hold) in holds.iter().enumerate() {
-            if !hold.is_held(now) || !client.holds.begin_commit(hold) {
-                holds[..n].iter().for_each(end_commit);
+        // From `begin_commit` until `end_commit`, a hold does not pass directly to the next task of this process. So the store
+        // learns when the hold ends, and refuses a commit that arrives later.
+        for (index, hold) in holds.iter().enumerate() {
+            let has_begun = if hold.is_held(now) { client.holds.begin_commit(hold) } else { false };
+            if !has_begun {
+                end_commit(&client, &holds[..index]);
                 return Ok(Verdict::NotHeld { lock: hold.key().clone() });
             }
         }
-        let hold = |hold: &Hold| CommitHold { lock: hold.key().clone(), id: hold.shared.id, fence: hold.fence.get() };
-        let commit = Commit { txid, holds: holds.iter().map(hold).collect(), steps, retention };
-        let limit = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
-        let verdict = decide(&client.store, limit, Question::Commit(commit)).await;
-        if !verdict.as_ref().is_err_and(is_uncertain) {
-            holds.iter().for_each(end_commit);
+        let commit = Commit { txid, holds: holds.iter().map(commit_hold).collect(), steps, retention };
+        let op_timeout = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
+        let verdict = ask_for_verdict(&client.store, op_timeout, Question::Commit(commit)).await;
+        let may_still_arrive = verdict.as_ref().is_err_and(is_uncertain);
+        if !may_still_arrive {
+            end_commit(&client, &holds);
         }
+        // If the store no longer has one of the holds, its guard has to learn of the loss.
         if let Ok(Verdict::NotHeld { lock }) = &verdict {
-            let lost = holds.iter().filter(|hold| hold.key() == lock && hold.end().is_none());
-            lost.for_each(|hold| _ = client.holds.handle(&hold.shared, Event::Gone));
+            for hold in &holds {
+                if hold.key() == lock && hold.end().is_none() {
+                    client.holds.handle(&hold.shared, Event::Gone);
+                }
+            }
         }
         verdict
+    }
+}
+
+/// The latest time that the store's clock can show now, estimated from its last reply for this hold.
+fn latest_store_time(store: &ClientStore, hold: &Hold) -> Micros {
+    // If no reply had the store's time, the fence serves as well: it follows the store's clock at the grant.
+    let reading_at_grant = ClockReading { now: hold.fence.get(), at: hold.since };
+    let reading = hold.shared.store_clock().unwrap_or(reading_at_grant);
+    let elapsed = store.env.now() - reading.at;
+    reading.now + micros(elapsed.mul_f64(FASTEST_CLOCK_RATE))
+}
+
+/// What the store needs to check a hold.
+fn commit_hold(hold: &Hold) -> CommitHold {
+    CommitHold { lock: hold.key().clone(), id: hold.shared.id, fence: hold.fence.get() }
+}
+
+/// Tells the holds that this commit can no longer reach the store, so that they may pass on again.
+fn end_commit(client: &ClientCore, holds: &[Hold]) {
+    for hold in holds {
+        client.holds.handle(&hold.shared, Event::CommitAnswered);
     }
 }
 
@@ -285,8 +312,8 @@ impl Client {
     /// The transaction may have been rolled back.
     pub async fn resolve(&self, txid: &Txid) -> Result<bool> {
         let store = &self.client.store;
-        commit_store(&*store.inner)?;
-        match decide(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
+        check_has_commits(store)?;
+        match ask_for_verdict(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
             Verdict::TooLate => {
                 let message = format!(
                     "the store has forgotten the outcome of the transaction {txid}, and will not carry it out any more. Resolve \
@@ -299,6 +326,7 @@ impl Client {
     }
 }
 
+/// A request that the store answers with a [`Verdict`].
 enum Question {
     Commit(Commit),
     Resolve(Txid),
@@ -314,40 +342,54 @@ impl Question {
     }
 }
 
-/// Asks the store, and again when no reply comes. Each attempt may take `limit`.
+/// Asks the store, and asks again when no reply comes. Each attempt may take `op_timeout`, and the last one begins within twice
+/// that time.
 ///
 /// # Errors
 ///
 /// [`ErrorKind::NoReply`] if the transaction may have been carried out; after any other error it never will be.
-async fn decide(store: &Arc<ClientStore>, limit: Duration, question: Question) -> Result<Verdict> {
+async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, question: Question) -> Result<Verdict> {
     let question = Arc::new(question);
-    let give_up_at = store.env.now() + 2 * limit;
+    let give_up_at = store.env.now() + 2 * op_timeout;
     let mut backoff = BACKOFF;
-    let mut no_reply = None;
+    // The error of an earlier attempt that got no reply. The store may have carried out that attempt.
+    let mut earlier_no_reply = None;
     loop {
-        let question = question.clone();
-        let error =
-            match ask::once(store, Purpose::Commit, None, limit, move |store| question.clone().send(store)).await {
-                Ok(Answer { value: verdict, unanswered }) => {
-                    return match no_reply.or(unanswered) {
-                        // An earlier attempt may have committed, and its outcome may be forgotten since.
-                        Some(error) if verdict == Verdict::TooLate => Err(error),
-                        _ => Ok(verdict),
-                    };
-                }
-                Err(error) if error.is_ambiguous() => error,
-                Err(error) => match no_reply {
-                    Some(earlier) => earlier,
-                    None => return Err(error),
-                },
-            };
+        let error = match ask_once(store, op_timeout, question.clone()).await {
+            Ok(Answer { value: verdict, unanswered }) => {
+                // `ask_once` may have sent the question twice. Then `unanswered` is the error of the first time.
+                let no_reply = earlier_no_reply.or(unanswered);
+                return match no_reply {
+                    // The attempt without a reply may have committed, and the store may have forgotten that since.
+                    Some(error) if verdict == Verdict::TooLate => Err(error),
+                    _ => Ok(verdict),
+                };
+            }
+            Err(error) if error.is_ambiguous() => error,
+            // This attempt certainly did nothing. But the outcome stays unknown if an earlier one got no reply.
+            Err(error) => match earlier_no_reply {
+                Some(earlier_error) => earlier_error,
+                None => return Err(error),
+            },
+        };
         let delay = backoff.failed(&store.env);
         if store.env.now() + delay >= give_up_at {
             return Err(error);
         }
-        no_reply = Some(error);
+        earlier_no_reply = Some(error);
         store.env.sleep(delay).await;
     }
+}
+
+async fn ask_once(store: &Arc<ClientStore>, op_timeout: Duration, question: Arc<Question>) -> Result<Answer<Verdict>> {
+    let key = None;
+    ask::once(store, Purpose::Commit, key, op_timeout, move |store| question.clone().send(store)).await
+}
+
+/// Fails with [`ErrorKind::Unsupported`] if the store has no fenced commits.
+fn check_has_commits(store: &ClientStore) -> Result<()> {
+    commit_store(&*store.inner)?;
+    Ok(())
 }
 
 /// The store's fenced commits.
@@ -358,9 +400,9 @@ async fn decide(store: &Arc<ClientStore>, limit: Duration, question: Question) -
 fn commit_store(store: &dyn Store) -> Result<&dyn CommitStore> {
     store.commit_store().ok_or_else(|| {
         let kind = store.capabilities().kind;
-        let instead = properties_of(kind).instead_of_commits;
-        let several = "For several databases, use the `Coordinator` of tenure-transactions";
-        Error::new(ErrorKind::Unsupported, format!("a {kind} store has no transactions. {instead}. {several}"))
+        let advice = properties_of(kind).instead_of_commits;
+        let general_advice = "For several databases, use the `Coordinator` of tenure-transactions";
+        Error::new(ErrorKind::Unsupported, format!("a {kind} store has no transactions. {advice}. {general_advice}"))
     })
 }
 

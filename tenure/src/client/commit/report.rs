@@ -1,3 +1,5 @@
+//! The event that says how a commit ended.
+
 use std::sync::Arc;
 
 use super::{Transaction, is_uncertain};
@@ -9,29 +11,40 @@ use crate::store::Verdict;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 
-/// Reports how one commit ended, when it is dropped.
+/// Reports how one commit ended. It does so when it is dropped, so that it also reports a commit that was cancelled.
 pub(super) struct Report {
     store: Arc<ClientStore>,
     txid: Txid,
     permits: Permits,
     since: Moment,
     pub(super) span: Trace,
-    /// `None`: the future of the commit was dropped.
+    /// It stays `None` if the future of the commit is dropped.
     pub(super) verdict: Option<Result<Verdict>>,
 }
 
 impl Report {
-    pub(super) fn begin(tx: &Transaction) -> Self {
-        let (store, txid) = (tx.client.store.clone(), tx.txid.clone());
-        let permits = tx.holds.first().map_or(Permits::EXCLUSIVE, |hold| hold.shared.terms.permits);
-        let (since, span) = (store.env.now(), span::commit(&txid, tx.holds.len(), tx.steps.len()));
-        Self { store, txid, permits, since, span, verdict: None }
+    pub(super) fn begin(transaction: &Transaction) -> Self {
+        let Transaction { client, txid, holds, steps, .. } = transaction;
+        // The event belongs to the first lock of the transaction.
+        let permits = match holds.first() {
+            Some(first_hold) => first_hold.shared.terms.permits,
+            None => Permits::EXCLUSIVE,
+        };
+        Self {
+            store: client.store.clone(),
+            txid: txid.clone(),
+            permits,
+            since: client.store.env.now(),
+            span: span::commit(txid, holds.len(), steps.len()),
+            verdict: None,
+        }
     }
 }
 
 impl Drop for Report {
     fn drop(&mut self) {
-        let (txid, took) = (self.txid.clone(), self.store.env.now() - self.since);
+        let txid = self.txid.clone();
+        let took = self.store.env.now() - self.since;
         let event = match &self.verdict {
             None => EventKind::CommitUnknown { txid, took, cause: "cancelled" },
             Some(Err(error)) if is_uncertain(error) => EventKind::CommitUnknown { txid, took, cause: "no_reply" },
@@ -41,7 +54,7 @@ impl Drop for Report {
             }
             Some(Ok(verdict)) => match verdict.refusal() {
                 None => EventKind::Committed { txid, took },
-                Some((_, cause, message)) => EventKind::RolledBack { txid, took, cause, message },
+                Some((_kind, cause, message)) => EventKind::RolledBack { txid, took, cause, message },
             },
         };
         self.store.telemetry.report(&self.txid.lock, self.permits, &self.span, event);

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::Transaction;
 use crate::store::{CommitStep, collection};
 
-/// The most words that may follow a key in one command.
-const WORDS: usize = 250;
+/// The most arguments that may follow a key in one command.
+const MAX_ARGS: usize = 250;
 
 /// # Writes
 ///
@@ -36,7 +36,7 @@ impl Transaction {
     ///
     /// Nothing is committed if the value is not a whole number, or the sum does not fit into 64 bits.
     pub fn incr(&mut self, key: impl Into<Vec<u8>>, by: i64) -> &mut Self {
-        self.write("INCRBY", key, [by.to_string().into()])
+        self.write("INCRBY", key, [by.to_string().into_bytes()])
     }
 
     /// Sets a field of a hash.
@@ -71,7 +71,7 @@ impl Transaction {
 
     /// Adds a member to a sorted set, or changes its score.
     pub fn zadd(&mut self, key: impl Into<Vec<u8>>, score: f64, member: impl Into<Vec<u8>>) -> &mut Self {
-        self.write("ZADD", key, [score.to_string().into(), member.into()])
+        self.write("ZADD", key, [score.to_string().into_bytes(), member.into()])
     }
 
     /// Sets an expiry of 1 ms to 100 years on the key, if it exists.
@@ -81,41 +81,47 @@ impl Transaction {
 
     /// Commits only if the key has this string before the transaction writes anything.
     pub fn expect(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> &mut Self {
-        let (key, value) = (Bytes::from(key.into()), Some(value.into().into()));
-        self.steps.push(CommitStep::Expect { key, value });
+        self.steps.push(CommitStep::Expect { key: to_bytes(key), value: Some(to_bytes(value)) });
         self
     }
 
     /// Commits only if the key does not exist before the transaction writes anything.
     pub fn expect_absent(&mut self, key: impl Into<Vec<u8>>) -> &mut Self {
-        self.steps.push(CommitStep::Expect { key: Bytes::from(key.into()), value: None });
+        self.steps.push(CommitStep::Expect { key: to_bytes(key), value: None });
         self
     }
 
+    /// Stages one command of Redis.
     fn write<const N: usize>(
         &mut self,
         command: &'static str,
         key: impl Into<Vec<u8>>,
-        words: [Vec<u8>; N],
+        args: [Vec<u8>; N],
     ) -> &mut Self {
-        let (key, words) = (Bytes::from(key.into()), words.map(Bytes::from));
-        // Consecutive items of one collection become one command.
-        if let Some(CommitStep::Write { command: last, key: of, args }) = self.steps.last_mut()
-            && collection(command).is_some()
-            && *last == command
-            && *of == key
-            && args.len() + N <= WORDS
+        let key = to_bytes(key);
+        let args = args.map(Bytes::from);
+        // Consecutive items of one collection become one command: `RPUSH k a` and `RPUSH k b` become `RPUSH k a b`.
+        if let Some(CommitStep::Write { command: last_command, key: last_key, args: last_args }) = self.steps.last_mut()
         {
-            args.extend(words);
-            return self;
+            let changes_collection = collection(command).is_some();
+            let continues_last = *last_command == command && *last_key == key;
+            let has_room = last_args.len() + args.len() <= MAX_ARGS;
+            if changes_collection && continues_last && has_room {
+                last_args.extend(args);
+                return self;
+            }
         }
-        self.steps.push(CommitStep::Write { command, key, args: words.into() });
+        self.steps.push(CommitStep::Write { command, key, args: Vec::from(args) });
         self
     }
 }
 
+fn to_bytes(text_or_bytes: impl Into<Vec<u8>>) -> Bytes {
+    Bytes::from(text_or_bytes.into())
+}
+
 /// In milliseconds, as Redis expects it, rounded up.
 fn millis(ttl: Duration) -> Vec<u8> {
-    let millis = ttl.as_millis() + u128::from(!ttl.subsec_nanos().is_multiple_of(1_000_000));
-    millis.to_string().into()
+    const NANOS_PER_MILLI: u128 = 1_000_000;
+    ttl.as_nanos().div_ceil(NANOS_PER_MILLI).to_string().into_bytes()
 }

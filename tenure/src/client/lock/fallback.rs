@@ -36,6 +36,7 @@ pub enum Fallback {
 #[derive(Clone)]
 pub(crate) struct Handler(pub(crate) Arc<Decide>);
 
+/// Gets the lock's name and the store's error.
 type Decide = dyn Fn(String, Error) -> BoxFuture<'static, Result<Fallback, UserError>> + Send + Sync;
 
 type UserError = Box<dyn std::error::Error + Send + Sync>;
@@ -46,56 +47,75 @@ impl fmt::Debug for Handler {
     }
 }
 
-/// What the handler makes of the error of an acquisition that has that much time left. `None` if the lock to take instead is busy.
+/// Asks the handler what to do after an acquisition failed with `error`, and does it. Without a handler, it returns that error.
+///
+/// `time_left` is the rest of the timeout, or `None` for a wait without one. The result is `None` if the handler named another lock,
+/// that lock is busy, and no time is left.
 pub(crate) fn fall_back<'a>(
     lock: &'a Lock,
     error: &'a Error,
-    left: Option<Duration>,
+    time_left: Option<Duration>,
 ) -> BoxFuture<'a, Result<Option<Guard>>> {
+    // The other lock may have a fallback too, and a recursive future needs a box.
     Box::pin(async move {
-        let report = |locked: bool| {
-            let (telemetry, terms) = (&lock.client.store.telemetry, &lock.request.terms);
-            let event = EventKind::Degraded { locked, error: error.to_string() };
-            telemetry.report(&terms.key, terms.permits, &Trace::default(), event);
-        };
-        let other = match ask(lock, error).await? {
+        match ask_handler(lock, error).await? {
             Fallback::Unlocked => {
+                // A process that is exiting gets no further guard.
                 unless_exiting(()).await?;
-                report(false);
-                return Ok(Some(Guard::new(HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone()))));
+                report(lock, EventKind::Degraded { locked: false, error: error.to_string() });
+                let held = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
+                Ok(Some(Guard::new(held)))
             }
-            Fallback::Lock(other) => other,
-        };
-        let guard = match left {
-            Some(Duration::ZERO) => other.try_lock().await,
-            left => other.acquire(left).await.map(Some),
-        };
-        let guard = guard.map_err(|second| {
-            let message = format!("the lock could not be had ({error}), nor the one to take instead: {second}");
-            Error::with_source(second.kind(), message, second)
-        })?;
-        Ok(guard.map(|guard| {
-            report(true);
-            guard.into_degraded()
-        }))
-    })
-}
-
-/// Asks the handler, if there is one and the store failed. A busy lock and a refused request are no failures.
-async fn ask(lock: &Lock, error: &Error) -> Result<Fallback> {
-    let handler = lock.fallback.as_ref().filter(|_| is_failure(error)).ok_or_else(|| error.clone())?;
-    handler.0(lock.name().to_owned(), error.clone()).await.map_err(|own| match own.downcast::<Error>() {
-        Ok(own) => *own,
-        Err(own) => {
-            let name = lock.name();
-            let message = format!("lock {name:?}: {own} (the fallback handler was asked because of: {error})");
-            Error::with_source(error.kind(), message, own)
+            Fallback::Lock(other) => {
+                let Some(guard) = acquire_instead(&other, error, time_left).await? else { return Ok(None) };
+                report(lock, EventKind::Degraded { locked: true, error: error.to_string() });
+                Ok(Some(guard.into_degraded()))
+            }
         }
     })
 }
 
-/// Whether the store is the reason, and not what was asked.
-fn is_failure(error: &Error) -> bool {
+/// Acquires the lock that the handler named. If that fails too, the message also has the error of the first lock.
+async fn acquire_instead(other: &Lock, first_error: &Error, time_left: Option<Duration>) -> Result<Option<Guard>> {
+    let acquired = if time_left == Some(Duration::ZERO) {
+        other.try_lock().await
+    } else {
+        other.acquire(time_left).await.map(Some)
+    };
+    acquired.map_err(|second_error| {
+        let message = format!("the lock could not be had ({first_error}), nor the one to take instead: {second_error}");
+        Error::with_source(second_error.kind(), message, second_error)
+    })
+}
+
+fn report(lock: &Lock, event: EventKind) {
+    let terms = &lock.request.terms;
+    lock.client.store.telemetry.report(&terms.key, terms.permits, &Trace::default(), event);
+}
+
+/// Asks the handler if there is one and the store failed. Otherwise it returns `error`.
+async fn ask_handler(lock: &Lock, error: &Error) -> Result<Fallback> {
+    let handler = match &lock.fallback {
+        Some(Handler(handler)) if is_store_failure(error) => handler,
+        _ => return Err(error.clone()),
+    };
+    let handler_error = match handler(lock.name().to_owned(), error.clone()).await {
+        Ok(fallback) => return Ok(fallback),
+        Err(handler_error) => handler_error,
+    };
+    match handler_error.downcast::<Error>() {
+        // An error of tenure stays as it is. It may be the one that the handler got.
+        Ok(tenure_error) => Err(*tenure_error),
+        Err(user_error) => {
+            let name = lock.name();
+            let message = format!("lock {name:?}: {user_error} (the fallback handler was asked because of: {error})");
+            Err(Error::with_source(error.kind(), message, user_error))
+        }
+    }
+}
+
+/// Whether the store is to blame for the error. A busy lock and a refused request are no failures of the store.
+fn is_store_failure(error: &Error) -> bool {
     use ErrorKind::{Corrupt, Denied, Foreign, NoReply, Unavailable, Unsupported};
     matches!(error.kind(), Unavailable | NoReply | Denied | Foreign | Unsupported | Corrupt)
 }

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use crate::acquire::request::Retries;
-pub(crate) use crate::base::duration::within;
-use crate::base::error::Result;
-pub(crate) use crate::base::error::invalid;
+use crate::base::duration::within;
+use crate::base::error::{Result, invalid};
 use crate::base::margin::certain_for;
 use crate::client::codec::Encoded;
 use crate::client::info::META_MAX;
 use crate::client::lock::fallback::Handler;
 use crate::hold::terms::{Renewal, TTL};
 use crate::store::shared::Waiting;
+
+/// The longest purpose, in bytes.
+const PURPOSE_MAX: usize = META_MAX / 4;
 
 /// The options of a lock. A client has one set as the default of its locks.
 #[derive(Clone, Debug)]
@@ -50,6 +52,7 @@ impl Default for Options {
 }
 
 impl Options {
+    /// The shortest and the longest `op_timeout`.
     const OP_TIMEOUT: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(600));
 
     /// Refuses invalid options. The message names the option, its value, and what is valid.
@@ -58,12 +61,18 @@ impl Options {
         within("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
         within("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
         if !self.keep_for.is_zero() {
-            within("keep_for", self.keep_for, (TTL.0, self.ttl))?;
+            let (shortest_ttl, _) = TTL;
+            within("keep_for", self.keep_for, (shortest_ttl, self.ttl))?;
         }
         if let Renewal::Every(interval) = self.renewal {
-            within("watchdog_interval", interval, (self.ttl / 100, certain_for(self.ttl) - Duration::from_millis(1)))?;
+            let shortest = self.ttl / 100;
+            // The renewal has to begin while the hold is still certain.
+            let longest = certain_for(self.ttl) - Duration::from_millis(1);
+            within("watchdog_interval", interval, (shortest, longest))?;
         }
-        if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < Duration::from_millis(1)) {
+        if let Some(max_hold) = self.max_hold
+            && max_hold < Duration::from_millis(1)
+        {
             return Err(invalid(format!(
                 "max_hold of {max_hold:?} would end every hold as it begins: give at least 1ms"
             )));
@@ -74,13 +83,14 @@ impl Options {
         match &self.meta {
             Some(Err(error)) => return Err(error.clone()),
             Some(Ok(meta)) if meta.len() > META_MAX => {
-                let n = meta.len();
-                return Err(invalid(format!("metadata of {n} bytes: give at most {}", META_MAX)));
+                return Err(invalid(format!("metadata of {} bytes: give at most {META_MAX}", meta.len())));
             }
             Some(Ok(_)) | None => {}
         }
-        if let Some(n) = self.purpose.as_ref().map(String::len).filter(|&n| n > META_MAX / 4) {
-            return Err(invalid(format!("purpose of {n} bytes: give at most {}", META_MAX / 4)));
+        if let Some(purpose) = &self.purpose
+            && purpose.len() > PURPOSE_MAX
+        {
+            return Err(invalid(format!("purpose of {} bytes: give at most {PURPOSE_MAX}", purpose.len())));
         }
         Ok(())
     }
@@ -89,8 +99,8 @@ impl Options {
 /// The setters that a client's and a lock's builder share.
 macro_rules! option_setters {
     () => {
-        /// The options, which are copied if others share them.
-        fn set(&mut self) -> &mut $crate::client::lock::options::Options {
+        /// The options of this builder, for a change. It copies them first if a client or another builder shares them.
+        fn options_mut(&mut self) -> &mut $crate::client::lock::options::Options {
             std::sync::Arc::make_mut(&mut self.options)
         }
 
@@ -100,7 +110,7 @@ macro_rules! option_setters {
         /// after this time.
         #[doc(alias("expiry", "with_expiry", "with_ttl", "lease_time"))]
         pub fn ttl(mut self, ttl: Duration) -> Self {
-            self.set().ttl = ttl;
+            self.options_mut().ttl = ttl;
             self
         }
 
@@ -112,15 +122,15 @@ macro_rules! option_setters {
         ///
         /// A waiter with 16 or more ahead of it asks more rarely the longer it waits. Its entry lasts up to four times as long.
         pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
-            self.set().queue_ttl = queue_ttl;
+            self.options_mut().queue_ttl = queue_ttl;
             self
         }
 
         /// Whether the lock is renewed in the background for as long as its guard lives: it is by default, at adaptive times.
         /// Without, call [`Guard::refresh`](crate::Guard::refresh).
         pub fn watchdog(mut self, on: bool) -> Self {
-            self.set().renewal =
-                if on { $crate::hold::terms::Renewal::Adaptive } else { $crate::hold::terms::Renewal::Off };
+            use $crate::hold::terms::Renewal;
+            self.options_mut().renewal = if on { Renewal::Adaptive } else { Renewal::Off };
             self
         }
 
@@ -138,7 +148,7 @@ macro_rules! option_setters {
         /// [`Client::health`](crate::Client::health) has the measured values. If one attempt takes longer than a sixth of the
         /// ttl, three do not fit: the ttl is too short for this store.
         pub fn watchdog_interval(mut self, interval: Duration) -> Self {
-            self.set().renewal = $crate::hold::terms::Renewal::Every(interval);
+            self.options_mut().renewal = $crate::hold::terms::Renewal::Every(interval);
             self
         }
 
@@ -148,7 +158,7 @@ macro_rules! option_setters {
         /// [`Loss::MaxHold`](crate::Loss::MaxHold), and the lock is released in the background. Without this limit, a
         /// program that hangs keeps its lock, because renewals do not depend on it. So does a guard that is leaked.
         pub fn max_hold(mut self, limit: Duration) -> Self {
-            self.set().max_hold = Some(limit);
+            self.options_mut().max_hold = Some(limit);
             self
         }
 
@@ -177,8 +187,9 @@ macro_rules! option_setters {
         where
             I: IntoIterator<Item = Duration, IntoIter: Send + 'static>,
         {
-            let delays = move || -> $crate::acquire::request::Delays { Box::new(delays().into_iter()) };
-            self.set().retries = Some($crate::acquire::request::Retries(std::sync::Arc::new(delays)));
+            use $crate::acquire::request::{Delays, Retries};
+            let boxed_delays = move || -> Delays { Box::new(delays().into_iter()) };
+            self.options_mut().retries = Some(Retries(std::sync::Arc::new(boxed_delays)));
             self
         }
 
@@ -201,7 +212,7 @@ macro_rules! option_setters {
         /// A task whose turn has come has to be polled. If it is not, the next one gets its turn after
         /// [`queue_ttl`](Self::queue_ttl).
         pub fn local_queue(mut self, on: bool) -> Self {
-            self.set().local_queue = on;
+            self.options_mut().local_queue = on;
             self
         }
 
@@ -219,7 +230,7 @@ macro_rules! option_setters {
         ///
         /// So an owner that uses two clients can have `max` guards of each.
         pub fn reentrant(mut self, max: u32) -> Self {
-            self.set().reentrant = Some(max);
+            self.options_mut().reentrant = Some(max);
             self
         }
 
@@ -236,7 +247,7 @@ macro_rules! option_setters {
         /// Use the same time in all processes: then [`try_lock`](crate::Lock::try_lock) asks twice, because the lock may be free a
         /// moment later. It has no effect without the [local queue](Self::local_queue).
         pub fn keep_for(mut self, time: Duration) -> Self {
-            self.set().keep_for = time;
+            self.options_mut().keep_for = time;
             self
         }
 
@@ -245,25 +256,25 @@ macro_rules! option_setters {
         /// A `try_lock` or a read fails after it. A renewal or the request of a wait is repeated, but its late reply still counts.
         /// A release, a `refresh` and a job get more time while the store is known to be slow.
         pub fn op_timeout(mut self, timeout: Duration) -> Self {
-            self.set().op_timeout = timeout;
+            self.options_mut().op_timeout = timeout;
             self
         }
 
         /// What the lock is held for, in a few words. Others see it beside host and process id. At most 256 bytes.
         pub fn purpose(mut self, purpose: impl Into<String>) -> Self {
-            self.set().purpose = Some(purpose.into());
+            self.options_mut().purpose = Some(purpose.into());
             self
         }
 
         /// Metadata that others see instead of host, process id and purpose. At most 1 KiB.
         pub fn meta(mut self, meta: impl Into<bytes::Bytes>) -> Self {
-            self.set().meta = Some(Ok(meta.into()));
+            self.options_mut().meta = Some(Ok(meta.into()));
             self
         }
 
         /// The same for a value of your own type, in the format of `codec`. A value that cannot be encoded is an invalid option.
         pub fn meta_as<T: serde::Serialize>(mut self, codec: &impl $crate::Codec, value: &T) -> Self {
-            self.set().meta = Some(codec.encode(value).map(bytes::Bytes::from));
+            self.options_mut().meta = Some(codec.encode(value).map(bytes::Bytes::from));
             self
         }
 
@@ -306,9 +317,10 @@ macro_rules! option_setters {
                 + Send
                 + 'static,
         {
-            let handler =
-                move |name, error| -> futures_util::future::BoxFuture<'static, _> { Box::pin(handler(name, error)) };
-            self.set().fallback = Some($crate::client::lock::fallback::Handler(std::sync::Arc::new(handler)));
+            use futures_util::future::BoxFuture;
+            use $crate::client::lock::fallback::Handler;
+            let boxed_handler = move |name, error| -> BoxFuture<'static, _> { Box::pin(handler(name, error)) };
+            self.options_mut().fallback = Some(Handler(std::sync::Arc::new(boxed_handler)));
             self
         }
     };
