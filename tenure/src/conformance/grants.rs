@@ -1,30 +1,40 @@
 //! When a request is granted.
+//!
+//! `mutex()`, `reader()` and `permits_out_of(count, limit)` each make a new request, which does not queue. With
+//! `.waiting(queue_ttl)` it does. `here` and `there` are two handles of the store, as two processes would have them.
 
 use std::time::Duration;
 
 use super::Subject;
-use super::lock::{LONG, Lock, With, mutex, new_key, permits, reader};
+use super::lock::{LONG, Lock, Requests, With, mutex, new_key, permits_out_of, reader};
 use crate::base::key::Key;
 use crate::record::{Outcome, Permits, Refusal, Role};
 
+/// What a request gets while the holders have the lock.
+#[derive(PartialEq, Eq)]
+enum Expected {
+    Granted,
+    Busy,
+}
+
 /// It fails if holders are not counted, if a reader takes all permits, or if a semaphore has one permit more than its limit.
 pub(super) async fn a_request_is_granted_when_enough_permits_are_free(subject: Subject) {
-    for (holders, request, is_free) in [
-        (vec![mutex()], mutex(), false),
-        (vec![mutex()], reader(), false),
-        (vec![reader()], reader(), true),
-        (vec![reader()], mutex(), false),
-        (vec![reader(), reader()], mutex(), false),
-        (vec![permits(2, 5)], permits(3, 5), true),
-        (vec![permits(2, 5), permits(2, 5)], permits(1, 5), true),
-        (vec![permits(2, 5), permits(2, 5)], permits(2, 5), false),
-        (vec![permits(2, 5), permits(3, 5)], permits(1, 5), false),
+    for (holders, request, expected) in [
+        (vec![mutex()], mutex(), Expected::Busy),
+        (vec![mutex()], reader(), Expected::Busy),
+        (vec![reader()], reader(), Expected::Granted),
+        (vec![reader()], mutex(), Expected::Busy),
+        (vec![reader(), reader()], mutex(), Expected::Busy),
+        (vec![permits_out_of(2, 5)], permits_out_of(3, 5), Expected::Granted),
+        (vec![permits_out_of(2, 5), permits_out_of(2, 5)], permits_out_of(1, 5), Expected::Granted),
+        (vec![permits_out_of(2, 5), permits_out_of(2, 5)], permits_out_of(2, 5), Expected::Busy),
+        (vec![permits_out_of(2, 5), permits_out_of(3, 5)], permits_out_of(1, 5), Expected::Busy),
     ] {
         let (here, there) = Lock::two_handles(&subject).await;
         for holder in &holders {
             here.must_get(holder).await;
         }
-        if !is_free {
+        if expected == Expected::Busy {
             there.must_not_get(&request).await;
             for holder in &holders {
                 assert_eq!(here.release(holder.id).await, Role::Holder);
@@ -39,10 +49,10 @@ pub(super) async fn another_limit_is_refused_while_the_lock_is_in_use(subject: S
     let lock = Lock::new(&subject).await;
     let holder = mutex();
     lock.must_get(&holder).await;
-    let refused = lock.acquire(&permits(1, 3).waiting(LONG)).await.outcome;
+    let refused = lock.acquire(&permits_out_of(1, 3).waiting(LONG)).await.outcome;
     assert_eq!(refused, Outcome::Refused(Refusal::LimitMismatch { limit: Permits::ALL }));
     lock.release(holder.id).await;
-    lock.must_get(&permits(1, 3)).await;
+    lock.must_get(&permits_out_of(1, 3)).await;
     let refused = lock.acquire(&mutex()).await.outcome;
     assert_eq!(refused, Outcome::Refused(Refusal::LimitMismatch { limit: 3 }));
 }
@@ -52,15 +62,17 @@ pub(super) async fn another_limit_is_refused_while_the_lock_is_in_use(subject: S
 /// It fails if every request is queued, or if the entry stays.
 pub(super) async fn a_request_that_does_not_wait_leaves_nothing(subject: Subject) {
     let lock = Lock::new(&subject).await;
-    let (holder, waiting) = (mutex(), mutex().waiting(LONG));
+    let holder = mutex();
+    let waiter = mutex().waiting(LONG);
     lock.must_get(&holder).await;
     lock.must_not_get(&mutex()).await;
-    lock.must_not_get(&waiting).await;
+    lock.must_not_get(&waiter).await;
     lock.must_not_get(&mutex()).await;
     if lock.has_queue() {
-        assert_eq!(lock.requests().await, (vec![holder.id], vec![waiting.id]));
+        assert_eq!(lock.requests().await, Requests { holders: vec![holder.id], waiters: vec![waiter.id] });
     }
-    lock.must_not_get(&waiting.waiting(Duration::ZERO)).await;
+    let no_longer_waiting = waiter.waiting(Duration::ZERO);
+    lock.must_not_get(&no_longer_waiting).await;
     lock.release(holder.id).await;
     lock.until_unused().await;
 }
@@ -70,7 +82,8 @@ pub(super) async fn two_names_are_two_locks(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let names = odd_names();
     for (i, key) in names.iter().enumerate() {
-        let lock = Lock::of(if i % 2 == 0 { &here } else { &there }.store.clone(), key.clone());
+        let handle = if i % 2 == 0 { &here } else { &there };
+        let lock = Lock::of(handle.store.clone(), key.clone());
         let reply = lock.acquire(&mutex()).await;
         assert!(matches!(reply.outcome, Outcome::Held { .. }), "{key:?} is the same lock as another of {names:?}");
     }
@@ -81,19 +94,23 @@ pub(super) async fn two_names_are_two_locks(subject: Subject) {
 
 /// New names that are easily confused or encoded wrongly.
 pub(super) fn odd_names() -> Vec<Key> {
-    let tag = new_key("");
-    let tag = tag.as_str();
-    let odd = [
+    // Each name contains this random text, so that no other check uses it.
+    let random_key = new_key("");
+    let tag = random_key.as_str();
+    let odd_texts = [
         "a", "A", " a", "a ", "a b", "a%20b", "a+b", "a\tb", "}{", "{a}", "{", "%", "%25", "%%", "*", "?", "[a]", "/",
         "../a", "a/b", "a\\b", "a:b", ":", "'", "\"", "\n", "\r\n", "\0", "\u{7f}", "é", "e\u{301}", "ключ", "🔒",
         "\u{202e}", "NULL",
     ];
     let mut names: Vec<String> = vec![tag.to_owned()];
-    names.extend(odd.iter().map(|odd| format!("{odd}{tag}")));
-    names.extend(odd.iter().map(|odd| format!("{tag}{odd}")));
-    // Two of the greatest length that differ in the last byte, and one that gets longer when it is encoded.
-    let fill = Key::MAX - tag.len() - 1;
-    names.extend(["y", "z"].map(|last| format!("{tag}{}{last}", "x".repeat(fill))));
-    names.push(format!("{tag}{}", "%".repeat(fill + 1)));
+    names.extend(odd_texts.iter().map(|odd| format!("{odd}{tag}")));
+    names.extend(odd_texts.iter().map(|odd| format!("{tag}{odd}")));
+    // Two names of the greatest length that differ only in the last byte.
+    let room = Key::MAX - tag.len();
+    let padding = "x".repeat(room - 1);
+    names.push(format!("{tag}{padding}y"));
+    names.push(format!("{tag}{padding}z"));
+    // A name of the greatest length that gets longer when it is percent-encoded.
+    names.push(format!("{tag}{}", "%".repeat(room)));
     names.into_iter().map(|name| Key::new(name).expect("none is too long")).collect()
 }

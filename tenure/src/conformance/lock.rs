@@ -15,17 +15,26 @@ use crate::store::{Snapshot, Store};
 
 /// Longer than any check takes.
 pub(super) const LONG: Duration = Duration::from_secs(30);
-/// The limit against hanging. It is shorter than [`LONG`], so that no wait ends only because a request has expired.
+/// A check fails if one of its waits takes this long. It is shorter than [`LONG`], so that no wait ends only because a request
+/// has expired.
 pub(super) const HANG_LIMIT: Duration = Duration::from_secs(25);
-/// Long enough to be seen, and soon over.
+/// A ttl that is long enough for a check to observe it, and short enough to wait for its end.
 pub(super) const SHORT: Duration = Duration::from_millis(50);
+
+/// The least difference that [`Lock::is_same_time`] tolerates.
+const LEAST_TOLERANCE: Micros = 20_000;
+/// [`Lock::until_expired`] counts at most this much of the time between two of its questions.
+const LONGEST_COUNTED_GAP: Micros = 20_000;
+/// After a call that took this long, the store counts as held up.
+const HELD_UP: Duration = SHORT.saturating_mul(10);
 
 /// One lock, through one handle of the store.
 #[derive(Clone, Debug)]
 pub(super) struct Lock {
     pub(super) store: Arc<dyn Store>,
     pub(super) key: Key,
-    slowest: Arc<AtomicU64>,
+    /// How long the slowest call for this lock took, through any handle, in microseconds.
+    slowest_call: Arc<AtomicU64>,
 }
 
 /// The fields of [`Outcome::Held`], and the store's clock.
@@ -35,6 +44,29 @@ pub(super) struct Held {
     pub(super) until: Micros,
     pub(super) waiting: u32,
     pub(super) now: Micros,
+}
+
+impl Held {
+    /// `None` if the reply has another outcome.
+    pub(super) fn of(reply: Reply) -> Option<Self> {
+        match reply.outcome {
+            Outcome::Held { fence, until, waiting } => Some(Self { fence, until, waiting, now: reply.now }),
+            _ => None,
+        }
+    }
+}
+
+/// What the checks need of [`Outcome::Busy`].
+pub(super) struct Busy {
+    /// The number of waiters ahead of the request.
+    pub(super) ahead: u32,
+}
+
+/// The requests in a lock's record, in their order there.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Requests {
+    pub(super) holders: Vec<RequestId>,
+    pub(super) waiters: Vec<RequestId>,
 }
 
 /// The bounds of an expiry, by the store's clock.
@@ -60,7 +92,7 @@ impl Lock {
     }
 
     pub(super) fn of(store: Arc<dyn Store>, key: Key) -> Self {
-        Self { store, key, slowest: Arc::default() }
+        Self { store, key, slowest_call: Arc::default() }
     }
 
     /// The same lock through another handle.
@@ -76,13 +108,16 @@ impl Lock {
     /// How far two times that the store reports may be apart, in microseconds. A store may count in milliseconds, and the nodes
     /// of a quorum have a clock each.
     pub(super) fn clock_error(&self) -> Micros {
-        if self.has_queue() { 2_000 } else { SHORT.as_micros() as Micros }
+        let error = if self.has_queue() { Duration::from_millis(2) } else { SHORT };
+        micros(error)
     }
 
     /// Whether two times that the store reports mean the same one. A store may read its clock at any time during a call, and
     /// more than once. So each of them may be off by as much as the slowest call took.
     pub(super) fn is_same_time(&self, one: Micros, other: Micros) -> bool {
-        one.abs_diff(other) <= self.clock_error().max(20_000) + 2 * self.slowest.load(Relaxed)
+        let clock_error = self.clock_error().max(LEAST_TOLERANCE);
+        let slowest_call = self.slowest_call.load(Relaxed);
+        one.abs_diff(other) <= clock_error + 2 * slowest_call
     }
 
     /// Runs an operation whose effect lasts for `ttl`, between two readings of the store's clock. A pause of the server or the
@@ -92,40 +127,47 @@ impl Lock {
         let output = operation.await;
         let latest = self.read().await.now + micros(ttl) + self.clock_error();
         // A slow node of a quorum may only begin to count the ttl after the reply.
-        let delay = self.store.capabilities().expiry_delay + if self.has_queue() { 0 } else { 2 * micros(ttl) };
+        let delay_of_quorum = if self.has_queue() { 0 } else { 2 * micros(ttl) };
+        let delay = self.store.capabilities().expiry_delay + delay_of_quorum;
         (output, Expiry { earliest, latest, delay })
     }
 
     /// Asks until something has expired, and checks the bounds. `is_over` gets the store's time from before the question.
     pub(super) async fn until_expired<F: Future<Output = bool>>(&self, expiry: Expiry, is_over: impl Fn(Micros) -> F) {
-        let (last, overdue) = (AtomicU64::new(expiry.latest), AtomicU64::new(0));
-        eventually("it expires", || async {
+        // `overdue` is how long the store has run since `expiry.latest`, counted until `counted_until`. They are atomics only
+        // because the futures of the closure share them.
+        let overdue = AtomicU64::new(0);
+        let counted_until = AtomicU64::new(expiry.latest);
+        wait_until("it expires", || async {
             let asked = self.read().await.now;
             if is_over(asked).await {
-                return Some(());
+                return true;
             }
+            let counted_before = counted_until.fetch_max(asked, Relaxed);
+            let gap = asked.saturating_sub(counted_before);
             // A server that is held up cannot remove anything, so a long gap between two questions counts as a short one.
-            overdue.fetch_add(asked.saturating_sub(last.fetch_max(asked, Relaxed)).min(20_000), Relaxed);
+            overdue.fetch_add(gap.min(LONGEST_COUNTED_GAP), Relaxed);
             assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked}, {expiry:?}");
-            None
+            false
         })
         .await;
         let now = self.read().await.now;
         assert!(now >= expiry.earliest, "it expired too soon: by {now}, {expiry:?}");
     }
 
+    /// Applies an operation, and panics if the store fails.
     pub(super) async fn apply(&self, op: Op) -> Reply {
-        let (env, sent) = (Env::system(), Env::system().now());
-        let mut reply = self.store.apply(&self.key, &op).await;
-        // A store that was held up for longer than a request's short ttl may be unable to grant it, as etcd is without its lease.
-        let is_short = |ttl: Duration| !ttl.is_zero() && ttl < env.now() - sent;
-        let has_expired = || matches!(&op, Op::Acquire(op) if is_short(op.ttl) || is_short(op.queue_ttl));
-        let was_held_up = |took: Duration| (10 * SHORT..HANG_LIMIT).contains(&took) && has_expired();
-        while reply.as_ref().is_err_and(|error| error.is_transient() && was_held_up(env.now() - sent)) {
+        let env = Env::system();
+        let sent = env.now();
+        let mut reply = loop {
+            let error = match self.store.apply(&self.key, &op).await {
+                Ok(reply) => break reply,
+                Err(error) => error,
+            };
+            let may_repeat = error.is_transient() && expired_while_held_up(&op, env.now() - sent);
+            assert!(may_repeat, "{op:?} on {:?}: {error}", self.key);
             env.sleep(SHORT).await;
-            reply = self.store.apply(&self.key, &op).await;
-        }
-        let mut reply = reply.unwrap_or_else(|error| panic!("{op:?} on {:?}: {error}", self.key));
+        };
         if reply.now == 0 {
             // The store did not tell its clock, and `until` counts from the reply.
             reply.now = self.read().await.now;
@@ -133,7 +175,7 @@ impl Lock {
                 *until += reply.now;
             }
         }
-        self.slowest.fetch_max(micros(env.now() - sent), Relaxed);
+        self.slowest_call.fetch_max(micros(env.now() - sent), Relaxed);
         reply
     }
 
@@ -144,13 +186,13 @@ impl Lock {
     /// Acquires the lock. It must be granted.
     pub(super) async fn must_get(&self, request: &Acquire) -> Held {
         let reply = self.acquire(request).await;
-        held(reply).unwrap_or_else(|| panic!("{request:?} was not granted: {reply:?}"))
+        Held::of(reply).unwrap_or_else(|| panic!("{request:?} was not granted: {reply:?}"))
     }
 
-    /// Tries to acquire the lock. It must be busy. Returns the number of waiters ahead, and when to ask again.
-    pub(super) async fn must_not_get(&self, request: &Acquire) -> (u32, Duration) {
+    /// Tries to acquire the lock. It must be busy.
+    pub(super) async fn must_not_get(&self, request: &Acquire) -> Busy {
         match self.acquire(request).await.outcome {
-            Outcome::Busy { ahead, retry_in } => (ahead, retry_in),
+            Outcome::Busy { ahead, .. } => Busy { ahead },
             other => panic!("the lock is not busy for {request:?}: {other:?}"),
         }
     }
@@ -160,14 +202,14 @@ impl Lock {
     }
 
     pub(super) async fn release(&self, id: RequestId) -> Role {
-        self.release_with_tombstone(id, Duration::ZERO).await.0
+        self.release_with_tombstone(id, Duration::ZERO).await
     }
 
-    /// Returns what the request was, and the store's clock.
-    pub(super) async fn release_with_tombstone(&self, id: RequestId, tombstone: Duration) -> (Role, Micros) {
+    /// Returns whether the request was a holder, a waiter, or neither.
+    pub(super) async fn release_with_tombstone(&self, id: RequestId, tombstone: Duration) -> Role {
         let reply = self.apply(Op::Release(Release { id, tombstone, fence: 0 })).await;
         match reply.outcome {
-            Outcome::NotHeld { was } => (was, reply.now),
+            Outcome::NotHeld { was } => was,
             other => panic!("after a release: {other:?}"),
         }
     }
@@ -175,27 +217,32 @@ impl Lock {
     pub(super) async fn read(&self) -> Snapshot {
         let sent = Env::system().now();
         let snapshot = self.store.read(&self.key).await;
-        self.slowest.fetch_max(micros(Env::system().now() - sent), Relaxed);
+        self.slowest_call.fetch_max(micros(Env::system().now() - sent), Relaxed);
         snapshot.unwrap_or_else(|error| panic!("reading {:?}: {error}", self.key))
     }
 
-    /// The holders and the waiters.
-    pub(super) async fn requests(&self) -> (Vec<RequestId>, Vec<RequestId>) {
+    pub(super) async fn requests(&self) -> Requests {
         let record = self.read().await.record;
-        (record.holders.iter().map(|entry| entry.id).collect(), record.queue.iter().map(|entry| entry.id).collect())
+        Requests {
+            holders: record.holders.iter().map(|entry| entry.id).collect(),
+            waiters: record.queue.iter().map(|entry| entry.id).collect(),
+        }
     }
 
     /// Waits until nobody holds the lock or waits for it. A quorum releases what a minority of its nodes has in the background.
     pub(super) async fn until_unused(&self) {
-        eventually("the lock is unused", || async { (self.requests().await == (vec![], vec![])).then_some(()) }).await;
+        let nobody = Requests { holders: vec![], waiters: vec![] };
+        wait_until("the lock is unused", || async { self.requests().await == nobody }).await;
     }
 }
 
-pub(super) fn held(Reply { outcome, now }: Reply) -> Option<Held> {
-    match outcome {
-        Outcome::Held { fence, until, waiting } => Some(Held { fence, until, waiting, now }),
-        _ => None,
-    }
+/// Whether the store was held up for longer than a ttl of the request, though for less than [`HANG_LIMIT`]. The store may then be
+/// unable to grant the request, as etcd is when its lease has expired.
+fn expired_while_held_up(op: &Op, took: Duration) -> bool {
+    let Op::Acquire(request) = op else { return false };
+    let was_held_up = (HELD_UP..HANG_LIMIT).contains(&took);
+    let has_expired = |ttl: Duration| !ttl.is_zero() && ttl < took;
+    was_held_up && (has_expired(request.ttl) || has_expired(request.queue_ttl))
 }
 
 /// A name that nobody has used. It begins with `start`.
@@ -207,11 +254,11 @@ pub(super) fn new_id() -> RequestId {
     RequestId::new(Env::system().bits())
 }
 
-/// A new request that holds the lock for long, and does not wait for it.
-pub(super) fn permits(permits: u32, limit: u32) -> Acquire {
+/// A new request for `count` of a lock's `limit` permits. It holds the lock for long, and does not wait for it.
+pub(super) fn permits_out_of(count: u32, limit: u32) -> Acquire {
     Acquire {
         id: new_id(),
-        permits: Permits::new(permits, limit).expect("it can be granted"),
+        permits: Permits::new(count, limit).expect("it can be granted"),
         ttl: LONG,
         queue_ttl: Duration::ZERO,
         owner: None,
@@ -223,18 +270,23 @@ pub(super) fn permits(permits: u32, limit: u32) -> Acquire {
 }
 
 pub(super) fn mutex() -> Acquire {
-    permits(Permits::ALL, Permits::ALL)
+    permits_out_of(Permits::ALL, Permits::ALL)
 }
 
 pub(super) fn reader() -> Acquire {
-    permits(1, Permits::ALL)
+    permits_out_of(1, Permits::ALL)
+}
+
+/// `N` new requests.
+pub(super) fn array_of<const N: usize>(new_request: impl Fn() -> Acquire) -> [Acquire; N] {
+    std::array::from_fn(|_| new_request())
 }
 
 /// Changes of a request.
 pub(super) trait With {
     fn waiting(self, queue_ttl: Duration) -> Self;
     fn ttl(self, ttl: Duration) -> Self;
-    fn of(self, owner: &Owner, owner_limit: u32) -> Self;
+    fn owned_by(self, owner: &Owner, owner_limit: u32) -> Self;
 }
 
 impl With for Acquire {
@@ -246,9 +298,18 @@ impl With for Acquire {
         Self { ttl, ..self }
     }
 
-    fn of(self, owner: &Owner, owner_limit: u32) -> Self {
+    fn owned_by(self, owner: &Owner, owner_limit: u32) -> Self {
         Self { owner: Some(owner.clone()), owner_limit, ..self }
     }
+}
+
+/// Asks every other millisecond until the condition is true, for at most [`HANG_LIMIT`].
+pub(super) async fn wait_until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
+    eventually(what, || async {
+        let is_true = condition().await;
+        if is_true { Some(()) } else { None }
+    })
+    .await;
 }
 
 /// Asks every other millisecond until there is an answer, for at most [`HANG_LIMIT`].
@@ -261,6 +322,7 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
         }
         assert!(env.now() < deadline, "not within {HANG_LIMIT:?}: {what}");
         // This sleep follows the clock of the runtime, so its steps are exact if that is paused.
-        Env::steady(0).sleep(Duration::from_millis(2)).await;
+        let unused_seed = 0;
+        Env::steady(unused_seed).sleep(Duration::from_millis(2)).await;
     }
 }

@@ -63,7 +63,8 @@ impl Subject {
     }
 
     async fn open(&self) -> Arc<dyn Store> {
-        (self.0)().await
+        let Self(open) = self;
+        open().await
     }
 }
 
@@ -98,7 +99,11 @@ impl Promise {
     ///
     /// When the future is dropped, some locks with new names stay in the store until they expire.
     pub async fn check(&self, subject: Subject) -> bool {
-        let is_made = (self.is_made_by)(&*subject.open().await);
+        // The handle is dropped before the check opens its own.
+        let is_made = {
+            let store = subject.open().await;
+            (self.is_made_by)(&*store)
+        };
         if is_made {
             (self.check)(subject).await;
         }
@@ -112,6 +117,7 @@ impl fmt::Debug for Promise {
     }
 }
 
+/// The promise that the function `$name` checks. Each `if` names a capability that a store needs to make this promise.
 macro_rules! promise {
     ($name:ident if notes) => {
         Promise { is_made_by: |store| store.note_store().is_some(), ..promise!($name) }

@@ -1,4 +1,6 @@
 //! Notes, for the stores that have them.
+//!
+//! `here` and `there` are two handles of the store, as two processes would have them.
 
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ async fn get(store: &Arc<dyn Store>, key: &Key) -> Option<Note> {
     notes(store).get(key).await.expect("the note can be read")
 }
 
+/// Writes the note unless the stored one has the same or a higher version. Returns the note that is stored afterwards.
 async fn raise(store: &Arc<dyn Store>, key: &Key, note: &Note) -> Note {
     notes(store).raise(key, note).await.expect("the note can be written")
 }
@@ -30,15 +33,16 @@ async fn remove(store: &Arc<dyn Store>, key: &Key) {
     notes(store).remove(key).await.expect("the note can be removed");
 }
 
-/// The versions are neighbours where text, doubles or signed numbers would have another order.
-///
 /// It fails if an equal version replaces the note.
 pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
-    let (here, there, key) = (subject.open().await, subject.open().await, new_key(""));
+    let here = subject.open().await;
+    let there = subject.open().await;
+    let key = new_key("");
     assert_eq!(get(&here, &key).await, None);
-    for version in
-        [1, 10, 16, (1 << 53) + 1, 1 << 63, 1 << 64, 1 << 127, u128::MAX].into_iter().flat_map(|n| [n - 1, n])
-    {
+    // A store that compares versions as text, doubles or signed numbers orders one of these wrongly with the version before it.
+    let boundaries: [u128; 8] = [1, 10, 16, (1 << 53) + 1, 1 << 63, 1 << 64, 1 << 127, u128::MAX];
+    let versions = boundaries.into_iter().flat_map(|boundary| [boundary - 1, boundary]);
+    for version in versions {
         let higher = note(version, version.to_string());
         assert_eq!(raise(&here, &key, &higher).await, higher);
         assert_eq!(raise(&here, &key, &higher).await, higher, "a write can be repeated");
@@ -53,13 +57,16 @@ pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
 ///
 /// It fails if an equal version replaces the note.
 pub(super) async fn at_most_one_writer_gets_a_version_of_a_note(subject: Subject) {
-    let (stores, key) = (join_all((0..3).map(|_| subject.open())).await, &new_key(""));
+    let stores = join_all((0..3).map(|_| subject.open())).await;
+    let key = &new_key("");
     for version in 1..=10 {
-        let writers = stores.iter().zip(0_u8..).map(|(store, writer)| async move {
-            let own = note(version, [writer]);
-            notes(store).raise(key, &own).await.is_ok_and(|stored| stored == own)
+        let writes = stores.iter().enumerate().map(|(writer, store)| async move {
+            let own_note = note(version, [writer as u8]);
+            let stored = notes(store).raise(key, &own_note).await;
+            stored.is_ok_and(|stored| stored == own_note)
         });
-        let winners = join_all(writers).await.into_iter().filter(|has_won| *has_won).count();
+        let has_won: Vec<bool> = join_all(writes).await;
+        let winners = has_won.into_iter().filter(|has_won| *has_won).count();
         assert!(winners <= 1, "{winners} writers got version {version}");
         assert_eq!(get(&stores[0], key).await.map(|note| note.version), Some(version));
     }
@@ -68,7 +75,9 @@ pub(super) async fn at_most_one_writer_gets_a_version_of_a_note(subject: Subject
 
 /// It fails if `remove` does nothing.
 pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
-    let (here, there, names) = (subject.open().await, subject.open().await, odd_names());
+    let here = subject.open().await;
+    let there = subject.open().await;
+    let names = odd_names();
     for key in &names {
         raise(&here, key, &note(7, key.as_str())).await;
     }
@@ -79,6 +88,7 @@ pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
         assert_eq!(get(&there, key).await, Some(note(7, key.as_str())));
         remove(&there, key).await;
     }
+    // Removing a note a second time is no error.
     remove(&there, &names[0]).await;
     let listed = notes(&here).list().await.expect("the notes can be listed");
     assert!(!names.iter().any(|key| listed.contains(key)), "removed notes are not listed");
@@ -89,12 +99,15 @@ pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
 /// It fails if `remove` does nothing.
 pub(super) async fn a_note_and_its_lock_leave_each_other_alone(subject: Subject) {
     let lock = Lock::new(&subject).await;
-    let (store, key) = (&lock.store, &lock.key);
-    let longest = note(1, (0..=u8::MAX).cycle().take(Note::MAX).collect::<Vec<_>>());
+    let store = &lock.store;
+    let key = &lock.key;
+    let longest_value: Vec<u8> = (0..=u8::MAX).cycle().take(Note::MAX).collect();
+    let longest = note(1, longest_value);
     raise(store, key, &longest).await;
     let locks = store.scan().await.expect("the locks can be listed");
     assert!(!locks.iter().any(|name| name.as_str().contains(key.as_str())), "a note is no lock");
-    let (first, second) = (mutex(), mutex());
+    let first = mutex();
+    let second = mutex();
     lock.must_get(&first).await;
     lock.release(first.id).await;
     assert_eq!(get(store, key).await, Some(longest));

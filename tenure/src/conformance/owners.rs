@@ -1,8 +1,14 @@
 //! Owners that hold a lock more than once.
+//!
+//! `mutex()` and `reader()` each make a new request, which does not queue. With `.waiting(queue_ttl)` it does. `here` and
+//! `there` are two handles of the store, as two processes would have them.
 
 use super::Subject;
-use super::lock::{LONG, Lock, With, mutex, new_key, reader};
+use super::lock::{LONG, Lock, With, array_of, mutex, new_key, reader};
 use crate::record::{Outcome, Owner, Refusal};
+
+/// How many requests an owner may have at once, in the checks that are not about this limit.
+const OWNER_LIMIT: u32 = 3;
 
 fn new_owner() -> Owner {
     Owner::new(new_key("owner-").as_str())
@@ -14,19 +20,22 @@ fn new_owner() -> Owner {
 /// It fails if owners are not compared, if each hold has a fence of its own, or if a release ends all holds of the owner.
 pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
-    let (one, other) = (new_owner(), new_owner());
-    let (first, again, inner) = (mutex().of(&one, 3), mutex().of(&one, 3), reader().of(&one, 3));
+    let one = new_owner();
+    let other = new_owner();
+    let first = mutex().owned_by(&one, OWNER_LIMIT);
+    let again = mutex().owned_by(&one, OWNER_LIMIT);
+    let inner = reader().owned_by(&one, OWNER_LIMIT);
     let fence = here.must_get(&first).await.fence;
     assert_eq!(there.must_get(&again).await.fence, fence);
     assert_eq!(there.must_get(&inner).await.fence, fence);
-    let others = [mutex(), reader(), mutex().of(&other, 3)];
+    let requests_of_others = [mutex(), reader(), mutex().owned_by(&other, OWNER_LIMIT)];
     for released in [inner, first, again] {
-        for other in &others {
-            there.must_not_get(other).await;
+        for request in &requests_of_others {
+            there.must_not_get(request).await;
         }
         here.release(released.id).await;
     }
-    assert!(there.must_get(&others[0]).await.fence > fence);
+    assert!(there.must_get(&requests_of_others[0]).await.fence > fence);
 }
 
 /// Holders and waiters count. Asking again for one of them does not.
@@ -35,10 +44,12 @@ pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
 pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
-    let requests = [(); 3].map(|()| mutex().of(&owner, 2));
+    let owner_limit = 2;
+    let requests = array_of::<3>(|| mutex().owned_by(&owner, owner_limit));
     lock.must_get(&requests[0]).await;
     lock.must_get(&requests[1]).await;
     assert_eq!(lock.acquire(&requests[2]).await.outcome, Outcome::Refused(Refusal::OwnerLimit));
+    // A repeated request does not count again.
     lock.must_get(&requests[1]).await;
     lock.release(requests[0].id).await;
     lock.must_get(&requests[2]).await;
@@ -50,6 +61,7 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
         let waiters = requests.map(|request| request.waiting(LONG));
         lock.must_not_get(&waiters[0]).await;
         lock.must_not_get(&waiters[1]).await;
+        // A repeated request does not count again.
         lock.must_not_get(&waiters[1]).await;
         assert_eq!(lock.acquire(&waiters[2]).await.outcome, Outcome::Refused(Refusal::OwnerLimit));
     }
@@ -61,7 +73,8 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
 pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
-    let (first, again) = (reader().of(&owner, 3), reader().of(&owner, 3).waiting(LONG));
+    let first = reader().owned_by(&owner, OWNER_LIMIT);
+    let again = reader().owned_by(&owner, OWNER_LIMIT).waiting(LONG);
     let writer = mutex().waiting(LONG);
     lock.must_get(&first).await;
     lock.must_not_get(&writer).await;
@@ -78,17 +91,19 @@ pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject
 pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
-    let (read, write) = (reader().of(&owner, 3), mutex().of(&owner, 3).waiting(LONG));
-    let (other, writer) = (reader(), mutex().waiting(LONG));
+    let read = reader().owned_by(&owner, OWNER_LIMIT);
+    let upgrade = mutex().owned_by(&owner, OWNER_LIMIT).waiting(LONG);
+    let other_reader = reader();
+    let writer = mutex().waiting(LONG);
     lock.must_get(&read).await;
-    let fence = lock.must_get(&other).await.fence;
+    let fence = lock.must_get(&other_reader).await.fence;
     lock.must_not_get(&writer).await;
-    assert_eq!(lock.must_not_get(&write).await.0, 0, "it waits ahead of the writer");
+    assert_eq!(lock.must_not_get(&upgrade).await.ahead, 0, "it waits ahead of the writer");
     lock.must_not_get(&reader()).await;
-    lock.release(other.id).await;
+    lock.release(other_reader.id).await;
     lock.must_not_get(&writer).await;
-    assert!(lock.must_get(&write).await.fence > fence);
-    for request in [read, write] {
+    assert!(lock.must_get(&upgrade).await.fence > fence);
+    for request in [read, upgrade] {
         lock.must_not_get(&writer).await;
         lock.release(request.id).await;
     }
@@ -101,14 +116,16 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
 /// It fails if the store does not look for a waiter that holds the lock.
 pub(super) async fn two_upgrades_are_a_deadlock(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
-    let (one, other) = (new_owner(), new_owner());
-    let reads = [reader().of(&one, 3), reader().of(&other, 3)];
-    let writes = [mutex().of(&one, 3).waiting(LONG), mutex().of(&other, 3).waiting(LONG)];
+    let one = new_owner();
+    let other = new_owner();
+    let reads = [reader().owned_by(&one, OWNER_LIMIT), reader().owned_by(&other, OWNER_LIMIT)];
+    let upgrades =
+        [mutex().owned_by(&one, OWNER_LIMIT).waiting(LONG), mutex().owned_by(&other, OWNER_LIMIT).waiting(LONG)];
     here.must_get(&reads[0]).await;
     there.must_get(&reads[1]).await;
-    here.must_not_get(&writes[0]).await;
-    assert_eq!(there.acquire(&writes[1]).await.outcome, Outcome::Refused(Refusal::Deadlock));
-    assert_eq!(here.requests().await.1, [writes[0].id], "the second is not queued");
+    here.must_not_get(&upgrades[0]).await;
+    assert_eq!(there.acquire(&upgrades[1]).await.outcome, Outcome::Refused(Refusal::Deadlock));
+    assert_eq!(here.requests().await.waiters, [upgrades[0].id], "the second is not queued");
     there.release(reads[1].id).await;
-    here.must_get(&writes[0]).await;
+    here.must_get(&upgrades[0]).await;
 }

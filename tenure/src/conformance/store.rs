@@ -1,4 +1,8 @@
 //! The store as a whole: several operations at once, reading, and what is left behind.
+//!
+//! `mutex()`, `reader()` and `permits_out_of(count, limit)` each make a new request, which does not queue. With
+//! `.waiting(queue_ttl)` it does. `here` and `there` are two handles of the store, as two processes would have them.
+//! `expiring` runs an operation and also returns the times between which its effect must end. `until_expired` checks those times.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,12 +14,17 @@ use futures_util::{StreamExt, future::select, stream::FuturesUnordered};
 
 use super::Subject;
 use super::grants::odd_names;
-use super::lock::{Expiry, LONG, Lock, SHORT, With, eventually, mutex, new_id, new_key, permits};
+use super::lock::{Expiry, LONG, Lock, Requests, SHORT, With, mutex, new_id, new_key, permits_out_of, wait_until};
 use crate::base::env::{Env, Moment, spawn};
 use crate::base::key::Key;
-use crate::record::{Acquire, Micros, Op, Outcome, Owner, Refusal, Release, Reply, Role};
+use crate::record::{Acquire, Micros, Op, Outcome, Owner, Refusal, Release, Role, micros};
+use crate::store::Snapshot;
 
-/// The operation was carried out or not. A release with a tombstone ends it in both cases, and calls of others go on.
+/// How much longer a store may take to forget a lock than to end a hold.
+const DELAY_OF_FORGETTING: Micros = 2_000_000;
+
+/// The store may or may not have carried out a call whose future was dropped. A release with a tombstone ends the request in both
+/// cases, and the calls of others go on.
 ///
 /// It fails if there is no tombstone, and in most runs if a store ends when nobody takes an answer.
 pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
@@ -31,6 +40,7 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
                     tokio::task::yield_now().await;
                 }
             });
+            // If `give_up` ends first, this drops the unfinished call.
             drop(select(call, give_up).await);
         }
         here.release_with_tombstone(request.id, LONG).await;
@@ -49,60 +59,112 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
     let store = subject.open().await;
     assert!(store.apply_many(&[]).await.is_empty());
     let keys: Vec<Key> = (0..60).map(|_| new_key("many-")).collect();
-    for key in keys.iter().step_by(3) {
-        Lock::of(store.clone(), key.clone()).must_get(&permits(1, 2)).await;
+    let cases: Vec<Case> = Case::ALL.into_iter().cycle().take(keys.len()).collect();
+    for (key, case) in keys.iter().zip(&cases) {
+        if *case == Case::Refused {
+            Lock::of(store.clone(), key.clone()).must_get(&permits_out_of(1, 2)).await;
+        }
     }
+    // Applies one operation to each of the keys.
     let apply_many = async |ops: Vec<Op>| {
-        let ops: Vec<(Key, Op)> = keys.iter().cloned().zip(ops).collect();
-        let replies = store.apply_many(&ops).await.into_iter();
-        replies.map(|reply| reply.unwrap_or_else(|error| panic!("{error}")).outcome).collect::<Vec<Outcome>>()
+        let ops_with_keys: Vec<(Key, Op)> = keys.iter().cloned().zip(ops).collect();
+        let mut outcomes = Vec::new();
+        for reply in store.apply_many(&ops_with_keys).await {
+            outcomes.push(reply.unwrap_or_else(|error| panic!("{error}")).outcome);
+        }
+        outcomes
     };
+
     let requests: Vec<Acquire> = keys.iter().map(|_| mutex()).collect();
     let outcomes = apply_many(requests.iter().cloned().map(Op::Acquire).collect()).await;
     assert_eq!(outcomes.len(), keys.len());
     for (i, outcome) in outcomes.into_iter().enumerate() {
-        match outcome {
-            Outcome::Refused(refusal) if i % 3 == 0 => assert_eq!(refusal, Refusal::LimitMismatch { limit: 2 }),
-            Outcome::Held { .. } if i % 3 != 0 => {}
-            other => panic!("operation {i}: {other:?}"),
+        match (cases[i], outcome) {
+            (Case::Refused, Outcome::Refused(refusal)) => assert_eq!(refusal, Refusal::LimitMismatch { limit: 2 }),
+            (Case::StaysHeld | Case::Released, Outcome::Held { .. }) => {}
+            (_, other) => panic!("operation {i}: {other:?}"),
         }
     }
-    // One third releases requests that nobody made.
-    let ids = requests.iter().enumerate().map(|(i, request)| if i % 3 == 1 { new_id() } else { request.id });
-    let releases = ids.map(|id| Op::Release(Release { id, tombstone: Duration::ZERO, fence: 0 }));
-    let outcomes = apply_many(releases.collect()).await;
-    let was = |i: usize| if i % 3 == 2 { Role::Holder } else { Role::None };
-    assert_eq!(outcomes, (0..keys.len()).map(|i| Outcome::NotHeld { was: was(i) }).collect::<Vec<_>>());
+
+    let mut releases = Vec::new();
+    let mut expected = Vec::new();
+    for (request, case) in requests.iter().zip(cases) {
+        let id = if case == Case::StaysHeld { new_id() } else { request.id };
+        releases.push(Op::Release(Release::new(id)));
+        let was = if case == Case::Released { Role::Holder } else { Role::None };
+        expected.push(Outcome::NotHeld { was });
+    }
+    assert_eq!(apply_many(releases).await, expected);
 }
 
-/// Anybody can read them: in order, with owner, permits, times, fence, and their metadata byte for byte.
+/// What happens to the request for one of the locks in [`many_operations_are_answered_in_order`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Case {
+    /// The lock is in use as a semaphore, so the store refuses the request for a mutex.
+    Refused,
+    /// The request is granted, and the release names a request that nobody made.
+    StaysHeld,
+    /// The request is granted and released.
+    Released,
+}
+
+impl Case {
+    const ALL: [Self; 3] = [Self::Refused, Self::StaysHeld, Self::Released];
+}
+
+/// Anybody can read the holders and waiters: in order, with owner, permits, times, fence, and their metadata byte for byte.
 ///
 /// It fails if metadata is read as text, if waiters are missing, or if a waiter is shown that has expired.
 pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let every_byte: Bytes = (0..=255).collect();
     let owner = Owner::new("an owner: \u{1f512} \0 \"'");
-    let first = Acquire { meta: every_byte.clone(), ..permits(2, 3).of(&owner, 5) };
-    let second = Acquire { meta: Bytes::from_static(b"second"), ..permits(1, 3) };
-    let third = Acquire { meta: every_byte.clone(), ..permits(3, 3).waiting(LONG).of(&Owner::new("third"), 1) };
-    let (a, b) = (here.must_get(&first).await, there.must_get(&second).await);
-    let asked = here.acquire(&third).await.now;
-    here.must_not_get(&permits(1, 3).waiting(SHORT)).await;
+    let first_owner_limit = 5;
+    let third_owner_limit = 1;
+    let first = Acquire { meta: every_byte.clone(), ..permits_out_of(2, 3).owned_by(&owner, first_owner_limit) };
+    let second = Acquire { meta: Bytes::from_static(b"second"), ..permits_out_of(1, 3) };
+    let third = Acquire {
+        meta: every_byte.clone(),
+        ..permits_out_of(3, 3).waiting(LONG).owned_by(&Owner::new("third"), third_owner_limit)
+    };
+    let first_grant = here.must_get(&first).await;
+    let second_grant = there.must_get(&second).await;
+    let queued_at = here.acquire(&third).await.now;
+    here.must_not_get(&permits_out_of(1, 3).waiting(SHORT)).await;
 
-    eventually("the last waiter expires", || async { (there.requests().await.1 == [third.id]).then_some(()) }).await;
-    let snapshot = there.read().await;
-    let (record, now) = (snapshot.record, snapshot.now);
-    assert_eq!((record.limit, record.fence), (3, b.fence));
-    assert!(b.now <= now && now < b.until);
-    let holders: Vec<_> = record.holders.iter().map(|e| (e.id, e.owner.clone(), e.permits, e.since, e.until)).collect();
-    let expected = [(first.id, Some(owner), 2, a.now, a.until), (second.id, None, 1, b.now, b.until)];
-    assert_eq!(holders, expected);
-    assert_eq!((record.holders[0].fence, record.holders[1].fence), (a.fence, b.fence));
-    assert_eq!((&record.holders[0].meta, &record.holders[1].meta), (&every_byte, &second.meta));
+    wait_until("the last waiter expires", || async { there.requests().await.waiters == [third.id] }).await;
+    let Snapshot { record, now } = there.read().await;
+    assert_eq!(record.limit, 3);
+    assert_eq!(record.fence, second_grant.fence);
+    assert!(second_grant.now <= now && now < second_grant.until);
+    assert_eq!(record.holders.len(), 2);
+
+    let holder = &record.holders[0];
+    assert_eq!(holder.id, first.id);
+    assert_eq!(holder.owner, Some(owner));
+    assert_eq!(holder.permits, 2);
+    assert_eq!(holder.since, first_grant.now);
+    assert_eq!(holder.until, first_grant.until);
+    assert_eq!(holder.fence, first_grant.fence);
+    assert_eq!(holder.meta, every_byte);
+
+    let holder = &record.holders[1];
+    assert_eq!(holder.id, second.id);
+    assert_eq!(holder.owner, None);
+    assert_eq!(holder.permits, 1);
+    assert_eq!(holder.since, second_grant.now);
+    assert_eq!(holder.until, second_grant.until);
+    assert_eq!(holder.fence, second_grant.fence);
+    assert_eq!(holder.meta, second.meta);
+
     let waiter = &record.queue[0];
-    assert_eq!((waiter.id, waiter.permits, waiter.owner.as_ref().map(Owner::as_str)), (third.id, 3, Some("third")));
-    assert_eq!((waiter.since, waiter.until), (asked, asked + LONG.as_micros() as Micros));
-    assert_eq!((waiter.fence, &waiter.meta), (0, &every_byte));
+    assert_eq!(waiter.id, third.id);
+    assert_eq!(waiter.owner.as_ref().map(Owner::as_str), Some("third"));
+    assert_eq!(waiter.permits, 3);
+    assert_eq!(waiter.since, queued_at);
+    assert_eq!(waiter.until, queued_at + micros(LONG));
+    assert_eq!(waiter.fence, 0);
+    assert_eq!(waiter.meta, every_byte);
 }
 
 /// The list is sorted, and has each name once, as it was given.
@@ -127,22 +189,28 @@ pub(super) async fn scanning_lists_every_name(subject: Subject) {
 pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let retention = SHORT * 2;
-    let is_no_node = here.store.capabilities().kept_since == Micros::MAX;
+    // Only a node of a quorum has to remember the fence. A store cannot be one if it does not know since when it has kept its data.
+    let may_forget_early = here.store.capabilities().kept_since == Micros::MAX;
+    // The first hold is released, and the second one expires.
     for is_released in [true, false] {
         let ttl = if is_released { LONG } else { SHORT };
         let request = Acquire { retention, ..mutex().ttl(ttl) };
         let (held, mut expiry) = here.expiring(ttl + retention, here.must_get(&request)).await;
         if is_released {
-            (_, expiry) = here.expiring(retention, here.release(request.id)).await;
+            // The retention counts from the release.
+            let (_, expiry_after_release) = here.expiring(retention, here.release(request.id)).await;
+            expiry = expiry_after_release;
         }
-        let is_forgotten = |_| async {
-            let (record, names) = (there.read().await.record, there.store.scan().await.expect("it can be scanned"));
-            // Only a node of a quorum has to remember the fence.
-            let may_forget = is_no_node || there.read().await.now >= expiry.earliest;
+        let is_forgotten = |_asked_at| async {
+            let record = there.read().await.record;
+            let names = there.store.scan().await.expect("it can be scanned");
+            let may_forget = may_forget_early || there.read().await.now >= expiry.earliest;
             assert!(record.fence == held.fence || may_forget, "before {expiry:?}: {record:?}");
             !names.contains(&there.key) && record.fence == 0 && record.is_empty()
         };
-        there.until_expired(Expiry { earliest: 0, delay: expiry.delay + 2_000_000, ..expiry }, is_forgotten).await;
+        // `is_forgotten` checks the earliest time, so `until_expired` only has to check the latest.
+        let upper_bound = Expiry { earliest: 0, latest: expiry.latest, delay: expiry.delay + DELAY_OF_FORGETTING };
+        there.until_expired(upper_bound, is_forgotten).await;
     }
 }
 
@@ -151,62 +219,96 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
 ///
 /// It fails if holders are not counted, or if a store loads and writes the record in two steps.
 pub(super) async fn many_tasks_never_exceed_the_limit(subject: Subject) {
-    for (kind, limit) in [(mutex as fn() -> Acquire, 1), (|| permits(1, 3), 3)] {
-        let lock = Lock::new(&subject).await;
-        let seen = Arc::new(Seen { limit, ..Seen::default() });
-        let mut tasks = FuturesUnordered::new();
-        for _ in 0..4 {
-            let handle = lock.other_handle(&subject).await;
-            let task = || spawn(acquire_often(handle.clone(), kind, seen.clone())).expect("a tokio runtime");
-            tasks.extend((0..8).map(|_| task()));
-        }
-        while let Some(task) = tasks.next().await {
-            // The other tasks may wait for the one that failed, so it has to end the check.
-            task.expect("no task fails");
-        }
-        assert_eq!(lock.requests().await, (vec![], vec![]));
-    }
+    run_many_tasks(&subject, Contest { new_request: mutex, limit: 1 }).await;
+    run_many_tasks(&subject, Contest { new_request: || permits_out_of(1, 3), limit: 3 }).await;
 }
 
-/// What the tasks have seen together.
-#[derive(Default)]
-struct Seen {
+/// What the tasks ask for.
+#[derive(Clone, Copy)]
+struct Contest {
+    new_request: fn() -> Acquire,
+    /// How many tasks may hold the lock at once.
     limit: u64,
+}
+
+/// What the tasks have observed together.
+#[derive(Default)]
+struct Observed {
+    /// How many tasks hold the lock.
     holders: AtomicU64,
     last_fence: AtomicU64,
-    granted_at: AtomicU64,
+    /// The [`Moment`] at which a task last got the lock.
+    last_grant_at: AtomicU64,
 }
 
-async fn acquire_often(lock: Lock, kind: fn() -> Acquire, seen: Arc<Seen>) {
+async fn run_many_tasks(subject: &Subject, contest: Contest) {
+    const HANDLES: usize = 4;
+    const TASKS_PER_HANDLE: usize = 8;
+    let lock = Lock::new(subject).await;
+    let observed = Arc::new(Observed::default());
+    let mut tasks = FuturesUnordered::new();
+    for _ in 0..HANDLES {
+        let handle = lock.other_handle(subject).await;
+        for _ in 0..TASKS_PER_HANDLE {
+            let task = spawn(acquire_often(handle.clone(), contest, observed.clone()));
+            tasks.push(task.expect("a tokio runtime"));
+        }
+    }
+    while let Some(task) = tasks.next().await {
+        // The other tasks may wait for the one that failed, so it has to end the check.
+        task.expect("no task fails");
+    }
+    assert_eq!(lock.requests().await, Requests { holders: vec![], waiters: vec![] });
+}
+
+/// Acquires and releases the lock four times, and checks the number of holders and the fence each time.
+async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
+    let Contest { new_request, limit } = contest;
     let env = Env::system();
-    let notifies = lock.store.capabilities().notifications;
+    let has_notifications = lock.store.capabilities().notifications;
     for _ in 0..4 {
-        let request = kind().waiting(LONG);
+        let request = new_request().waiting(LONG);
         let mut watch = lock.store.watch(&lock.key, request.id);
         let begun = env.now();
         let fence = loop {
             let asked = env.now();
-            let Reply { outcome, .. } = lock.acquire(&request).await;
-            let took = (env.now() - asked).as_millis() as u64;
+            let outcome = lock.acquire(&request).await.outcome;
+            let took = env.now() - asked;
             let pause = match outcome {
                 Outcome::Held { fence, .. } => break fence,
-                // Clients ask at least every third of the time in the queue, which is 10 s here.
-                Outcome::Busy { .. } if notifies => 500,
-                // Each waiter ahead needs two operations. Asking sooner would only keep a slow store from carrying them out.
-                Outcome::Busy { ahead, .. } => (2 + 2 * u64::from(ahead) * took.max(1)).min(1_000),
+                // A client asks again within a third of its `queue_ttl`, which would be 10 s here.
+                Outcome::Busy { .. } if has_notifications => Duration::from_millis(500),
+                Outcome::Busy { ahead, .. } => polling_pause(ahead, took),
                 other => panic!("neither granted nor busy: {other:?}"),
             };
-            let progress = begun.max(Moment(seen.granted_at.load(SeqCst)));
-            assert!(env.now() - progress < LONG, "nobody got the lock for {LONG:?}");
-            env.timeout(Duration::from_millis(pause), watch.next()).await;
+            let last_grant_at = Moment(observed.last_grant_at.load(SeqCst));
+            let without_progress_since = begun.max(last_grant_at);
+            assert!(env.now() - without_progress_since < LONG, "nobody got the lock for {LONG:?}");
+            env.timeout(pause, watch.next()).await;
         };
-        seen.granted_at.store(env.now().0, SeqCst);
-        let holders = seen.holders.fetch_add(1, SeqCst) + 1;
-        assert!(holders <= seen.limit, "{holders} hold it, and the limit is {}", seen.limit);
-        let before = seen.last_fence.fetch_max(fence, SeqCst);
-        assert!(seen.limit > 1 || before < fence, "{fence} was granted after {before}");
+        let Moment(granted_at) = env.now();
+        observed.last_grant_at.store(granted_at, SeqCst);
+        let other_holders = observed.holders.fetch_add(1, SeqCst);
+        let holders = other_holders + 1;
+        assert!(holders <= limit, "{holders} hold it, and the limit is {limit}");
+        let fence_before = observed.last_fence.fetch_max(fence, SeqCst);
+        let is_mutex = limit == 1;
+        if is_mutex {
+            assert!(fence_before < fence, "{fence} was granted after {fence_before}");
+        }
+        // Let the other tasks run while this one holds the lock.
         tokio::task::yield_now().await;
-        seen.holders.fetch_sub(1, SeqCst);
+        observed.holders.fetch_sub(1, SeqCst);
         lock.release(request.id).await;
     }
+}
+
+/// How long a waiter pauses before it asks a store without notifications again. `took` is the time of its last operation.
+fn polling_pause(waiters_ahead: u32, took: Duration) -> Duration {
+    // Each waiter ahead needs two operations. Asking sooner would only keep a slow store from carrying them out.
+    let operations_ahead = 2 * u64::from(waiters_ahead);
+    let millis_per_operation = (took.as_millis() as u64).max(1);
+    let time_for_those_ahead = Duration::from_millis(operations_ahead * millis_per_operation);
+    let pause = Duration::from_millis(2) + time_for_those_ahead;
+    pause.min(Duration::from_secs(1))
 }
