@@ -4,8 +4,9 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use super::in_root::HoldInfo;
+use super::methods::with_timeout;
 use crate::base::env::spawn;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::{
     Client, Events, Fence, HoldState, LockBuilder, LockInfo, Loss, Metrics, NodeHealth, Result, Ticket, Txid, Wait,
     block_on,
@@ -68,11 +69,11 @@ impl Lock {
     }
 
     pub fn lock(&self, timeout: Option<Duration>) -> Result<Guard> {
-        block_on(timeout.into_iter().fold(self.0.lock(), Wait::timeout)).map(Guard)
+        block_on(with_timeout(self.0.lock(), timeout)).map(Guard)
     }
 
     pub fn lease(&self, term: Duration, timeout: Option<Duration>) -> Result<Lease> {
-        block_on(timeout.into_iter().fold(self.0.lease(term), Wait::timeout)).map(Lease::new)
+        block_on(with_timeout(self.0.lease(term), timeout)).map(Lease::new)
     }
 
     pub fn begin_transaction(&self, describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
@@ -127,12 +128,16 @@ impl Guard {
 
     pub fn on_lost(&self, report: impl FnOnce(Loss) + Send + 'static) {
         let lost = self.0.lost();
-        block_on(async { drop(spawn(async { report(lost.await) })) });
+        let report_loss = async { report(lost.await) };
+        // `spawn` needs a runtime, which `block_on` has. The task goes on without its handle.
+        block_on(async { drop(spawn(report_loss)) });
     }
 
     pub fn begin_transaction(&self, describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
         let begun = self.0.begin_transaction();
-        block_on(describe(Wait::new(async move |_| begun))).map(Transaction)
+        // There is no lock to wait for, but `describe` takes a `Wait`.
+        let wait = Wait::new(async move |_timeout| begun);
+        block_on(describe(wait)).map(Transaction)
     }
 
     pub fn release(self) -> Result<bool> {
@@ -152,10 +157,6 @@ impl Lease {
         Self { ticket: lease.ticket().clone(), lease: Mutex::new(lease) }
     }
 
-    fn lease(&self) -> MutexGuard<'_, crate::Lease> {
-        self.lease.lock()
-    }
-
     pub fn fence(&self) -> Fence {
         self.ticket.fence()
     }
@@ -165,7 +166,7 @@ impl Lease {
     }
 
     pub fn remaining(&self) -> Duration {
-        self.lease().remaining()
+        self.lease.lock().remaining()
     }
 
     pub fn refresh(&mut self) -> Result<()> {
@@ -176,18 +177,23 @@ impl Lease {
     }
 
     pub fn release(&self) -> Result<bool> {
-        was_held(block_on(self.lease().release()))
+        was_held(block_on(self.lease.lock().release()))
     }
 
     pub fn into_guard(self) -> Guard {
         let lease = self.lease.into_inner();
-        // Its renewals need a runtime.
+        // The guard's renewals need a runtime, which `block_on` has.
         Guard(block_on(async { lease.into_guard() }))
     }
 }
 
+/// The old result of a release: `false` instead of the error for a lost lock.
 fn was_held(released: Result<()>) -> Result<bool> {
-    released.map(|()| true).or_else(|error| if error.is_lost() { Ok(false) } else { Err(error) })
+    match released {
+        Ok(()) => Ok(true),
+        Err(error) if error.is_lost() => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 #[derive(Debug)]

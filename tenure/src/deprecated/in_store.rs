@@ -31,15 +31,28 @@ impl QuorumBuilder {
 impl Quorum {
     old! {
         "use `change_members`" pub async fn add(&self, name: &str) -> Result<()> {
-            exchange(self, None, Some(name)).await
+            let members = self.members().await?.members;
+            let mut wanted = names(&members);
+            check_is_new(&wanted, name)?;
+            wanted.push(name);
+            self.change_members(&wanted, ignore_step).await
         }
 
         "use `change_members`" pub async fn remove(&self, name: &str) -> Result<()> {
-            exchange(self, Some(name), None).await
+            let members = self.members().await?.members;
+            let mut wanted = names(&members);
+            let index = index_of(&wanted, name)?;
+            wanted.remove(index);
+            self.change_members(&wanted, ignore_step).await
         }
 
         "use `change_members`" pub async fn replace(&self, old: &str, new: &str) -> Result<()> {
-            exchange(self, Some(old), Some(new)).await
+            let members = self.members().await?.members;
+            let mut wanted = names(&members);
+            check_is_new(&wanted, new)?;
+            let index = index_of(&wanted, old)?;
+            wanted[index] = new;
+            self.change_members(&wanted, ignore_step).await
         }
 
         "use `change_members`" pub async fn finish_change(&self, report: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
@@ -48,27 +61,30 @@ impl Quorum {
         }
 
         "use `change_members`" pub async fn undo_change(&self, report: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
-            let now = self.members().await?;
-            if now.becoming.is_some() { self.change_members(&names(&now.members), report).await } else { Ok(()) }
+            let present = self.members().await?;
+            let is_changing = present.becoming.is_some();
+            if !is_changing {
+                return Ok(());
+            }
+            self.change_members(&names(&present.members), report).await
         }
     }
 }
 
-async fn exchange(quorum: &Quorum, old: Option<&str>, new: Option<&str>) -> Result<()> {
-    let members = quorum.members().await?.members;
-    let mut members = names(&members);
-    if let Some(new) = new.filter(|new| members.contains(new)) {
-        return Err(invalid(format!("{new:?} is already a member")));
+fn check_is_new(members: &[&str], name: &str) -> Result<()> {
+    if members.contains(&name) {
+        return Err(invalid(format!("{name:?} is already a member")));
     }
-    match (old, members.iter().position(|member| Some(*member) == old)) {
-        (None, _) => members.extend(new),
-        (_, Some(place)) => drop(members.splice(place..=place, new)),
-        (Some(old), None) => {
-            return Err(invalid(format!("{old:?} is not a member: the members are {}", members.join(", "))));
-        }
-    }
-    quorum.change_members(&members, drop).await
+    Ok(())
 }
+
+fn index_of(members: &[&str], name: &str) -> Result<usize> {
+    let index = members.iter().position(|member| *member == name);
+    index.ok_or_else(|| invalid(format!("{name:?} is not a member: the members are {}", members.join(", "))))
+}
+
+/// The old methods do not report the steps of a change.
+fn ignore_step(_step: ChangeStep) {}
 
 fn names(members: &[String]) -> Vec<&str> {
     members.iter().map(String::as_str).collect()

@@ -18,11 +18,12 @@ impl Client {
     }
 }
 
+/// The old setters that both builders have.
 macro_rules! options {
     () => {
         old! {
             "use `queue_ttl`" pub fn patience(self, queue_ttl: Duration) -> Self {
-        self.queue_ttl(queue_ttl)
+                self.queue_ttl(queue_ttl)
             }
 
             "use `local_queue`" pub fn local_hand_off(self, on: bool) -> Self {
@@ -56,8 +57,12 @@ impl Guard {
     old! {
         "use `owner`, `fence`, `held_for`, `remaining` and `expires_at`" pub fn info(&self) -> HoldInfo {
             let Meta { host, pid, .. } = Meta::here(None);
+            let owner = match self.owner() {
+                Some(owner) => owner.to_owned(),
+                None => format!("{host}:{pid}"),
+            };
             HoldInfo {
-                owner: self.owner().map_or_else(|| format!("{host}:{pid}"), str::to_owned),
+                owner,
                 fence: self.fence(),
                 held_for: self.held_for(),
                 remaining: self.remaining(),
@@ -75,9 +80,18 @@ impl Wait<Transaction> {
 
         "use `Transaction::outcome_retention`" pub fn outcome_memory(self, memory: Duration) -> Self {
             Self::new(async move |timeout: Option<Duration>| {
-                Ok(timeout.into_iter().fold(self, Self::timeout).await?.outcome_retention(memory))
+                let transaction = with_timeout(self, timeout).await?;
+                Ok(transaction.outcome_retention(memory))
             })
         }
+    }
+}
+
+/// Limits the wait if there is a timeout. Otherwise the wait keeps the limit that it has.
+pub(super) fn with_timeout<T>(wait: Wait<T>, timeout: Option<Duration>) -> Wait<T> {
+    match timeout {
+        Some(timeout) => wait.timeout(timeout),
+        None => wait,
     }
 }
 

@@ -8,7 +8,7 @@ use crate::record::{Inbox, Micros, Notification, NotificationKind, Op, Record, R
 use crate::store::shared::{Capabilities, Hub, Snapshot, Store, Watch};
 use crate::{Error, ErrorKind, Key, Result};
 
-/// How often others may be faster before an operation fails.
+/// How often another client may change the record first before an operation fails.
 const RACES: usize = 1_000;
 
 #[async_trait]
@@ -32,7 +32,8 @@ pub struct Loaded {
 
 impl Loaded {
     fn record(&self, key: &Key) -> Result<Record> {
-        self.value.as_deref().map_or(Some(Record::default()), Record::from_bytes).ok_or_else(|| {
+        let Some(bytes) = &self.value else { return Ok(Record::default()) };
+        Record::from_bytes(bytes).ok_or_else(|| {
             let message =
                 format!("lock {key:?}: its record is damaged, or of another version. Let it expire, or delete it");
             Error::new(ErrorKind::Corrupt, message)
@@ -65,16 +66,26 @@ impl<R> Atomic<R> {
 #[async_trait]
 impl<R: Register> Store for Atomic<R> {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let Self(register) = self;
         for _ in 0..RACES {
-            let loaded = self.0.load(key).await?;
+            let loaded = register.load(key).await?;
             let before = loaded.record(key)?;
             let mut record = before.clone();
-            let (reply, notifications) = record.apply(op, loaded.now, &self.0.inbox());
-            if record == before || self.0.swap(key, loaded.version, record.to_bytes(), record.expires).await? {
-                let grants = notifications.iter().filter(|one| matches!(one.kind, NotificationKind::Granted(_)));
-                grants.for_each(|grant| self.0.push(grant));
-                return Ok(reply);
+            let (reply, notifications) = record.apply(op, loaded.now, &register.inbox());
+            if record != before {
+                let is_written = register.swap(key, loaded.version, record.to_bytes(), record.expires).await?;
+                if !is_written {
+                    // Another client has changed the record since it was loaded.
+                    continue;
+                }
             }
+            // A register can only deliver grants.
+            for notification in &notifications {
+                if matches!(notification.kind, NotificationKind::Granted(_)) {
+                    register.push(notification);
+                }
+            }
+            return Ok(reply);
         }
         Err(Error::new(
             ErrorKind::Unavailable,
@@ -102,17 +113,16 @@ impl<R: Register> Store for Atomic<R> {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let Traits { kind, queue, fence, push: notifications, durable, stale_reads, kept_since, members, .. } =
-            self.0.traits();
+        let traits = self.0.traits();
         Capabilities {
-            queue,
-            fence,
-            notifications,
-            durable,
-            stale_reads,
-            kept_since,
-            members,
-            ..Capabilities::new(kind)
+            queue: traits.queue,
+            fence: traits.fence,
+            notifications: traits.push,
+            durable: traits.durable,
+            stale_reads: traits.stale_reads,
+            kept_since: traits.kept_since,
+            members: traits.members,
+            ..Capabilities::new(traits.kind)
         }
     }
 }

@@ -47,7 +47,8 @@ impl Default for RingBuilder {
 
 impl RingBuilder {
     pub fn node(self, name: impl Into<Arc<str>>, weight: u32, store: Arc<dyn Store>) -> Self {
-        Self(self.0.weighted_node(&*name.into(), weight, store))
+        let name: Arc<str> = name.into();
+        Self(self.0.weighted_node(&*name, weight, store))
     }
 
     pub fn node_timeout(self, limit: Duration) -> Self {

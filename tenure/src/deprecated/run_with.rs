@@ -53,5 +53,6 @@ async fn call<A, E: IntoWorkError<M>, M>(
     work: &Mutex<impl AsyncFnMut(A) -> Result<(), E>>,
     argument: A,
 ) -> Result<(), WorkError> {
-    work.lock().await(argument).await.map_err(E::into_work_error)
+    let mut work = work.lock().await;
+    work(argument).await.map_err(E::into_work_error)
 }

@@ -21,11 +21,16 @@ impl ClientBuilder {
     /// Each sink gets each event, also if another one panics.
     #[doc(hidden)]
     pub fn sink(mut self, sink: impl Sink) -> Self {
-        let earlier = self.on_event.take();
+        let earlier_callback = self.on_event.take();
         self.on_event(move |event| {
-            let called = catch_unwind(AssertUnwindSafe(|| earlier.iter().for_each(|earlier| earlier(event))));
+            let earlier_call = match &earlier_callback {
+                Some(callback) => catch_unwind(AssertUnwindSafe(|| callback(event))),
+                None => Ok(()),
+            };
             sink.event(event);
-            called.unwrap_or_else(|panic| resume_unwind(panic));
+            if let Err(panic) = earlier_call {
+                resume_unwind(panic);
+            }
         })
     }
 }
@@ -61,7 +66,8 @@ impl Channel {
 
 impl Sink for Channel {
     fn event(&self, event: &Event) {
-        if self.sender.try_send(event.clone()).is_err() {
+        let sent = self.sender.try_send(event.clone());
+        if sent.is_err() {
             self.dropped.fetch_add(1, Relaxed);
         }
     }
