@@ -12,6 +12,9 @@ use crate::client::client::{Client, ClientBuilder};
 use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::{Capabilities, HoldListener, Memory, Note, NoteStore, NoteWatch, Snapshot, Store, Watch};
 
+/// The seed of the clients' random numbers.
+const SEED: u64 = 0;
+
 /// A builder for clients of a new memory store. They follow the clock of the present tokio runtime, so a paused test covers
 /// hours in a moment. Their wall clock begins at 2025-01-01 00:00 UTC, and their random numbers are the same in each run.
 ///
@@ -53,11 +56,11 @@ pub struct TestStore {
 impl TestStore {
     /// An empty store that is up.
     pub fn new() -> Self {
-        let env = Env::steady(0);
+        let env = Env::steady(SEED);
         let store = Arc::new(Switched { memory: Memory::on(env.clone()), is_down: AtomicBool::new(false) });
         let mut builder = Client::builder(store.clone());
         builder.env = env;
-        // Otherwise idle jobs would poll the store, and a simulated month would take long.
+        // All clients share one watch of the notes. Otherwise idle jobs would poll the store, and a simulated month would take long.
         builder.note_watch = Some(Arc::new(NoteWatch::shared_by_all()));
         Self { builder, store }
     }
@@ -88,6 +91,7 @@ struct Switched {
 }
 
 impl Switched {
+    /// The memory store, or the error of the outage.
     fn reach(&self) -> Result<&Memory> {
         if self.is_down.load(Relaxed) {
             return Err(Error::new(ErrorKind::Unavailable, "the test store is down until `set_down(false)`"));
