@@ -222,3 +222,44 @@ impl Marks {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::info::time;
+    use crate::job::state::Record;
+
+    /// An alert of each kind: a failed attempt, a gap at the slot 20, and a run in the future.
+    fn alerts() -> Vec<Alert> {
+        let failed = Record { fence: 10, attempt: 2, attempts: 3, ..Record::default() };
+        let ahead = Record { fence: 30, attempt: 4, attempts: 5, ..Record::default() };
+        let gap = Gap { first: time(20), last: time(20), slots: Some(1), reason: GapReason::Busy, detail: None };
+        let history = History { runs: vec![RunInfo::new(failed, true)], last_failure: None, gaps: vec![gap] };
+        Alert::all(&Key::new("x").unwrap(), 1, &history, Some(&RunInfo::new(ahead, true)))
+    }
+
+    #[test]
+    fn marks_keep_their_stored_form() {
+        let mut marks = Marks::new(7, 8);
+        assert_eq!(serde_json::to_string(&marks).unwrap(), r#"{"seen":[[7,0],[8,0],[0,0]],"open":[]}"#);
+
+        let reporter = Reporter { host: String::new(), has_failed: false };
+        let now = 1_000;
+        let salt = 9;
+        marks.take_in(&alerts(), &Marks::default());
+        marks.claim(&alerts(), &reporter, now, salt);
+        let stored = concat!(
+            r#"{"seen":[[10,2],[20,0],[30,4]],"#,
+            r#""open":[[[0,[10,2]],1,75001009],[[1,[20,0]],0,0],[[2,[30,4]],0,0]]}"#
+        );
+        assert_eq!(serde_json::to_string(&marks).unwrap(), stored);
+        assert_eq!(serde_json::from_str::<Marks>(stored).unwrap(), marks);
+    }
+
+    #[test]
+    fn marks_with_an_unknown_kind_of_alert_can_be_read() {
+        let stored = r#"{"seen":[[1,2],[3,0],[4,5]],"open":[[[9,[6,7]],1,8]]}"#;
+        let marks: Marks = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&marks).unwrap(), stored);
+    }
+}

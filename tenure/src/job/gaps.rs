@@ -230,3 +230,29 @@ impl Gaps {
         self.without(run).entries.into_iter().rev().map(gap).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_keeps_its_stored_name() {
+        let names = [
+            (GapReason::Paused, "paused"),
+            (GapReason::TooLate, "too-late"),
+            (GapReason::ScheduleChanged, "schedule-changed"),
+            (GapReason::Busy, "busy"),
+            (GapReason::StoreFailed, "store-failed"),
+            (GapReason::NoRoom, "no-room"),
+            (GapReason::NotStarted, "not-started"),
+            (GapReason::Various, "various"),
+            (GapReason::CannotStart, "cannot-start"),
+        ];
+        for (reason, name) in names {
+            let stored = format!(r#"{{"entries":[{{"f":1,"l":2,"n":null,"r":"{name}","d":"why"}}],"before_last":4}}"#);
+            let gaps = Gaps { entries: vec![Entry::cause(1..3, reason, Some("why"))], before_last: 4, tried: None };
+            assert_eq!(serde_json::to_string(&gaps).unwrap(), stored);
+            assert_eq!(serde_json::from_str::<Gaps>(&stored).unwrap().latest_reason(), Some(reason));
+        }
+    }
+}

@@ -197,3 +197,40 @@ impl History {
         Self { runs, last_failure, gaps }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORED_ENTRY: &str = r#"[1000,2,3,4,5,-6,7,8,"host","error"]"#;
+
+    fn run() -> Record {
+        Record {
+            position: 1_000,
+            attempt: 2,
+            attempts: 3,
+            fence: 4,
+            pid: 5,
+            started: 994,
+            ended: Some(1_001),
+            exit_code: Some(8),
+            host: "host".to_owned(),
+            error: Some("error".to_owned()),
+            ..Record::default()
+        }
+    }
+
+    #[test]
+    fn an_entry_keeps_its_stored_form() {
+        assert_eq!(serde_json::to_string(&Entry::of(&run(), MAX_TEXT)).unwrap(), STORED_ENTRY);
+        assert_eq!(serde_json::from_str::<Entry>(STORED_ENTRY).unwrap().record(), run());
+    }
+
+    #[test]
+    fn the_latest_failure_keeps_its_stored_form() {
+        for stored in ["null".to_owned(), format!("[{STORED_ENTRY},null]"), format!(r#"[{STORED_ENTRY},"output"]"#)] {
+            let failure: Failure = serde_json::from_str(&stored).unwrap();
+            assert_eq!(serde_json::to_string(&failure).unwrap(), stored);
+        }
+    }
+}
