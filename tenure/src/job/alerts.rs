@@ -1,6 +1,7 @@
 //! Gives each [alert](super::alert) to one machine, until a report has succeeded.
 //!
-//! If the store refuses the marks, each machine keeps its own, because several reports are better than none.
+//! The [marks](super::marks) in the store say which alerts have been reported. If the store refuses to write them, each machine
+//! keeps its own, because several reports are better than none.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -10,24 +11,30 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::alert::{Alert, Claim, Marks, Reporter};
+use super::alert::Alert;
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Kept, Part, Purpose, unless_its_server_is_down};
+use super::companion::{Companion, Part, Purpose, unless_its_server_is_down};
 use super::gaps::Gaps;
 use super::history::{History, Pages, read_failure};
-use super::info::observe;
+use super::info::{RunInfo, observe};
+use super::kept::Kept;
+use super::marks::{Claim, Marks, Reporter, TryEnd};
 use super::state::{Record, State};
-use crate::base::env::Moment;
+use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::system::host_name;
 use crate::client::client::Client;
-use crate::client::info::Meta;
 use crate::record::Micros;
 
 /// The pause after the history could not be read.
 const AFTER_ERROR: Duration = Duration::from_secs(10);
 /// After an outage, a run that has lost its lock gets this time to record its end.
 const LATE_END: Duration = Duration::from_millis(2_500);
+/// The random part of a claim's time is less than this: one second.
+const SALT_LIMIT: Micros = 1_000_000;
+/// The value of `Alerts::due_at` while no alert is open.
+const NOTHING_DUE: u64 = 0;
 
 /// The alerts of one job, for one machine.
 #[derive(Debug)]
@@ -35,21 +42,62 @@ pub struct Alerts {
     client: Client,
     key: Key,
     attempts: u32,
-    /// A machine that only logs has marks of its own, so that it takes no alert from one that has a hook.
+    /// Whether the alerts go to a hook. A machine that only logs has marks of its own, so that it takes no alert from one that has
+    /// a hook.
     pub(super) by_hook: bool,
     pub(super) gaps: Kept<Gaps>,
     marks: Kept<Option<Marks>>,
+    /// Notified when the history may have a new entry.
     news: Notify,
-    /// The [`Moment`] at which an open alert is due, or zero.
-    due: AtomicU64,
+    /// The [`Moment`] at which an open alert is due, or [`NOTHING_DUE`].
+    due_at: AtomicU64,
     /// Whether our latest try has failed.
     has_failed: AtomicBool,
 }
 
+/// The alerts of the history as it was read once, and what a claim has to know about that reading.
+struct Reading {
+    alerts: Vec<Alert>,
+    /// The marks from before the history was read.
+    marks: Marks,
+    now: Micros,
+    /// No correct clock shows a later time than this.
+    horizon: Micros,
+    /// The slot of the latest attempt, or 0.
+    latest_slot: Micros,
+    /// Whether `alerts` covers all stored gaps. It does not if the store has failed, or if we have left out gaps in the future.
+    has_all_gaps: bool,
+}
+
+impl Reading {
+    fn has_new_interruption(&self) -> bool {
+        self.alerts.iter().any(|alert| self.marks.is_new_interruption(alert))
+    }
+
+    /// Brings the marks up to date with this reading.
+    fn update(&self, marks: &mut Marks) {
+        marks.reset_future_gap(self.horizon.max(self.latest_slot), self.latest_slot);
+        // If our own clock is behind, the gaps that we have left out are real, and their alerts must stay open.
+        if self.has_all_gaps {
+            marks.drop_vanished(&self.alerts, &self.marks);
+        }
+        marks.open_new(&self.alerts);
+    }
+}
+
 impl Alerts {
     pub(super) fn new(client: Client, key: Key, attempts: u32) -> Self {
-        let (by_hook, gaps, marks, news, due, has_failed) = Default::default();
-        Self { client, key, attempts, by_hook, gaps, marks, news, due, has_failed }
+        Self {
+            client,
+            key,
+            attempts,
+            by_hook: false,
+            gaps: Kept::default(),
+            marks: Kept::default(),
+            news: Notify::new(),
+            due_at: AtomicU64::new(NOTHING_DUE),
+            has_failed: AtomicBool::new(false),
+        }
     }
 
     /// Says that the history may have a new entry.
@@ -63,11 +111,11 @@ impl Alerts {
     ///
     /// Nothing is lost.
     pub async fn until_due(&self) {
-        let due = self.due.load(Relaxed);
+        let due_at = self.due_at.load(Relaxed);
         tokio::select! {
             biased;
             () = self.news.notified() => {}
-            () = self.client.client.store.env.sleep_until(Moment(due)), if due > 0 => {}
+            () = self.env().sleep_until(Moment(due_at)), if due_at != NOTHING_DUE => {}
         }
     }
 
@@ -81,15 +129,29 @@ impl Alerts {
     ///
     /// The alert may have used up a try.
     pub async fn next(&self) -> Result<Option<Alert>> {
-        let claimed = Box::pin(self.claim(false)).await;
-        let (alert, pause) = match claimed {
-            Ok(Claim::Due(alert)) => (Ok(Some(*alert)), None),
-            Ok(Claim::DueIn(pause)) => (Ok(None), Some(pause)),
-            Ok(Claim::Nothing) => (Ok(None), None),
-            Err(error) => (Err(error), Some(AFTER_ERROR)),
-        };
-        self.due.store(pause.map_or(0, |pause| (self.client.client.store.env.now() + pause).0), Relaxed);
-        alert
+        match Box::pin(self.claim()).await {
+            Ok(Claim::Due(alert)) => {
+                self.due_at.store(NOTHING_DUE, Relaxed);
+                Ok(Some(*alert))
+            }
+            Ok(Claim::DueIn(pause)) => {
+                self.set_due_in(pause);
+                Ok(None)
+            }
+            Ok(Claim::Nothing) => {
+                self.due_at.store(NOTHING_DUE, Relaxed);
+                Ok(None)
+            }
+            Err(error) => {
+                self.set_due_in(AFTER_ERROR);
+                Err(error)
+            }
+        }
+    }
+
+    fn set_due_in(&self, pause: Duration) {
+        let Moment(due_at) = self.env().now() + pause;
+        self.due_at.store(due_at, Relaxed);
     }
 
     /// Records the result of a report.
@@ -99,89 +161,165 @@ impl Alerts {
     /// The alert may be reported again.
     pub async fn settle(&self, alert: &Alert, has_succeeded: bool) {
         self.has_failed.store(!has_succeeded, Relaxed);
-        let failed_at = if has_succeeded { None } else { Some(self.now().await) };
-        self.change(|marks| marks.iter_mut().for_each(|marks| marks.settle(alert, failed_at))).await;
+        let end = if has_succeeded { TryEnd::Succeeded } else { TryEnd::FailedAt(self.now().await) };
+        let settle = |marks: &mut Option<Marks>| {
+            if let Some(marks) = marks {
+                marks.settle(alert, end);
+            }
+        };
+        self.change_marks(settle).await;
     }
 
     /// Writes all alerts that are due to the program's log.
     pub(super) async fn log(&self) {
         while let Ok(Some(alert)) = self.next().await {
             tracing::error!(lock = self.key.as_str(), "{}", alert.message.as_ref().unwrap_or(&alert.cause));
-            self.settle(&alert, true).await;
+            let has_succeeded = true;
+            self.settle(&alert, has_succeeded).await;
         }
     }
 
-    /// The marks. If there are none yet, all that has ended by this state counts as reported: a new hook gets no old alerts.
-    pub(super) async fn marks(&self, state: &State) -> Marks {
-        if let Some(marks) = self.change(|_| ()).await {
+    /// Reads the marks, and creates them if there are none yet.
+    pub(super) async fn ensure_marks(&self, state: &State) -> Marks {
+        // If the store fails, we go on with our own copy.
+        let _ = self.marks.sync(&self.client, &self.key, self.part_of_marks()).await;
+        if let Some(marks) = self.marks.get() {
             return marks;
         }
-        let run = state.run.clone().unwrap_or_default();
-        let claims = Companion::<Value>::read(&self.client, &self.key, Part::Claims, Purpose::Show).await;
-        let [was_overdue, was_interrupted] =
-            [0, 1].map(|kind| claims.as_ref().is_ok_and(|claims| claims.data[kind]["fence"] == run.fence));
-        let fence = run.fence.saturating_add(u64::from(run.ended.is_some() || was_interrupted));
-        let first = Marks::new(fence, if was_overdue { state.timetable.next } else { run.slot() });
-        self.change(|marks| _ = marks.get_or_insert_with(|| first.clone())).await.unwrap_or(first)
+        let first = self.first_marks(state).await;
+        let create = |marks: &mut Option<Marks>| {
+            // Another machine may have created them meanwhile.
+            if marks.is_none() {
+                *marks = Some(first.clone());
+            }
+        };
+        self.change_marks(create).await;
+        self.marks.get().unwrap_or(first)
     }
 
-    async fn claim(&self, has_waited: bool) -> Result<Claim> {
-        let Self { client, key, .. } = self;
-        let Some(seen) = observe(client, key).await? else { return Ok(Claim::Nothing) };
-        let (before, now) = (self.marks(&seen.0).await, self.now().await);
-        let (is_blocked, latest_run) = (seen.0.is_blocked(now), seen.0.run.as_ref().map_or(0, Record::slot));
-        let attempts = || async {
-            let failure = read_failure(client, key).await?;
-            let is_news = failure.as_ref().is_some_and(|run| before.lacks(run));
-            Ok((if is_news { Pages::read(client, key, Purpose::Show).await? } else { Pages::default() }, failure))
+    /// Marks by which everything that has ended in this state counts as reported, so that a new hook gets no old alerts.
+    async fn first_marks(&self, state: &State) -> Marks {
+        let run = state.run.clone().unwrap_or_default();
+        // Version 0.1.3 has no marks. It stores a list of two claims, each with the fence of the latest run at the time of its alert.
+        let claims = match Companion::<Value>::read(&self.client, &self.key, Part::Claims, Purpose::Show).await {
+            Ok(stored) => stored.data,
+            Err(_) => Value::Null,
         };
-        let (pages, failure) = unless_its_server_is_down(client, key, attempts).await?.unwrap_or_default();
-        let stored = self.gaps.change(client, key, Part::Gaps, |_| ()).await;
-        let (mut gaps, horizon) = (self.gaps.get(), now + MAX_SKEW.as_micros() as Micros);
-        gaps.cut_at(horizon);
-        // If our own clock is behind, those gaps are real, and their alerts must stay open.
-        let known = if stored.is_ok() && gaps == self.gaps.get() { before.clone() } else { Marks::default() };
-        let history = History::of(seen, gaps, pages, failure);
-        let mut alerts = Alert::all(key, self.attempts, &history, history.runs.first().filter(|_| is_blocked));
-        alerts.retain(|alert| self.by_hook || alert.message.is_some());
-        if let Some(recovered) = client.client.store.health.recovered_at().filter(|_| !has_waited)
-            && alerts.iter().any(|alert| before.is_new_interruption(alert))
+        let overdue_claim = &claims[0];
+        let interrupted_claim = &claims[1];
+
+        let is_run_reported = run.ended.is_some() || interrupted_claim["fence"] == run.fence;
+        let first_unreported_fence = if is_run_reported { run.fence.saturating_add(1) } else { run.fence };
+        let is_next_slot_reported = overdue_claim["fence"] == run.fence;
+        let last_reported_slot = if is_next_slot_reported { state.timetable.next } else { run.slot() };
+        Marks::new(first_unreported_fence, last_reported_slot)
+    }
+
+    /// Reads the history, and begins a try if an alert is due.
+    async fn claim(&self) -> Result<Claim> {
+        let Some(mut reading) = self.read().await? else { return Ok(Claim::Nothing) };
+        // After an outage, a run that seems to be interrupted may be about to record its end. So we wait, and read again.
+        if let Some(recovered_at) = self.client.client.store.health.recovered_at()
+            && reading.has_new_interruption()
         {
-            client.client.store.env.sleep_until(recovered + LATE_END).await;
-            return Box::pin(self.claim(true)).await;
+            self.env().sleep_until(recovered_at + LATE_END).await;
+            let Some(again) = self.read().await? else { return Ok(Claim::Nothing) };
+            reading = again;
         }
-        // This may be the real cause, as when a run cannot release the lock.
-        if let Err(error) = &stored {
-            for alert in alerts.iter_mut().filter(|alert| alert.run.is_none() && !alert.blames_store) {
-                alert.cause += &format!(". The store fails now: {error}");
+
+        let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
+        let salt = (self.env().bits() as Micros) % SALT_LIMIT;
+        let claim_in = |marks: &mut Marks| {
+            reading.update(marks);
+            marks.claim(&reading.alerts, &reporter, reading.now, salt)
+        };
+
+        // We first claim in a copy of the marks. If that changes nothing, the store is not needed.
+        let mut copy = reading.marks.clone();
+        let mut claim = claim_in(&mut copy);
+        if copy == reading.marks {
+            return Ok(claim);
+        }
+        let claim_in_store = |stored: &mut Option<Marks>| {
+            claim = match stored {
+                Some(marks) => claim_in(marks),
+                None => Claim::Nothing,
+            };
+        };
+        self.change_marks(claim_in_store).await;
+        Ok(claim)
+    }
+
+    /// Reads the marks, and then the history. `None` if the store does not know the job.
+    async fn read(&self) -> Result<Option<Reading>> {
+        let Self { client, key, .. } = self;
+        let Some(observed) = observe(client, key).await? else { return Ok(None) };
+        let marks = self.ensure_marks(&observed.state).await;
+        let now = self.now().await;
+        let is_blocked = observed.state.is_blocked(now);
+        let latest_slot = observed.state.run.as_ref().map_or(0, Record::slot);
+
+        let attempts = unless_its_server_is_down(client, key, || self.read_attempts(&marks)).await?;
+        let (pages, latest_failure) = attempts.unwrap_or_default();
+
+        let gaps_synced = self.gaps.sync(client, key, Part::Gaps).await;
+        let horizon = now + MAX_SKEW.as_micros() as Micros;
+        let mut gaps = self.gaps.get();
+        gaps.drop_after(horizon);
+        let has_all_gaps = gaps_synced.is_ok() && gaps == self.gaps.get();
+
+        let mut alerts = self.alerts_of(&History::of(observed, gaps, pages, latest_failure), is_blocked);
+        // The store's error may be the real cause of missed slots, as when a run cannot release the lock.
+        if let Err(error) = gaps_synced {
+            for alert in &mut alerts {
+                let is_about_slots = alert.run.is_none();
+                if is_about_slots && !alert.blames_store {
+                    alert.cause += &format!(". The store fails now: {error}");
+                }
             }
         }
+        Ok(Some(Reading { alerts, marks, now, horizon, latest_slot, has_all_gaps }))
+    }
 
-        let reporter = Reporter { host: Meta::here(None).host, has_failed: self.has_failed.load(Relaxed) };
-        let salt = client.client.store.env.bits() as Micros % 1_000_000;
-        let claim = |marks: &mut Marks| {
-            marks.cut_at(horizon.max(latest_run), latest_run);
-            marks.take_in(&alerts, &known);
-            marks.claim(&alerts, &reporter, now, salt)
-        };
-        let mut after = before.clone();
-        let mut claimed = claim(&mut after);
-        if after != before {
-            self.change(|marks| claimed = marks.as_mut().map_or(Claim::Nothing, claim)).await;
+    /// Reads the latest failure. It also reads the pages with the other attempts, but only if a failure may still need a report.
+    async fn read_attempts(&self, marks: &Marks) -> Result<(Pages, Option<RunInfo>)> {
+        let latest_failure = read_failure(&self.client, &self.key).await?;
+        let needs_pages = latest_failure.as_ref().is_some_and(|run| marks.may_lack_report(run));
+        let pages =
+            if needs_pages { Pages::read(&self.client, &self.key, Purpose::Show).await? } else { Pages::default() };
+        Ok((pages, latest_failure))
+    }
+
+    /// The alerts that this machine may report. `is_blocked` says whether the slot of the latest run is in the future.
+    fn alerts_of(&self, history: &History, is_blocked: bool) -> Vec<Alert> {
+        let future_run = if is_blocked { history.runs.first() } else { None };
+        let mut alerts = Alert::all(&self.key, self.attempts, history, future_run);
+        if !self.by_hook {
+            alerts.retain(|alert| alert.message.is_some());
         }
-        Ok(claimed)
+        alerts
     }
 
-    async fn change(&self, change: impl FnMut(&mut Option<Marks>)) -> Option<Marks> {
-        let _ = self.marks.change(&self.client, &self.key, Part::Reported { by_hook: self.by_hook }, change).await;
-        self.marks.get()
+    /// If the store fails, only our own copy of the marks has the change.
+    async fn change_marks(&self, change: impl FnMut(&mut Option<Marks>)) {
+        let _ = self.marks.change(&self.client, &self.key, self.part_of_marks(), change).await;
     }
 
+    fn part_of_marks(&self) -> Part {
+        if self.by_hook { Part::Reported } else { Part::Logged }
+    }
+
+    /// The time on the store's clock, or on our own if the store fails.
     async fn now(&self) -> Micros {
         let own = Clock::own(&self.client);
-        match Clock::recent(&self.client) {
-            Some(clock) => clock.now(),
-            None => Clock::shared(&self.client, &self.key, own.clone()).await.unwrap_or(own).now(),
-        }
+        let clock = match Clock::recent(&self.client) {
+            Some(recent) => recent,
+            None => Clock::shared(&self.client, &self.key, own.clone()).await.unwrap_or(own),
+        };
+        clock.now()
+    }
+
+    fn env(&self) -> &Env {
+        &self.client.client.store.env
     }
 }

@@ -12,10 +12,12 @@ use super::info::RunInfo;
 use super::plan::{Plan, repeat};
 use super::state::{MAX_TEXT, Record, State, shorten};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::key::Key;
+use crate::client::client::Client;
 use crate::client::info::time;
 
 /// How long the end of an attempt is written again while the store fails.
-const RECORD: Duration = Duration::from_secs(30);
+const LONGEST_RECORD: Duration = Duration::from_secs(30);
 
 /// An attempt that is this caller's to make.
 #[derive(Debug)]
@@ -26,19 +28,20 @@ pub struct Attempt<'a> {
     /// The state that its beginning has stored.
     pub(super) state: State,
     pub(super) history: Pages,
+    /// The attempt before this one, if it recorded no end.
     pub(super) interrupted: Option<Record>,
 }
 
 impl Attempt<'_> {
     /// The first one is 1.
     pub fn number(&self) -> u32 {
-        self.run.shown().1
+        self.run.shown().attempt
     }
 
     /// The number of the last attempt that the slot may get without a further retry.
     #[cfg(feature = "internals")]
     pub fn last_number(&self) -> u32 {
-        self.run.shown().2
+        self.run.shown().attempts
     }
 
     /// Whether it is outside the schedule.
@@ -50,17 +53,17 @@ impl Attempt<'_> {
     /// How long after its slot it has begun.
     #[cfg(feature = "internals")]
     pub fn delay(&self) -> Duration {
-        Duration::from_micros(self.run.started.saturating_sub(self.run.shown().0))
+        Duration::from_micros(self.run.started.saturating_sub(self.run.shown().slot))
     }
 
     /// The attempt before this one, if it recorded no end.
     pub fn interrupted(&self) -> Option<RunInfo> {
-        self.interrupted.clone().map(|run| RunInfo::new(run, true))
+        self.interrupted.clone().map(RunInfo::of_past)
     }
 
     /// Its slot. For a retry after a change of the schedule, that is a slot of the earlier schedule.
     pub fn slot(&self) -> SystemTime {
-        time(self.run.shown().0)
+        time(self.run.shown().slot)
     }
 
     /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. The end of
@@ -75,30 +78,64 @@ impl Attempt<'_> {
     ///
     /// The end may have been recorded.
     pub async fn end(self, error: Option<&str>, exit_code: Option<u8>, output: Option<&str>) -> Result<Option<Error>> {
-        let Self { plan: Plan { client, key, .. }, clock, run, state, mut history, .. } = self;
-        let (ended, error) = (Some(clock.now()), error.map(|error| shorten(error, MAX_TEXT)));
-        let run = Record { ended, exit_code, error, ..run };
-        let record = || async {
-            // Another machine may have stored a new schedule during the run.
-            let Some(stored) = State::read(client, key).await? else { return Ok(None) };
-            let is_new = stored.version() < state.version();
-            let latest = if is_new { state.clone() } else { stored };
-            let mut new = State { run: Some(run.clone()), previous_failure: None, ..latest };
-            if run.has_succeeded() {
-                (new.success, new.retry) = (ended, false);
-            }
-            // A repetition after a lost reply must not overwrite a retry that came in between.
-            State { revision: 0, ..new }.raise(client, key).await.map(|_| Some(is_new))
-        };
-        // The store accepted the attempt's beginning, so a denial may be a password or a certificate in rotation.
-        let passing = |error: Error| if error.is_denial() { error.with_kind(ErrorKind::Unavailable) } else { error };
-        let Some(is_new) = repeat(client, RECORD, || record().map_err(passing)).await? else { return Ok(None) };
-        if is_new {
-            // The job was forgotten and scheduled again. Writing the pages that we read before would restore its history.
-            history = Pages::default();
+        let Self { plan, clock, run, state, mut history, .. } = self;
+        let Plan { client, key, .. } = plan;
+        let error = error.map(|error| shorten(error, MAX_TEXT));
+        let run = Record { ended: Some(clock.now()), exit_code, error, ..run };
+
+        let write = || write_end(client, key, &run, &state).map_err(denial_as_outage);
+        match repeat(client, LONGEST_RECORD, write).await? {
+            FoundJob::Same => {}
+            // Writing the pages that we read before would restore the history that was forgotten.
+            FoundJob::New => history = Pages::default(),
+            FoundJob::Gone => return Ok(None),
         }
-        let error = history.add(client, key, &run, output).await.err();
-        Ok(error
-            .inspect(|error| tracing::warn!(lock = key.as_str(), %error, "this attempt is not in the job's history")))
+        match history.add(client, key, &run, output).await {
+            Ok(()) => Ok(None),
+            Err(error) => {
+                tracing::warn!(lock = key.as_str(), %error, "this attempt is not in the job's history");
+                Ok(Some(error))
+            }
+        }
     }
+
+    /// The same for work in this process, which has no exit code and no output.
+    pub(super) fn end_work(self, error: Option<&str>) -> impl Future<Output = Result<Option<Error>>> {
+        let exit_code = None;
+        let output = None;
+        self.end(error, exit_code, output)
+    }
+}
+
+/// The job that an attempt finds in the store at its end.
+enum FoundJob {
+    Same,
+    /// The job was forgotten during the run, and scheduled again.
+    New,
+    /// The job was forgotten during the run.
+    Gone,
+}
+
+/// Writes an attempt that has ended into the job's state, unless the job is gone. `begun` is the state that its beginning has stored.
+async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> Result<FoundJob> {
+    // We read the state again, because another machine may have stored a new schedule during the run.
+    let Some(stored) = State::read(client, key).await? else { return Ok(FoundJob::Gone) };
+    let is_new_job = stored.version() < begun.version();
+    let mut state = if is_new_job { begun.clone() } else { stored };
+    state.run = Some(run.clone());
+    state.previous_failure = None;
+    if run.has_succeeded() {
+        state.success = run.ended;
+        state.retry = false;
+    }
+    // If we repeat this write after a lost reply, an operator's retry may have come in between. The lowest revision cannot
+    // overwrite that retry.
+    state.revision = 0;
+    state.raise(client, key).await?;
+    Ok(if is_new_job { FoundJob::New } else { FoundJob::Same })
+}
+
+/// The store has accepted the attempt's beginning. So a denial may come from a password or a certificate in rotation, and may pass.
+fn denial_as_outage(error: Error) -> Error {
+    if error.is_denial() { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

@@ -13,6 +13,8 @@ use crate::store::{WallClock, ask};
 
 /// How far two clocks may be apart.
 pub(super) const MAX_SKEW: Duration = Duration::from_secs(300);
+/// For this time, the jobs of a client may share one reading of the store's clock.
+const RECENT: Duration = Duration::from_secs(30);
 
 /// A wall clock that was read once, and goes on by the time that passes here.
 #[derive(Clone, Debug)]
@@ -42,6 +44,7 @@ impl Clock {
         let snapshot = ask::for_job(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
         let clock = Self::at(&store.env, snapshot.now);
         if store.properties.wall_clock == WallClock::Common {
+            // The other jobs of the client get this reading from `recent`.
             store.wall_clock.send_replace(Some((clock.time, clock.read_at)));
         }
         Ok(clock)
@@ -49,8 +52,11 @@ impl Clock {
 
     /// The same without a request, if the client has read it for some job in the last half minute.
     pub(super) fn recent(client: &Client) -> Option<Self> {
-        let (env, (time, read_at)) = (client.client.store.env.clone(), (*client.client.store.wall_clock.borrow())?);
-        (env.now() - read_at < Duration::from_secs(30)).then_some(Self { env, time, read_at })
+        let store = &client.client.store;
+        let latest_reading = *store.wall_clock.borrow();
+        let (time, read_at) = latest_reading?;
+        let age = store.env.now() - read_at;
+        if age < RECENT { Some(Self { env: store.env.clone(), time, read_at }) } else { None }
     }
 
     pub(super) fn now(&self) -> Micros {
@@ -73,10 +79,12 @@ impl Clock {
     }
 }
 
+/// The microseconds since 1970.
 pub(super) fn micros(time: SystemTime) -> Micros {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as Micros
 }
 
-pub(super) fn text(time: Micros) -> Timestamp {
+/// The time in a form that can be printed.
+pub(super) fn timestamp(time: Micros) -> Timestamp {
     Timestamp::from_microsecond(time as i64).unwrap_or(Timestamp::MAX)
 }

@@ -1,6 +1,6 @@
-//! A job's further notes: its pause, its history, its alerts and its source.
+//! A job's further notes, its *companions*: its pause, its history, its alerts and its source.
 //!
-//! Their version counts their writes, so a write only succeeds if nobody has written since the note was read. Clients of 5b34e3f
+//! Their version counts their writes, so a write only succeeds if nobody has written since the note was read. Clients of 0.1.1
 //! list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
 
 use futures_util::future::try_join_all;
@@ -8,10 +8,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
-use super::state::{MAX_TEXT, ROUNDS, State, contended, raise, with_notes};
-use crate::base::error::{Error, Result};
+use super::state::{MAX_ROUNDS, MAX_TEXT, State, contended, raise, with_notes};
+use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::sync::{Mutex, MutexGuard};
 use crate::client::client::Client;
 use crate::record::Micros;
 use crate::store::Note;
@@ -21,19 +20,22 @@ const PREFIX: &str = "tenure-job:";
 const NEVER: Micros = 9_000_000_000_000_000;
 /// The most pages of a history.
 pub(super) const PAGES: usize = 6;
+/// How often a companion's server must fail, while its job's server answers, before it counts as down.
+const FAILURES_UNTIL_DOWN: u32 = 2;
 
+/// Which of a job's companions.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Part {
     Pause,
     Failure,
     Page(usize),
     Gaps,
-    /// The claims of a8ea089 to alerts. This version only reads them.
+    /// The claims of version 0.1.3 to alerts. This version only reads them.
     Claims,
-    /// The alerts that a hook has reported, or else a log.
-    Reported {
-        by_hook: bool,
-    },
+    /// The marks of the alerts that a hook has reported.
+    Reported,
+    /// The marks of the alerts that machines without a hook have logged.
+    Logged,
     Source,
     /// The one note that all jobs share.
     Changes,
@@ -42,14 +44,16 @@ pub(super) enum Part {
 impl Part {
     /// `tenure-job:NAME:HASH:pause`. Only the hash identifies the job, because a whole name may not fit.
     pub(super) fn key(self, job: &Key) -> Key {
-        let (name, hash) = (job.as_str(), hash(job));
+        let name = job.as_str();
+        let hash = hash(job);
         let part = match self {
             Self::Pause => "pause".to_owned(),
             Self::Failure => "failure".to_owned(),
             Self::Page(number) => format!("runs{number}"),
             Self::Gaps => "gaps".to_owned(),
             Self::Claims => "alerts".to_owned(),
-            Self::Reported { by_hook } => if by_hook { "reported" } else { "logged" }.to_owned(),
+            Self::Reported => "reported".to_owned(),
+            Self::Logged => "logged".to_owned(),
             Self::Source => "source".to_owned(),
             Self::Changes => "changes".to_owned(),
         };
@@ -63,15 +67,19 @@ pub(super) fn hash(job: &Key) -> u128 {
 
 /// Whether the name has the form of a companion's, with any part.
 pub(super) fn is_companion(key: &Key) -> bool {
-    let hash = key.as_str().strip_prefix(PREFIX).and_then(|rest| rest.rsplit(':').nth(1));
-    hash.is_some_and(|hash| hash.len() == 32 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
+    let Some(rest) = key.as_str().strip_prefix(PREFIX) else { return false };
+    // The hash is the second field from the end.
+    let Some(hash) = rest.rsplit(':').nth(1) else { return false };
+    hash.len() == 32 && hash.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
+/// Deletes all companions of the job.
 pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
-    let [reported, logged] = [true, false].map(|by_hook| Part::Reported { by_hook });
-    let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Claims, reported, logged, Part::Source];
-    let keys: Vec<Key> = parts.into_iter().chain((0..PAGES).map(Part::Page)).map(|part| part.key(job)).collect();
-    try_join_all(keys.iter().map(|key| remove(client, key))).await.map(drop)
+    let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Claims, Part::Reported, Part::Logged, Part::Source];
+    let pages = (0..PAGES).map(Part::Page);
+    let keys: Vec<Key> = parts.into_iter().chain(pages).map(|part| part.key(job)).collect();
+    try_join_all(keys.iter().map(|key| remove(client, key))).await?;
+    Ok(())
 }
 
 pub(super) async fn remove(client: &Client, key: &Key) -> Result<()> {
@@ -88,26 +96,29 @@ pub(super) async fn unless_its_server_is_down<T, F>(
 where
     F: Future<Output = Result<T>>,
 {
-    for _ in 0..2 {
-        let answer = ask().await;
-        if !answer.as_ref().is_err_and(Error::is_transient) {
-            return answer.map(Some);
+    for _ in 0..FAILURES_UNTIL_DOWN {
+        match ask().await {
+            Ok(answer) => return Ok(Some(answer)),
+            Err(error) if !error.is_transient() => return Err(error),
+            Err(_) => {}
         }
-        // This fails if the whole store is down.
+        // We ask the job's own server. If that fails too, the whole store is down, and we return the error.
         State::peek(client, job).await?;
     }
     Ok(None)
 }
 
-/// The same for a write to the job's history. The job goes on without its history, so only an outage of the whole store is an error.
+/// The result of a write to the job's history, or `None` if it has failed. The job goes on without its history, so only an outage of
+/// the whole store is an error.
 pub(super) async fn write_history<T, F>(client: &Client, job: &Key, write: impl Fn() -> F) -> Result<Option<T>>
 where
     F: Future<Output = Result<T>>,
 {
     let error = match unless_its_server_is_down(client, job, write).await {
+        Ok(Some(written)) => return Ok(Some(written)),
+        Err(outage) if outage.is_transient() => return Err(outage),
         Ok(None) => "its server is down".to_owned(),
-        Err(error) if !error.is_transient() => error.to_string(),
-        written => return written,
+        Err(error) => error.to_string(),
     };
     tracing::warn!(lock = job.as_str(), %error, "the job's history may be incomplete");
     Ok(None)
@@ -130,6 +141,7 @@ pub(super) struct Companion<T> {
     pub(super) is_damaged: bool,
 }
 
+/// The value of a companion. The fields before `data` make it a job's state for clients of 0.1.1.
 #[derive(Serialize)]
 struct Written<'a, T> {
     schedule: &'static str,
@@ -150,19 +162,37 @@ fn encode<T: Serialize>(revision: u32, data: &T) -> Vec<u8> {
     serde_json::to_vec(&written).expect("text and numbers can be encoded")
 }
 
-/// Whether the data fits into a companion, with so many bytes to spare.
-pub(super) fn fits(data: &impl Serialize, spare: usize) -> bool {
-    encode(u32::MAX, data).len() + spare <= Note::MAX
+/// Whether the data fits into a companion.
+pub(super) fn fits(data: &impl Serialize) -> bool {
+    fits_with_spare(data, 0)
 }
 
-/// The data with the longest texts that fit into a companion. `shortened` gets the most characters of a text.
-pub(super) fn fit<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
-    (1..=MAX_TEXT).rev().step_by(4).map(&shortened).find(|data| fits(data, spare)).unwrap_or_else(|| shortened(0))
+/// The same, with so many bytes to spare.
+pub(super) fn fits_with_spare(data: &impl Serialize, spare: usize) -> bool {
+    let longest_revision = u32::MAX;
+    encode(longest_revision, data).len() + spare <= Note::MAX
+}
+
+/// The data with the longest texts that fit into a companion. `shortened` makes the data for a limit of characters in each text.
+pub(super) fn fit<T: Serialize>(shortened: impl Fn(usize) -> T) -> T {
+    fit_with_spare(shortened, 0)
+}
+
+/// The same, with so many bytes to spare.
+pub(super) fn fit_with_spare<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
+    for max_chars in (1..=MAX_TEXT).rev().step_by(4) {
+        let data = shortened(max_chars);
+        if fits_with_spare(&data, spare) {
+            return data;
+        }
+    }
+    shortened(0)
 }
 
 /// `None` if the note is damaged.
 pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
-    serde_json::from_slice(&note.value).ok().map(|read: Read<T>| read.data)
+    let read: Read<T> = serde_json::from_slice(&note.value).ok()?;
+    Some(read.data)
 }
 
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
@@ -172,20 +202,27 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
             Purpose::Decide => with_notes(client, &key, |notes, key| notes.get(key)).await?,
             Purpose::Show => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
         };
-        let mut this = Self { key, version: 0, data: T::default(), is_damaged: false };
+        let mut companion = Self { key, version: 0, data: T::default(), is_damaged: false };
         if let Some(note) = &note {
-            this.decode(note);
+            companion.set_from(note);
         }
-        Ok(this)
+        Ok(companion)
+    }
+
+    /// 0 if the note does not exist.
+    pub(super) fn version(&self) -> u128 {
+        self.version
     }
 
     pub(super) fn exists(&self) -> bool {
         self.version > 0 || self.is_damaged
     }
 
-    fn decode(&mut self, note: &Note) {
+    fn set_from(&mut self, note: &Note) {
         let data = data_of::<T>(note);
-        (self.version, self.is_damaged, self.data) = (note.version, data.is_none(), data.unwrap_or_default());
+        self.version = note.version;
+        self.is_damaged = data.is_none();
+        self.data = data.unwrap_or_default();
     }
 
     /// The note that [`replace`](Self::replace) has written.
@@ -193,11 +230,20 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         Note::new(self.version, encode(self.version as u32, &self.data))
     }
 
-    /// Writes what `change` makes of the data, unless that is `None`. If another write comes first, it calls `change` again.
-    pub(super) async fn update(&mut self, client: &Client, job: &Key, change: impl Fn(&T) -> Option<T>) -> Result<()> {
-        for _ in 0..ROUNDS {
-            let Some(new) = change(&self.data) else { return Ok(()) };
-            if self.replace(client, &new).await? {
+    /// Writes the data, unless `should_stay` is true of the stored data. If another write comes first, it asks `should_stay` again.
+    pub(super) async fn write_unless(
+        &mut self,
+        client: &Client,
+        job: &Key,
+        data: &T,
+        should_stay: impl Fn(&T) -> bool,
+    ) -> Result<()> {
+        for _ in 0..MAX_ROUNDS {
+            if should_stay(&self.data) {
+                return Ok(());
+            }
+            let is_written = self.replace(client, data).await?;
+            if is_written {
                 return Ok(());
             }
         }
@@ -206,72 +252,16 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
 
     /// Writes the data, and returns `false` if another write came first. Afterwards `self` has what is stored.
     pub(super) async fn replace(&mut self, client: &Client, data: &T) -> Result<bool> {
-        let revision = u32::try_from(self.version).ok().and_then(|version| version.checked_add(1));
-        // Clients of 5b34e3f cannot read a higher version, so the count begins again.
-        if revision.is_none() {
+        let revision = if self.version < u128::from(u32::MAX) {
+            self.version as u32 + 1
+        } else {
+            // Clients of 0.1.1 cannot read a higher version, so the count begins again.
             remove(client, &self.key).await?;
-        }
-        let revision = revision.unwrap_or(1);
-        let note = Note::new(revision.into(), encode(revision, data))?;
-        let stored = raise(client, &self.key, note.clone()).await?;
-        self.decode(&stored);
-        Ok(stored == note)
-    }
-}
-
-/// A companion with our changes to it. If the store refuses them, they stay until somebody writes the note.
-#[derive(Debug, Default)]
-pub(super) struct Kept<T>(Mutex<Local<T>>);
-
-#[derive(Debug, Default)]
-struct Local<T> {
-    version: u128,
-    data: T,
-    /// Whether the store lacks our changes.
-    is_unwritten: bool,
-}
-
-impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
-    pub(super) fn get(&self) -> T {
-        self.lock().data.clone()
-    }
-
-    /// Reads the note, changes it, and writes it if it differs. Of several calls of `change`, the last one counts.
-    pub(super) async fn change(
-        &self,
-        client: &Client,
-        job: &Key,
-        part: Part,
-        mut change: impl FnMut(&mut T),
-    ) -> Result<()> {
-        let mut stored = match Companion::<T>::read(client, job, part, Purpose::Decide).await {
-            Ok(stored) => stored,
-            Err(error) => {
-                let mut local = self.lock();
-                change(&mut local.data);
-                local.is_unwritten = true;
-                return Err(error);
-            }
+            1
         };
-        for _ in 0..ROUNDS {
-            let mut new = self.unwritten(stored.version).unwrap_or_else(|| stored.data.clone());
-            change(&mut new);
-            *self.lock() = Local { version: stored.version, data: new.clone(), is_unwritten: true };
-            if new == stored.data || stored.replace(client, &new).await? {
-                *self.lock() = Local { version: stored.version, data: new, is_unwritten: false };
-                return Ok(());
-            }
-        }
-        Err(contended(job))
-    }
-
-    /// Our data, if it has changes to that version which the store lacks.
-    fn unwritten(&self, version: u128) -> Option<T> {
-        let local = self.lock();
-        (local.is_unwritten && local.version == version).then(|| local.data.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Local<T>> {
-        self.0.lock()
+        let note = Note::new(u128::from(revision), encode(revision, data))?;
+        let stored = raise(client, &self.key, note.clone()).await?;
+        self.set_from(&stored);
+        Ok(stored == note)
     }
 }

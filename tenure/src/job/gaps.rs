@@ -3,7 +3,7 @@
 //! The job's state names the first slot that has not begun. Before a machine moves that mark past a slot without an attempt, it adds
 //! the slot to a [companion](super::companion). So a crash between the two writes loses no slot.
 //!
-//! The latest slot of a gap may still run, as after a resume. Each reader and writer takes it out of the gap then.
+//! The latest slot of a gap may still run, as after a resume. Each reader and writer then takes that slot out of the gap.
 
 use std::fmt;
 use std::ops::Range;
@@ -17,6 +17,9 @@ use super::state::{MAX_TEXT, Record, shorten};
 use crate::base::error::Result;
 use crate::client::info::time;
 use crate::record::Micros;
+
+/// If so few gaps do not fit into a note, even the newest one loses its detail before any gaps are joined.
+const FEW_GAPS: usize = 4;
 
 /// Slots in a row that did not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +40,10 @@ pub struct Gap {
 impl Gap {
     /// The reason and the detail, in words.
     pub fn cause(&self) -> String {
-        self.detail.iter().fold(self.reason.to_string(), |reason, detail| format!("{reason}: {detail}"))
+        match &self.detail {
+            Some(detail) => format!("{}: {detail}", self.reason),
+            None => self.reason.to_string(),
+        }
     }
 }
 
@@ -66,20 +72,19 @@ pub enum GapReason {
     CannotStart,
 }
 
-/// Each reason, its name in the store and in JSON, and its words.
-const REASONS: [(GapReason, &str, &str); 9] = [
-    (GapReason::Paused, "paused", "the job was paused"),
-    (GapReason::TooLate, "too-late", "it was later than the job allows"),
-    (GapReason::ScheduleChanged, "schedule-changed", "the schedule was changed"),
-    (GapReason::Busy, "busy", "an earlier run or another holder had the job's lock"),
-    (GapReason::StoreFailed, "store-failed", "the store failed"),
-    (GapReason::NoRoom, "no-room", "other jobs used all of --parallel"),
-    (GapReason::NotStarted, "not-started", "the cause is unknown"),
-    (GapReason::Various, "various", "older gaps, whose reasons are no longer kept"),
-    (GapReason::CannotStart, "cannot-start", "a machine could not start it"),
-];
-
 impl GapReason {
+    const ALL: [Self; 9] = [
+        Self::Paused,
+        Self::TooLate,
+        Self::ScheduleChanged,
+        Self::Busy,
+        Self::StoreFailed,
+        Self::NoRoom,
+        Self::NotStarted,
+        Self::Various,
+        Self::CannotStart,
+    ];
+
     /// Whether the user has asked for it. Otherwise the slots were *missed*.
     pub fn is_skipped(self) -> bool {
         matches!(self, Self::Paused | Self::TooLate | Self::ScheduleChanged)
@@ -87,17 +92,56 @@ impl GapReason {
 
     /// A name for programs, such as `too-late`.
     pub fn as_str(self) -> &'static str {
-        REASONS[self as usize].1
+        // The store has these names too.
+        match self {
+            Self::Paused => "paused",
+            Self::TooLate => "too-late",
+            Self::ScheduleChanged => "schedule-changed",
+            Self::Busy => "busy",
+            Self::StoreFailed => "store-failed",
+            Self::NoRoom => "no-room",
+            Self::NotStarted => "not-started",
+            Self::Various => "various",
+            Self::CannotStart => "cannot-start",
+        }
+    }
+
+    /// The reason with that name in the store. An unknown name counts as [`Various`](Self::Various).
+    fn of_name(name: &str) -> Self {
+        Self::ALL.into_iter().find(|reason| reason.as_str() == name).unwrap_or(Self::Various)
     }
 }
 
 impl fmt::Display for GapReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(REASONS[*self as usize].2)
+        f.write_str(match self {
+            Self::Paused => "the job was paused",
+            Self::TooLate => "it was later than the job allows",
+            Self::ScheduleChanged => "the schedule was changed",
+            Self::Busy => "an earlier run or another holder had the job's lock",
+            Self::StoreFailed => "the store failed",
+            Self::NoRoom => "other jobs used all of --parallel",
+            Self::NotStarted => "the cause is unknown",
+            Self::Various => "older gaps, whose reasons are no longer kept",
+            Self::CannotStart => "a machine could not start it",
+        })
     }
 }
 
-/// A gap as it is stored, with short names. It also serves as the cause of all slots between two times.
+/// The reason for slots that no cause covers.
+#[derive(Clone, Copy)]
+pub(super) struct Fallback {
+    pub(super) reason: GapReason,
+    pub(super) detail: Option<&'static str>,
+}
+
+impl Fallback {
+    pub(super) const UNKNOWN: Self = Self { reason: GapReason::NotStarted, detail: None };
+}
+
+/// A gap as it is stored, with short names.
+///
+/// It also serves as a *cause*, which gives its reason to all slots from `first` to `last`. These two times need not be slots then.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Entry {
     #[serde(rename = "f")]
@@ -113,17 +157,72 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// The cause for all slots in that time.
     pub(super) fn cause(time: Range<Micros>, reason: GapReason, detail: Option<&str>) -> Self {
-        let (reason, detail) = (reason.as_str().to_owned(), detail.map(|detail| shorten(detail, MAX_TEXT)));
-        Self { first: time.start, last: time.end.saturating_sub(1), slots: None, reason, detail }
+        Self {
+            first: time.start,
+            last: time.end.saturating_sub(1),
+            slots: None,
+            reason: reason.as_str().to_owned(),
+            detail: detail.map(|detail| shorten(detail, MAX_TEXT)),
+        }
     }
 
+    /// The same without a detail.
+    pub(super) fn plain_cause(time: Range<Micros>, reason: GapReason) -> Self {
+        Self::cause(time, reason, None)
+    }
+
+    /// The gap that begins with the first slot of the range. It gets the first of the causes that covers that slot. It ends with
+    /// the range, with its cause, or before another cause begins.
+    fn first_gap(schedule: &Schedule, slots: Range<Micros>, causes: &[&Self], fallback: &Self) -> Result<Self> {
+        let first = slots.start;
+        let cause = causes.iter().copied().find(|cause| cause.covers(first)).unwrap_or(fallback);
+        let mut last_time = cause.last.min(slots.end - 1);
+        for other in causes {
+            if other.first > first {
+                last_time = last_time.min(other.first - 1);
+            }
+        }
+        let last = schedule.slot_at(last_time)?.max(first);
+        Ok(Self { first, last, slots: schedule.count(first, last), ..cause.clone() })
+    }
+
+    fn covers(&self, time: Micros) -> bool {
+        (self.first..=self.last).contains(&time)
+    }
+
+    /// Appends the slots of a later gap.
     fn extend(&mut self, later: &Self) {
-        (self.last, self.detail) = (later.last, later.detail.clone().or(self.detail.take()));
-        self.slots = self.slots.zip(later.slots).map(|(ours, theirs)| ours.saturating_add(theirs));
+        self.last = later.last;
+        if later.detail.is_some() {
+            self.detail = later.detail.clone();
+        }
+        self.slots = match (self.slots, later.slots) {
+            (Some(ours), Some(theirs)) => Some(ours.saturating_add(theirs)),
+            _ => None,
+        };
+    }
+
+    fn into_gap(self) -> Gap {
+        Gap {
+            first: time(self.first),
+            last: time(self.last),
+            slots: self.slots,
+            reason: GapReason::of_name(&self.reason),
+            detail: self.detail,
+        }
     }
 }
 
+/// The first slot of a range that is in no gap yet.
+struct Unrecorded {
+    slot: Micros,
+    /// Whether nothing has run between the newest gap and this slot.
+    follows_newest_gap: bool,
+}
+
+/// The note with the gaps of a job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Gaps {
     /// The oldest first.
@@ -136,26 +235,25 @@ pub(super) struct Gaps {
 }
 
 impl Gaps {
-    /// Takes out the slot of the latest attempt.
-    pub(super) fn without(mut self, run: Option<&Record>) -> Self {
-        let Some(at) = self.entries.iter().position(|entry| Some(entry.last) == run.map(Record::slot)) else {
-            return self;
-        };
-        let entry = &mut self.entries[at];
+    /// Takes out the slot of the latest attempt, if a gap ends with it.
+    pub(super) fn remove_slot_of(&mut self, run: Option<&Record>) {
+        let Some(run) = run else { return };
+        let Some(index) = self.entries.iter().position(|entry| entry.last == run.slot()) else { return };
+        let entry = &mut self.entries[index];
         if entry.first == entry.last {
-            self.entries.remove(at);
+            self.entries.remove(index);
         } else if self.before_last < entry.last {
-            (entry.last, entry.slots) = (self.before_last, entry.slots.map(|slots| slots.saturating_sub(1)));
+            entry.last = self.before_last;
+            entry.slots = entry.slots.map(|slots| slots.saturating_sub(1));
         }
-        self
     }
 
     /// Drops the gaps after that time. They were recorded with a wrong clock, and would hide all gaps before them.
-    pub(super) fn cut_at(&mut self, time: Micros) {
-        self.entries.retain(|entry| entry.last <= time);
+    pub(super) fn drop_after(&mut self, horizon: Micros) {
+        self.entries.retain(|entry| entry.last <= horizon);
     }
 
-    /// Adds the slots in a range that begins with one, unless they are there. Each gets the first of the causes that covers it.
+    /// Adds the slots in a range that begins with a slot, unless they are there. Each gets the first of the causes that covers it.
     /// `run` is the latest attempt.
     pub(super) fn add(
         &mut self,
@@ -163,71 +261,90 @@ impl Gaps {
         slots: Range<Micros>,
         run: Option<&Record>,
         causes: &[Entry],
-        otherwise: Option<(GapReason, Option<&str>)>,
+        fallback: Fallback,
     ) -> Result<()> {
-        let (reason, detail) = otherwise.unwrap_or_default();
-        let (tried, unknown) = (self.tried.clone(), Entry::cause(slots.clone(), reason, detail));
-        // A run outside the schedule uses up no slot. It still ends a gap, so that the next missed slot raises an alert.
-        let extra_run = run.filter(|run| run.retries > 0).map(|run| run.started);
-        let causes = || causes.iter().chain(&tried);
+        // The cause that a machine has stored counts after those of the caller.
+        let tried = self.tried.clone();
+        let causes: Vec<&Entry> = causes.iter().chain(&tried).collect();
+        let fallback = Entry::cause(slots.clone(), fallback.reason, fallback.detail);
         loop {
-            let newest = self.entries.last().map(|newest| schedule.around(newest.last)).transpose()?;
-            let first = slots.start.max(newest.map_or(0, |(_, next)| next));
-            if first >= slots.end {
+            let unrecorded = self.first_unrecorded(schedule, slots.start, run)?;
+            if unrecorded.slot >= slots.end {
                 return Ok(());
             }
-            let cause = causes().find(|cause| (cause.first..=cause.last).contains(&first)).unwrap_or(&unknown);
-            let end = causes().map(|other| other.first).filter(|start| *start > first).fold(slots.end, Micros::min);
-            let last = schedule.around(cause.last.min(end - 1))?.0.max(first);
-            let entry = Entry { first, last, slots: schedule.count(first, last), ..cause.clone() };
-            self.before_last = schedule.around(last.saturating_sub(1))?.0;
-            // During a roll-out, the gap may end with a slot of another schedule. If that is in the range, nothing has run since.
-            let is_continued = |gap: &Entry| gap.last >= slots.start || newest == Some((gap.last, first));
-            let is_ended = |gap: &Entry| extra_run.is_some_and(|started| (gap.last..first).contains(&started));
-            match self.entries.last_mut() {
-                Some(gap) if gap.reason == entry.reason && is_continued(gap) && !is_ended(gap) => gap.extend(&entry),
-                _ => self.entries.push(entry),
+            let gap = Entry::first_gap(schedule, unrecorded.slot..slots.end, &causes, &fallback)?;
+            self.before_last = schedule.slot_before(gap.last)?;
+            // The stored cause has served its purpose once its slot is in a gap.
+            if self.tried.as_ref().is_some_and(|tried| tried.first <= gap.last) {
+                self.tried = None;
             }
-            self.tried.take_if(|tried| tried.first <= last);
+            match self.entries.last_mut() {
+                Some(newest) if unrecorded.follows_newest_gap && newest.reason == gap.reason => newest.extend(&gap),
+                _ => self.entries.push(gap),
+            }
             self.shrink();
         }
     }
 
-    /// Keeps the cause of the present slot. The first machine's stays, or machines with different ones would write in turn.
+    /// The first slot from `start` on that is after all gaps. `run` is the latest attempt.
+    fn first_unrecorded(&self, schedule: &Schedule, start: Micros, run: Option<&Record>) -> Result<Unrecorded> {
+        let Some(newest) = self.entries.last() else {
+            return Ok(Unrecorded { slot: start, follows_newest_gap: false });
+        };
+        let (last_of_gap, after_gap) = schedule.around(newest.last)?;
+        let slot = start.max(after_gap);
+
+        let is_adjacent = last_of_gap == newest.last && after_gap == slot;
+        // During a roll-out, the gap may end with a slot of another schedule. If that is not before `start`, nothing has run since.
+        let reaches_start = newest.last >= start;
+        // A retry or a triggered run uses up no slot. It still ends a gap, so that the next missed slot raises an alert.
+        let has_run_between = run.is_some_and(|run| run.retries > 0 && (newest.last..slot).contains(&run.started));
+        Ok(Unrecorded { slot, follows_newest_gap: (is_adjacent || reaches_start) && !has_run_between })
+    }
+
+    /// Keeps the cause of the present slot. The cause of the first machine stays, because machines with different causes would
+    /// otherwise keep overwriting each other.
     pub(super) fn keep_cause(&mut self, cause: Entry) {
-        if self.tried.as_ref().is_none_or(|tried| tried.first != cause.first) {
+        let has_cause = self.tried.as_ref().is_some_and(|tried| tried.first == cause.first);
+        if !has_cause {
             self.tried = Some(cause);
             self.shrink();
         }
     }
 
-    /// Makes it fit into a note. The details of earlier gaps go first, and then the oldest gaps are joined.
+    /// Makes the gaps fit into a note. It first drops the details of earlier gaps, and then joins the oldest gaps.
     fn shrink(&mut self) {
-        while !fits(self, 0) {
-            let (count, mut all) = (self.entries.len(), self.entries.iter_mut().chain(&mut self.tried).enumerate());
-            if all.any(|(n, entry)| (n + 1 < count || count <= 4) && entry.detail.take().is_some()) {
+        while !fits(self) {
+            if let Some(entry) = self.next_to_lose_detail() {
+                entry.detail = None;
                 continue;
             }
             let [oldest, second, ..] = &mut self.entries[..] else { return };
             oldest.extend(second);
             if oldest.reason != second.reason {
-                GapReason::Various.as_str().clone_into(&mut oldest.reason);
+                oldest.reason = GapReason::Various.as_str().to_owned();
             }
             self.entries.remove(1);
         }
     }
 
+    /// The oldest entry with a detail that may be dropped.
+    fn next_to_lose_detail(&mut self) -> Option<&mut Entry> {
+        if self.entries.len() <= FEW_GAPS {
+            return self.entries.iter_mut().chain(&mut self.tried).find(|entry| entry.detail.is_some());
+        }
+        let (_newest, earlier) = self.entries.split_last_mut()?;
+        earlier.iter_mut().find(|entry| entry.detail.is_some())
+    }
+
     pub(super) fn latest_reason(&self) -> Option<GapReason> {
-        self.clone().shown(None).first().map(|gap| gap.reason)
+        self.entries.last().map(|newest| GapReason::of_name(&newest.reason))
     }
 
     /// The gaps, the newest first. `run` is the latest attempt.
-    pub(super) fn shown(self, run: Option<&Record>) -> Vec<Gap> {
-        let gap = |Entry { first, last, slots, reason, detail }| {
-            let reason = REASONS.iter().find(|known| known.1 == reason).map_or(GapReason::Various, |known| known.0);
-            Gap { first: time(first), last: time(last), slots, reason, detail }
-        };
-        self.without(run).entries.into_iter().rev().map(gap).collect()
+    pub(super) fn shown(mut self, run: Option<&Record>) -> Vec<Gap> {
+        self.remove_slot_of(run);
+        self.entries.into_iter().rev().map(Entry::into_gap).collect()
     }
 }
 

@@ -8,19 +8,19 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::companion::{Companion, PAGES, Part, Purpose, fit, fits, write_history};
+use super::companion::{Companion, PAGES, Part, Purpose, fit, fit_with_spare, fits, fits_with_spare, write_history};
 use super::gaps::{Gap, Gaps};
-use super::info::{RunInfo, observe};
-use super::state::{MAX_TEXT, ROUNDS, Record, State, contended, shorten};
+use super::info::{Observed, RunInfo, observe};
+use super::state::{AttemptId, MAX_ROUNDS, MAX_TEXT, Record, contended, shorten};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::Micros;
 
 /// The history has at least so many attempts.
-const KEPT: usize = 20;
+const MIN_ATTEMPTS: usize = 20;
 /// A page takes so many attempts even if it has to shorten their texts. It takes more if they fit whole.
-const PER_PAGE: usize = KEPT.div_ceil(PAGES - 1);
+const PER_PAGE: usize = MIN_ATTEMPTS.div_ceil(PAGES - 1);
 /// The bytes that a page leaves free for attempts whose end is recorded late.
 const SPARE: usize = 100;
 
@@ -36,166 +36,299 @@ pub struct History {
     pub gaps: Vec<Gap>,
 }
 
-/// A [`Record`] in few bytes: slot, attempt, attempts, fence, pid, start after the slot, duration, exit code, host and error.
+impl History {
+    pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
+        let Some(observed) = observe(client, key).await? else { return Ok(None) };
+        let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, Purpose::Show).await?.data;
+        let pages = Pages::read(client, key, Purpose::Show).await?;
+        let failure = read_failure(client, key).await?;
+        Ok(Some(Self::of(observed, gaps, pages, failure)))
+    }
+
+    /// Puts the history together from its notes. `failure` is from the note of the latest failure.
+    pub(super) fn of(observed: Observed, gaps: Gaps, pages: Pages, failure: Option<RunInfo>) -> Self {
+        let gaps = gaps.shown(observed.state.run.as_ref());
+        let mut runs = Vec::new();
+        if let Some(latest) = observed.into_latest_run() {
+            runs.push(latest);
+        }
+        runs.extend(pages.entries().map(|entry| RunInfo::of_past(entry.record())));
+
+        // An attempt may be in several notes. A copy that knows its end counts, and among these the one with the longest texts.
+        // So the copies are in this order: that of the failure's note, that of the state, and that of a page.
+        let mut unlisted_failure = None;
+        if let Some(failure) = failure {
+            if runs.iter().any(|run| run.id() == failure.id()) {
+                runs.insert(0, failure);
+            } else {
+                unlisted_failure = Some(failure);
+            }
+        }
+        runs.sort_by_key(|run| {
+            let newest_first = Reverse(run.id());
+            let lacks_end = run.duration.is_none();
+            (newest_first, lacks_end)
+        });
+        runs.dedup_by_key(|run| run.id());
+
+        let listed_failures = runs.iter().filter(|run| run.cause().is_some());
+        let last_failure = listed_failures.chain(&unlisted_failure).max_by_key(|run| run.id()).cloned();
+        Self { runs, last_failure, gaps }
+    }
+}
+
+/// A [`Record`] in few bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Entry(Micros, u32, u32, u64, u32, i64, Option<Micros>, Option<u8>, String, Option<String>);
+#[serde(from = "StoredEntry", into = "StoredEntry")]
+struct Entry {
+    slot: Micros,
+    attempt: u32,
+    attempts: u32,
+    fence: u64,
+    pid: u32,
+    /// The microseconds from the slot to the start. They are negative if the attempt started before its slot.
+    delay: i64,
+    /// `None` if no end is recorded.
+    duration: Option<Micros>,
+    exit_code: Option<u8>,
+    host: String,
+    error: Option<String>,
+}
 
 impl Entry {
-    /// Its texts have at most so many characters.
-    fn of(run: &Record, most: usize) -> Self {
-        let (slot, duration) = (run.slot(), run.ended.map(|ended| ended.saturating_sub(run.started)));
-        let (host, error) = (shorten(&run.host, most), run.error.as_ref().map(|error| shorten(error, most)));
-        let delay = run.started.wrapping_sub(slot) as i64;
-        Self(slot, run.attempt, run.attempts, run.fence, run.pid, delay, duration, run.exit_code, host, error)
+    /// The entry for an attempt, with at most so many characters in each text.
+    fn of(run: &Record, max_chars: usize) -> Self {
+        Self {
+            slot: run.slot(),
+            attempt: run.attempt,
+            attempts: run.attempts,
+            fence: run.fence,
+            pid: run.pid,
+            delay: run.started.wrapping_sub(run.slot()) as i64,
+            duration: run.ended.map(|ended| ended.saturating_sub(run.started)),
+            exit_code: run.exit_code,
+            host: shorten(&run.host, max_chars),
+            error: run.error.as_ref().map(|error| shorten(error, max_chars)),
+        }
     }
 
     fn record(&self) -> Record {
-        let Self(position, attempt, attempts, fence, pid, delay, duration, exit_code, host, error) = self.clone();
-        let started = position.wrapping_add_signed(delay);
-        let ended = duration.map(|duration| started.saturating_add(duration));
-        Record { position, attempt, attempts, fence, pid, started, ended, exit_code, host, error, ..Record::default() }
+        let started = self.slot.wrapping_add_signed(self.delay);
+        Record {
+            position: self.slot,
+            attempt: self.attempt,
+            attempts: self.attempts,
+            fence: self.fence,
+            pid: self.pid,
+            started,
+            ended: self.duration.map(|duration| started.saturating_add(duration)),
+            exit_code: self.exit_code,
+            host: self.host.clone(),
+            error: self.error.clone(),
+            ..Record::default()
+        }
     }
 
-    fn id(&self) -> (u64, u32) {
-        (self.3, self.1)
+    fn id(&self) -> AttemptId {
+        AttemptId { fence: self.fence, attempt: self.attempt }
     }
 
     /// Whether it is that attempt, and knows as much about its end.
     fn covers(&self, run: &Record) -> bool {
-        self.id() == run.id() && (self.6.is_some() || run.ended.is_none())
+        let lacks_end = run.ended.is_some() && self.duration.is_none();
+        self.id() == run.id() && !lacks_end
     }
 }
 
-/// The latest failure, and the end of its output.
-type Failure = Option<(Entry, Option<String>)>;
+/// The fields of an [`Entry`] in their order, without their names.
+type StoredEntry = (Micros, u32, u32, u64, u32, i64, Option<Micros>, Option<u8>, String, Option<String>);
 
-/// The pages of a job, as they were last read or written.
+impl From<StoredEntry> for Entry {
+    fn from(stored: StoredEntry) -> Self {
+        let (slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error) = stored;
+        Self { slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error }
+    }
+}
+
+impl From<Entry> for StoredEntry {
+    fn from(entry: Entry) -> Self {
+        let Entry { slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error } = entry;
+        (slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error)
+    }
+}
+
+/// The pages of a job, as they were last read or written. The default has read nothing yet.
 #[derive(Debug, Default)]
-pub(super) struct Pages(Vec<Companion<Vec<Entry>>>);
+pub(super) struct Pages {
+    /// In the order of their numbers. The last one may not exist yet.
+    pages: Vec<Companion<Vec<Entry>>>,
+}
 
 impl Pages {
     /// Pages are created in order, so it stops at the first one that is missing. It reads one at a time, because each parallel
     /// request would cost the process of a run another connection to Postgres.
     pub(super) async fn read(client: &Client, key: &Key, purpose: Purpose) -> Result<Self> {
-        let mut pages: Vec<Companion<Vec<Entry>>> = Vec::new();
-        while pages.len() < PAGES && pages.last().is_none_or(Companion::exists) {
-            pages.push(Companion::read(client, key, Part::Page(pages.len()), purpose).await?);
+        let mut pages = Vec::new();
+        for number in 0..PAGES {
+            let page = Companion::<Vec<Entry>>::read(client, key, Part::Page(number), purpose).await?;
+            let exists = page.exists();
+            pages.push(page);
+            if !exists {
+                break;
+            }
         }
-        Ok(Self(pages))
+        Ok(Self { pages })
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.0.iter().flat_map(|page| &page.data)
+        self.pages.iter().flat_map(|page| &page.data)
+    }
+
+    fn entries_of(&self, page: usize) -> &[Entry] {
+        &self.pages[page].data
     }
 
     fn has(&self, run: &Record) -> bool {
         self.entries().any(|entry| entry.covers(run))
     }
 
-    /// The pages, after adding the attempt before ours. Our attempt is about to replace it in the job's state.
-    pub(super) async fn with_previous(client: &Client, key: &Key, run: &Record) -> Result<Self> {
+    /// Adds the attempt before ours, because our attempt is about to replace it in the job's state. Returns the pages.
+    pub(super) async fn add_previous(client: &Client, key: &Key, previous: &Record) -> Result<Self> {
         let add = || async {
             let mut pages = Self::default();
-            pages.add(client, key, run, None).await.map(|()| pages)
+            let output = None;
+            pages.add(client, key, previous, output).await?;
+            Ok(pages)
         };
-        Ok(write_history(client, key, add).await?.unwrap_or_default())
+        let pages = write_history(client, key, add).await?;
+        Ok(pages.unwrap_or_default())
     }
 
-    /// Adds an attempt that no longer runs, unless it is there.
+    /// Adds an attempt that no longer runs, unless it is there. If it has failed, it also becomes the latest failure.
     pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
-        if self.0.is_empty() {
+        if self.pages.is_empty() {
             *self = Self::read(client, key, Purpose::Decide).await?;
         }
-        if !run.has_succeeded() && (output.is_some() || !self.has(run)) {
+        // A failure is stored before its page. So if a page has the attempt, only its output can be new.
+        let has_news = !self.has(run) || output.is_some();
+        if !run.has_succeeded() && has_news {
             keep_failure(client, key, run, output).await?;
         }
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             if self.has(run) {
                 return Ok(());
             }
-            let (page, entries) = self.with(run);
-            if !self.0[page].replace(client, &entries).await? {
+            let (page, entries) = self.page_with(run);
+            let is_written = self.pages[page].replace(client, &entries).await?;
+            if !is_written {
                 *self = Self::read(client, key, Purpose::Decide).await?;
             }
         }
         Err(contended(key))
     }
 
-    /// The page for the attempt, and its new entries.
-    fn with(&self, run: &Record) -> (usize, Vec<Entry>) {
-        let entries = |page: usize| &self.0[page].data;
-        let fitted = |others: &[Entry]| {
-            let others = others.iter().filter(|entry| entry.id() != run.id()).map(Entry::record);
-            let runs: Vec<Record> = others.chain([run.clone()]).collect();
-            fit(|most| runs.iter().map(|run| Entry::of(run, most)).collect::<Vec<_>>(), 0)
-        };
-        let mut used: Vec<usize> = (0..self.0.len()).filter(|page| !entries(*page).is_empty()).collect();
-        used.sort_by_key(|page| entries(*page).iter().map(Entry::id).max());
-        let has_it = |page: &&usize| entries(**page).iter().any(|entry| entry.id() == run.id());
-        let has_room = |page: &&usize| {
-            entries(**page).len() < PER_PAGE || fits(&(entries(**page), Entry::of(run, MAX_TEXT)), SPARE)
-        };
-        if let Some(page) = used.iter().find(has_it).or(used.last().filter(has_room)) {
-            return (*page, fitted(entries(*page)));
+    /// The number of the page for the attempt, and the new entries of that page.
+    fn page_with(&self, run: &Record) -> (usize, Vec<Entry>) {
+        let used = self.used_oldest_first();
+        let has_attempt = |page: usize| self.entries_of(page).iter().any(|entry| entry.id() == run.id());
+        if let Some(page) = used.iter().copied().find(|&page| has_attempt(page)) {
+            return (page, entries_with(self.entries_of(page), run));
         }
+        if let Some(&newest) = used.last()
+            && has_room(self.entries_of(newest), run)
+        {
+            return (newest, entries_with(self.entries_of(newest), run));
+        }
+        (self.page_to_begin(&used), entries_with(&[], run))
+    }
+
+    /// The numbers of the pages that have entries.
+    fn used_oldest_first(&self) -> Vec<usize> {
+        let mut used: Vec<usize> = (0..self.pages.len()).filter(|&page| !self.entries_of(page).is_empty()).collect();
+        used.sort_by_key(|&page| self.entries_of(page).iter().map(Entry::id).max());
+        used
+    }
+
+    /// The page that follows a full one. That is the oldest page, unless the history would be too short without its entries.
+    fn page_to_begin(&self, used: &[usize]) -> usize {
         let oldest = used.first().copied().unwrap_or(0);
-        let is_needed = self.entries().count() - entries(oldest).len() + 1 < KEPT;
-        let unused = (0..self.0.len()).find(|page| !used.contains(page));
-        (unused.filter(|_| is_needed).unwrap_or(oldest), fitted(&[]))
+        let on_other_pages = self.entries().count() - self.entries_of(oldest).len();
+        let with_new_attempt = on_other_pages + 1;
+        if with_new_attempt >= MIN_ATTEMPTS {
+            return oldest;
+        }
+        let unused = (0..self.pages.len()).find(|page| !used.contains(page));
+        unused.unwrap_or(oldest)
+    }
+}
+
+/// Whether a page with these entries takes a further attempt.
+fn has_room(entries: &[Entry], run: &Record) -> bool {
+    entries.len() < PER_PAGE || fits_with_spare(&(entries, Entry::of(run, MAX_TEXT)), SPARE)
+}
+
+/// The entries of a page with that attempt at their end, in place of an earlier copy. All texts are shortened until they fit.
+fn entries_with(entries: &[Entry], run: &Record) -> Vec<Entry> {
+    let others = entries.iter().filter(|entry| entry.id() != run.id());
+    let mut runs: Vec<Record> = others.map(Entry::record).collect();
+    runs.push(run.clone());
+    fit(|max_chars| runs.iter().map(|run| Entry::of(run, max_chars)).collect())
+}
+
+/// The latest failure. It has a companion of its own.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(from = "StoredFailure", into = "StoredFailure")]
+struct Failure {
+    entry: Entry,
+    /// The end of its output.
+    output: Option<String>,
+}
+
+type StoredFailure = (Entry, Option<String>);
+
+impl From<StoredFailure> for Failure {
+    fn from((entry, output): StoredFailure) -> Self {
+        Self { entry, output }
+    }
+}
+
+impl From<Failure> for StoredFailure {
+    fn from(failure: Failure) -> Self {
+        (failure.entry, failure.output)
     }
 }
 
 /// Stores the attempt as the latest failure, with as much of the end of its output as fits.
 async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
-    let entry = fit(|most| Entry::of(run, most), SPARE);
-    let output = output.and_then(|output| {
-        let starts: Vec<usize> = output.char_indices().map(|(start, _)| start).collect();
-        let start = starts.get(starts.partition_point(|start| !fits(&(&entry, &output[*start..]), 0)))?;
-        Some(output[*start..].to_owned())
-    });
-    let (has_output, failure) = (output.is_some(), Some((entry, output)));
-    let mut stored = Companion::<Failure>::read(client, key, Part::Failure, Purpose::Decide).await?;
-    let stays = |(entry, _): &(Entry, _)| entry.id() > run.id() || (entry.covers(run) && !has_output);
-    stored.update(client, key, |stored| (!stored.as_ref().is_some_and(stays)).then(|| failure.clone())).await
+    let entry = fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
+    let output = output.and_then(|output| end_that_fits(&entry, output));
+    let has_output = output.is_some();
+    let ours = Some(Failure { entry, output });
+
+    let should_stay = |stored: &Option<Failure>| {
+        let Some(stored) = stored else { return false };
+        let is_later = stored.entry.id() > run.id();
+        let knows_as_much = stored.entry.covers(run) && !has_output;
+        is_later || knows_as_much
+    };
+    let mut stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, Purpose::Decide).await?;
+    stored.write_unless(client, key, &ours, should_stay).await
+}
+
+/// The longest end of the output that fits into a companion together with the entry. `None` if not even one character fits.
+fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
+    let starts: Vec<usize> = output.char_indices().map(|(start, _)| start).collect();
+    let is_too_long = |&start: &usize| !fits(&(entry, &output[start..]));
+    let first_that_fits = starts.partition_point(is_too_long);
+    let start = *starts.get(first_that_fits)?;
+    Some(output[start..].to_owned())
 }
 
 /// The latest failure. It is written before its page, so no page has a later one.
 pub(super) async fn read_failure(client: &Client, key: &Key) -> Result<Option<RunInfo>> {
-    let failure = Companion::<Failure>::read(client, key, Part::Failure, Purpose::Show).await?.data;
-    Ok(failure.map(|(entry, output)| RunInfo { output, ..RunInfo::new(entry.record(), true) }))
-}
-
-impl History {
-    pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
-        let Some((state, is_interrupted)) = observe(client, key).await? else { return Ok(None) };
-        let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, Purpose::Show).await?.data;
-        let (pages, failure) = (Pages::read(client, key, Purpose::Show).await?, read_failure(client, key).await?);
-        Ok(Some(Self::of((state, is_interrupted), gaps, pages, failure)))
-    }
-
-    pub(super) fn of(
-        (state, is_interrupted): (State, bool),
-        gaps: Gaps,
-        pages: Pages,
-        failure: Option<RunInfo>,
-    ) -> Self {
-        let gaps = gaps.shown(state.run.as_ref());
-        let latest = state.run.map(|run| RunInfo::new(run, is_interrupted));
-        let id = |run: &RunInfo| (run.fence, run.attempt);
-
-        // An attempt may be in several notes. A copy that knows its end counts, and among these the one with the longest texts.
-        let mut runs: Vec<RunInfo> = latest.into_iter().collect();
-        runs.extend(pages.entries().map(|entry| RunInfo::new(entry.record(), true)));
-        let (listed, older): (Vec<_>, Vec<_>) =
-            failure.into_iter().partition(|failure| runs.iter().any(|run| id(run) == id(failure)));
-        runs.splice(0..0, listed);
-        runs.sort_by_key(|run| (Reverse(id(run)), run.duration.is_none()));
-        runs.dedup_by_key(|run| id(run));
-
-        let failures = runs.iter().filter(|run| run.cause().is_some()).chain(&older);
-        let last_failure = failures.max_by_key(|run| id(run)).cloned();
-        Self { runs, last_failure, gaps }
-    }
+    let stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, Purpose::Show).await?;
+    let Some(Failure { entry, output }) = stored.data else { return Ok(None) };
+    Ok(Some(RunInfo { output, ..RunInfo::of_past(entry.record()) }))
 }
 
 #[cfg(test)]
@@ -229,7 +362,7 @@ mod tests {
     #[test]
     fn the_latest_failure_keeps_its_stored_form() {
         for stored in ["null".to_owned(), format!("[{STORED_ENTRY},null]"), format!(r#"[{STORED_ENTRY},"output"]"#)] {
-            let failure: Failure = serde_json::from_str(&stored).unwrap();
+            let failure: Option<Failure> = serde_json::from_str(&stored).unwrap();
             assert_eq!(serde_json::to_string(&failure).unwrap(), stored);
         }
     }

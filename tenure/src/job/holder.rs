@@ -11,7 +11,6 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::LockInfo;
-use crate::record::RequestId;
 use crate::store::ask;
 
 /// A machine that takes longer than this from its decision to its record reads the pause again.
@@ -21,13 +20,10 @@ const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 
 /// The job's lock, also from a slow store.
 pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
-    let snapshot =
-        ask::for_job(&client.client.store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
-    Ok(LockInfo::new(key, snapshot, false))
-}
-
-async fn holder(client: &Client, key: &Key) -> Result<Option<RequestId>> {
-    Ok(lock_info(client, key).await?.holders.first().map(|holder| holder.id.without_attempt()))
+    let limit = client.options.op_timeout;
+    let snapshot = ask::for_job(&client.client.store, key, limit, |store, key| store.read(key)).await?;
+    let is_stale = false;
+    Ok(LockInfo::new(key, snapshot, is_stale))
 }
 
 /// Whether the attempt still holds the job's lock.
@@ -38,25 +34,29 @@ pub(super) async fn holds(client: &Client, key: &Key, run: &Record) -> Result<bo
 
 /// Waits until the lock is free, or its holder has recorded an attempt. Returns `false` if that took too long.
 pub(super) async fn until_recorded(client: &Client, key: &Key) -> bool {
-    let is_recorded = || async {
-        let Some(holder) = holder(client, key).await? else { return Ok(true) };
-        Ok(State::read(client, key).await?.and_then(|state| state.run?.holder()) == Some(holder))
-    };
-    until(client, WAIT_FOR_HOLDER, is_recorded).await
+    until(client, WAIT_FOR_HOLDER, || is_free_or_recorded(client, key)).await
 }
 
-/// Asks until the answer is `true`, but for no longer than `limit`.
+async fn is_free_or_recorded(client: &Client, key: &Key) -> Result<bool> {
+    let holders = lock_info(client, key).await?.holders;
+    let Some(holder) = holders.first() else { return Ok(true) };
+    let latest_run = State::read(client, key).await?.and_then(|state| state.run);
+    Ok(latest_run.is_some_and(|run| run.holder() == Some(holder.id.without_attempt())))
+}
+
+/// Asks until the answer is `true`. Returns `false` after the `limit`, and after an error that will not pass.
 pub(super) async fn until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
 where
     F: Future<Output = Result<bool>>,
 {
-    let (env, mut backoff) = (&client.client.store.env, Backoff::default());
+    let env = &client.client.store.env;
+    let mut backoff = Backoff::default();
     let asking = async {
         loop {
             match ask().await {
                 Ok(true) => return true,
                 Err(error) if !error.is_transient() => return false,
-                _ => env.sleep(backoff.failed(env)).await,
+                Ok(false) | Err(_) => env.sleep(backoff.failed(env)).await,
             }
         }
     };

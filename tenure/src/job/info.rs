@@ -12,18 +12,32 @@ use super::companion::{Part, Purpose, is_companion};
 use super::holder;
 use super::pause::{Pause, PauseInfo};
 use super::source::Source;
-use super::state::{INTERRUPTED, Record, State, is_unreadable, notes_of};
+use super::state::{AttemptId, INTERRUPTED, Record, State, is_unreadable, notes_of};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::time;
+use crate::record::Micros;
 use crate::store::{Store, WallClock, ask};
 
 /// How many jobs are read at the same time for a list.
-const READS: usize = 64;
+const PARALLEL_READS: usize = 64;
 
-/// Says whether a job may have that companion.
-type MayHave<'a> = &'a (dyn Fn(&Key, Part) -> bool + Sync);
+/// What a reader knows about the companions that exist. It reads no companion that it knows to be missing.
+enum Companions {
+    Unknown,
+    /// The keys of all pauses and sources in the store.
+    Listed(BTreeSet<Key>),
+}
+
+impl Companions {
+    fn may_have(&self, job: &Key, part: Part) -> bool {
+        match self {
+            Self::Unknown => true,
+            Self::Listed(keys) => !keys.is_empty() && keys.contains(&part.key(job)),
+        }
+    }
+}
 
 /// The state of a job. All times are on the store's clock, if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,68 +140,106 @@ impl JobInfo {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
         let keys = ask::list(&client.client.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
-        // Only the companions that exist are read.
-        let is_shown = |key: &Key| [":pause", ":source"].iter().any(|part| key.as_str().ends_with(part));
-        let shown: BTreeSet<Key> = companions.into_iter().filter(is_shown).collect();
-        Self::read_all(client, jobs, &|job, part| !shown.is_empty() && shown.contains(&part.key(job))).await
+        let is_shown = |key: &Key| key.as_str().ends_with(":pause") || key.as_str().ends_with(":source");
+        let shown = companions.into_iter().filter(is_shown).collect();
+        Self::read_all(client, jobs, &Companions::Listed(shown)).await
+    }
+
+    /// `None` if the store does not know the job.
+    pub(super) async fn read_one(client: &Client, key: Key) -> Result<Option<Self>> {
+        let mut infos = Self::read_all(client, vec![key], &Companions::Unknown).await?;
+        Ok(infos.pop())
     }
 
     /// Leaves out names that have no state.
-    pub(super) async fn read_all(client: &Client, keys: Vec<Key>, may_have: MayHave<'_>) -> Result<Vec<Self>> {
+    async fn read_all(client: &Client, keys: Vec<Key>, companions: &Companions) -> Result<Vec<Self>> {
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
-        let common = &match client.client.store.properties.wall_clock {
+        // One reading of the clock serves all jobs, unless each job has the clock of its own node.
+        let common_clock = match client.client.store.properties.wall_clock {
             WallClock::PerNode => None,
             WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
         };
-        let read = |key| {
-            Self::read(client, [Part::Pause, Part::Source].map(|part| may_have(&key, part)), key, common.as_ref())
-        };
-        let infos = stream::iter(keys).map(read).buffered(READS);
-        infos.try_filter_map(|info| std::future::ready(Ok(info))).try_collect().await
+        let common_clock = common_clock.as_ref();
+        let reads = stream::iter(keys).map(|key| Self::read(client, key, companions, common_clock));
+        let infos: Vec<Option<Self>> = reads.buffered(PARALLEL_READS).try_collect().await?;
+        Ok(infos.into_iter().flatten().collect())
     }
 
     async fn read(
         client: &Client,
-        [may_be_paused, may_have_source]: [bool; 2],
         key: Key,
-        clock: Option<&Clock>,
+        companions: &Companions,
+        common_clock: Option<&Clock>,
     ) -> Result<Option<Self>> {
-        let now = match clock {
+        let now = match common_clock {
             Some(clock) => clock.now(),
             None => clock_of(client, &key).await?.now(),
         };
-        let seen = async {
-            let Some((state, is_interrupted)) = observe(client, &key).await? else { return Ok(None) };
-            let pause =
-                if may_be_paused { Pause::read(client, &key, &state, Purpose::Show).await? } else { Pause::default() };
-            Ok(Some((state, is_interrupted, pause)))
-        };
-        let ((state, is_interrupted, pause), unreadable) = match seen.await {
-            Ok(Some(seen)) => (seen, None),
+        let mut info = match Self::read_without_source(client, &key, companions, now).await {
+            Ok(Some(info)) => info,
             Ok(None) => return Ok(None),
-            Err(error) if is_unreadable(&error) => (Default::default(), Some(error.to_string())),
+            Err(error) if is_unreadable(&error) => Self::of_unreadable(&key, error.to_string(), now),
             Err(error) => return Err(error),
         };
-        let (blocked, overdue) = (state.is_blocked(now), unreadable.is_none() && pause.leaves_overdue(&state, now));
-        let source = if may_have_source { Source::read(client, &key).await } else { None };
+        if companions.may_have(&key, Part::Source) {
+            info.source = Source::read(client, &key).await;
+        }
+        Ok(Some(info))
+    }
+
+    async fn read_without_source(
+        client: &Client,
+        key: &Key,
+        companions: &Companions,
+        now: Micros,
+    ) -> Result<Option<Self>> {
+        let Some(Observed { state, is_interrupted }) = observe(client, key).await? else { return Ok(None) };
+        let pause = if companions.may_have(key, Part::Pause) {
+            Pause::read(client, key, &state, Purpose::Show).await?
+        } else {
+            Pause::default()
+        };
+        let blocked = state.is_blocked(now);
+        let overdue = pause.leaves_overdue(&state, now);
+        // The failure before the latest attempt is only shown while that attempt runs.
+        let previous_failure = if is_interrupted { None } else { state.previous_failure };
         Ok(Some(Self {
             name: key.as_str().to_owned(),
             schedule: state.timetable.schedule,
             last_run: state.run.map(|run| RunInfo::new(run, is_interrupted)),
             last_success: state.success.map(time),
-            next_slot: unreadable.is_none().then(|| time(state.timetable.next)),
+            next_slot: Some(time(state.timetable.next)),
             overdue,
             blocked,
             paused: pause.at(now),
-            source,
             retry_pending: state.retry,
-            previous_failure: state.previous_failure.filter(|_| !is_interrupted),
+            previous_failure,
+            source: None,
             read_at: time(now),
-            unreadable,
+            unreadable: None,
         }))
+    }
+
+    fn of_unreadable(key: &Key, why: String, now: Micros) -> Self {
+        Self {
+            name: key.as_str().to_owned(),
+            schedule: String::new(),
+            last_run: None,
+            last_success: None,
+            next_slot: None,
+            overdue: false,
+            blocked: false,
+            paused: None,
+            retry_pending: false,
+            previous_failure: None,
+            source: None,
+            read_at: time(now),
+            unreadable: Some(why),
+        }
     }
 }
 
+/// The store's clock, or our own if the job's lock is unreadable.
 async fn clock_of(client: &Client, key: &Key) -> Result<Clock> {
     match Clock::shared(client, key, Clock::own(client)).await {
         Err(error) if is_unreadable(&error) => Ok(Clock::own(client)),
@@ -195,22 +247,39 @@ async fn clock_of(client: &Client, key: &Key) -> Result<Clock> {
     }
 }
 
-/// The job's state, and whether its last run was interrupted.
-pub(super) async fn observe(client: &Client, key: &Key) -> Result<Option<(State, bool)>> {
+/// A job's state, with what its lock says about the latest attempt.
+pub(super) struct Observed {
+    pub(super) state: State,
+    /// Whether the latest attempt has recorded no end, and no longer holds the lock.
+    pub(super) is_interrupted: bool,
+}
+
+impl Observed {
+    pub(super) fn into_latest_run(self) -> Option<RunInfo> {
+        let run = self.state.run?;
+        Some(RunInfo::new(run, self.is_interrupted))
+    }
+}
+
+/// Reads the job's state, and finds out whether its latest attempt was interrupted. `None` if the store does not know the job.
+pub(super) async fn observe(client: &Client, key: &Key) -> Result<Option<Observed>> {
     let Some(state) = State::peek(client, key).await? else { return Ok(None) };
     observe_run(client, key, state).await
 }
 
 /// The same for a state that the caller has just read.
-pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<(State, bool)>> {
-    let Some(run) = state.run.as_ref().filter(|run| run.ended.is_none()) else { return Ok(Some((state, false))) };
-    if is_running(client, key, run).await? {
-        return Ok(Some((state, false)));
+pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
+    let seems_interrupted = match &state.run {
+        Some(run) if run.ended.is_none() => !holder::holds(client, key, run).await?,
+        _ => false,
+    };
+    if !seems_interrupted {
+        return Ok(Some(Observed { state, is_interrupted: false }));
     }
-    // It may have ended and released the lock between the two reads.
+    // The attempt may have ended and released the lock after we read the state, so we read the state again.
     let Some(again) = State::peek(client, key).await? else { return Ok(None) };
     let is_interrupted = again.run == state.run;
-    Ok(Some((again, is_interrupted)))
+    Ok(Some(Observed { state: again, is_interrupted }))
 }
 
 /// Whether the attempt has no end, and holds the job's lock.
@@ -224,30 +293,37 @@ impl RunInfo {
         if self.result == RunResult::Interrupted { Some(INTERRUPTED) } else { self.error.as_deref() }
     }
 
-    pub(super) fn new(run: Record, is_interrupted: bool) -> Self {
+    pub(super) fn id(&self) -> AttemptId {
+        AttemptId { fence: self.fence.get(), attempt: self.attempt }
+    }
+
+    /// An attempt that no longer runs. It was interrupted if it has recorded no end.
+    pub(super) fn of_past(run: Record) -> Self {
+        let is_interrupted = run.ended.is_none();
+        Self::new(run, is_interrupted)
+    }
+
+    fn new(run: Record, is_interrupted: bool) -> Self {
         let result = match run.ended {
             None if is_interrupted => RunResult::Interrupted,
             None => RunResult::Running,
             Some(_) if run.has_succeeded() => RunResult::Succeeded,
             Some(_) => RunResult::Failed,
         };
-        let ((slot, attempt, attempts), triggered) = (run.shown(), run.is_triggered());
-        let Record { fence, host, pid, started, ended, exit_code, error, .. } = run;
-        let duration = ended.map(|ended| Duration::from_micros(ended.saturating_sub(started)));
-        let (slot, started, fence) = (time(slot), time(started), Fence::new(fence));
+        let shown = run.shown();
         Self {
-            slot,
-            triggered,
-            attempt,
-            attempts,
-            host,
-            pid,
-            fence,
-            started,
-            duration,
+            slot: time(shown.slot),
+            triggered: run.is_triggered(),
+            attempt: shown.attempt,
+            attempts: shown.attempts,
+            host: run.host,
+            pid: run.pid,
+            fence: Fence::new(run.fence),
+            started: time(run.started),
+            duration: run.ended.map(|ended| Duration::from_micros(ended.saturating_sub(run.started))),
             result,
-            exit_code,
-            error,
+            exit_code: run.exit_code,
+            error: run.error,
             output: None,
         }
     }

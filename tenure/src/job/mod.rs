@@ -17,7 +17,10 @@ mod gaps;
 mod history;
 mod holder;
 mod info;
+mod kept;
+mod marks;
 mod next;
+mod obstacle;
 mod pause;
 mod plan;
 mod retry;
@@ -70,9 +73,10 @@ use crate::leader::work::{exclusive, log_end};
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
 pub mod internals {
-    pub use super::alert::{Alert, RETRIES};
+    pub use super::alert::Alert;
     pub use super::alerts::Alerts;
     pub use super::attempt::Attempt;
+    pub use super::marks::RETRIES;
     pub use super::plan::Plan;
     pub use super::schedule::Schedule;
     pub use super::scheduler::{Notice, Scheduler, longest_outage};
@@ -254,7 +258,8 @@ impl Job {
     }
 
     fn start_boxed(&self, work: BoxedWork<Run>) -> Result<Started> {
-        let (job, built) = (self.clone(), self.build()?);
+        let job = self.clone();
+        let built = self.build()?;
         Started::spawn(&self.client, "job", &self.name, move |stop| async move {
             job.keep_schedule(built, stop, work).await
         })
@@ -299,9 +304,13 @@ impl Job {
         F: Future<Output = Result<(), WorkError>>,
     {
         let result = async { self.keep_schedule(self.build()?, shutdown, work).await }.await;
-        result.inspect_err(|error| log_end(&self.client, "job", &self.name, error))
+        if let Err(error) = &result {
+            log_end(&self.client, "job", &self.name, error);
+        }
+        result
     }
 
+    /// Runs each slot that this machine gets, and logs the job's alerts, until the shutdown or a lasting error.
     async fn keep_schedule<F>(
         &self,
         (plan, lock): (Plan, Lock),
@@ -311,10 +320,12 @@ impl Job {
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let (mut scheduler, mut shutdown) = (Scheduler::new(&plan), pin!(shutdown.map(drop).fuse()));
+        let mut shutdown = pin!(shutdown.map(drop).fuse());
+        let mut scheduler = Scheduler::new(&plan);
+        // `Client::close` waits until such a value is dropped, but for no longer than the given time.
         let closing = &self.client.client.closing;
-        let _schedule = closing.wait_for(self.client.options.op_timeout);
-        let mut alerts: BoxFuture<'_, Infallible> = Box::pin(async {
+        let _delays_close = closing.wait_for(self.client.options.op_timeout);
+        let mut log_alerts: BoxFuture<'_, Infallible> = Box::pin(async {
             loop {
                 plan.alerts.until_due().await;
                 plan.alerts.log().await;
@@ -325,35 +336,31 @@ impl Job {
                 biased;
                 () = &mut shutdown => break,
                 due = next_run(&mut scheduler, &lock) => due?,
-                never = &mut alerts => match never {},
+                never = &mut log_alerts => match never {},
             };
-            let _run = closing.wait_for(self.ttl);
-            let (is_shut_down, log) = (Notify::new(), |notice| log(&lock, notice));
-            let give_up = is_shut_down.notified().then(|()| plan.env().sleep(LAST_RECORD));
-            // After the shutdown, the job may be forgotten or get another schedule. So this machine stops accounting for it.
-            let watch = async {
+            let _run_delays_close = closing.wait_for(self.ttl);
+
+            // A shutdown lets the run finish, but limits the time for recording its end.
+            let shut_down = Notify::new();
+            let give_up = shut_down.notified().then(|()| plan.env().sleep(LAST_RECORD));
+            // During the run, we account for the slots that it blocks, and log alerts. That stops at the shutdown, because the job
+            // may be forgotten or get another schedule afterwards.
+            let log = |notice| log_notice(&lock, notice);
+            let meanwhile = async {
                 tokio::select! {
                     biased;
-                    () = &mut shutdown => is_shut_down.notify_one(),
+                    () = &mut shutdown => shut_down.notify_one(),
                     never = scheduler.watch(slot.until_next(), GapReason::Busy, log) => match never {},
-                    never = &mut alerts => match never {},
+                    never = &mut log_alerts => match never {},
                 }
                 pending().await
             };
             let outcome = tokio::select! {
                 biased;
                 outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up) => outcome,
-                never = watch => never,
+                never = meanwhile => never,
             };
-            match outcome.inspect(|_| scheduler.was_served()) {
-                Ok(Outcome::Succeeded) => scheduler.skipped(&slot, Skip::Done),
-                Ok(Outcome::Skipped(skip)) => scheduler.skipped(&slot, skip),
-                Err(error) if !scheduler.may_pass(&error) => return Err(error),
-                Err(error) if !error.is_lost() => {
-                    scheduler.not_started(&slot, GapReason::StoreFailed, &error.to_string(), log)
-                }
-                Ok(Outcome::Failed(_)) | Err(_) => scheduler.ended(&slot),
-            }
+            report_outcome(&mut scheduler, &slot, outcome, log)?;
         }
         Ok(())
     }
@@ -375,29 +382,38 @@ impl Job {
         F: Future<Output = Result<(), WorkError>>,
     {
         let (plan, lock) = self.build()?;
-        let (env, now) = (plan.env(), time(plan.env().wall()));
-        let longest_wait = self.timeout.unwrap_or(plan.schedule.period_at(now)?);
-        let mut slot = Slot::of_caller(&plan, now, now, longest_wait).await?;
+        let env = plan.env();
+        let now = time(env.wall());
+        let period = plan.schedule.period_at(now)?;
+        let longest_wait = self.timeout.unwrap_or(period);
+        let started = now;
+        let mut slot = Slot::of_caller(&plan, started, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
+
         let skipped = slot.check(longest_wait, |message| tracing::warn!("{message}")).await?;
-        if plan.alerts.until_due().now_or_never().is_some() {
+        // The check may have recorded missed slots.
+        let may_have_alerts = plan.alerts.until_due().now_or_never().is_some();
+        if may_have_alerts {
             plan.alerts.log().await;
         }
         if let Some(skipped) = skipped {
             return Ok(Outcome::Skipped(skipped.skip));
         }
-        // A free lock is taken even if no time is left.
+
+        // We try first, so that a free lock is taken even if no time is left.
         let guard = match lock.try_lock().await {
             Ok(Some(guard)) => guard,
-            _ => tokio::select! {
+            Ok(None) | Err(_) => tokio::select! {
                 biased;
                 guard = lock.lock().timeout(give_up_at - env.now()) => guard?,
+                // This never ends. It records who keeps us waiting.
                 never = slot.wait_for_lock() => match never {},
             },
         };
-        let _run = self.client.client.closing.wait_for(self.ttl);
+        let _run_delays_close = self.client.client.closing.wait_for(self.ttl);
         slot.catch_up(time(env.wall()))?;
-        make_attempt(&slot, guard, self.max_hold, work, pending()).await
+        let never_give_up = pending();
+        make_attempt(&slot, guard, self.max_hold, work, never_give_up).await
     }
 
     /// The job's state; `None` if the store does not know the job. It needs no schedule.
@@ -410,7 +426,7 @@ impl Job {
     ///
     /// It only reads.
     pub async fn info(&self) -> Result<Option<JobInfo>> {
-        Ok(JobInfo::read_all(&self.client, vec![self.key()?], &|_, _| true).await?.pop())
+        JobInfo::read_one(&self.client, self.key()?).await
     }
 
     /// The job's latest attempts, its latest failure and the slots that did not run; `None` if the store does not know the job. It needs no schedule.
@@ -520,6 +536,7 @@ impl Job {
         Key::new(self.name.clone())
     }
 
+    /// Checks the options, and logs the warnings about the schedule.
     fn build(&self) -> Result<(Plan, Lock)> {
         let Self { client, name, zone, .. } = self;
         let lock = exclusive(client, name, self.ttl, self.max_hold).build()?;
@@ -530,9 +547,10 @@ impl Job {
             None => return Err(invalid(format!("the job {name:?} has no schedule: call `every` or `cron`"))),
         };
         for warning in schedule.warnings() {
-            tracing::warn!(lock = &**name, "{warning}");
+            tracing::warn!(lock = name.as_ref(), "{warning}");
         }
-        Ok((Plan::new(client, name, schedule, self.attempts, self.late)?, lock))
+        let plan = Plan::new(client, name, schedule, self.attempts, self.late)?;
+        Ok((plan, lock))
     }
 }
 
@@ -541,24 +559,57 @@ const LAST_RECORD: Duration = Duration::from_secs(5);
 
 /// Waits, also through outages, until a slot is to be run and the lock is held.
 async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slot<'a>, Guard)> {
-    let log = |notice| log(lock, notice);
+    let log = |notice| log_notice(lock, notice);
     loop {
         let slot = scheduler.due(log).await?;
-        let (env, asked) = (slot.plan.env(), slot.plan.env().now());
+        let env = slot.plan.env();
+        let asked_at = env.now();
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // A refusal comes within one operation, so the store has not refused a longer wait all the time.
-        if env.now() - asked > slot.plan.client.options.op_timeout {
+        // A denial comes within one operation. If we have waited for longer, the store has served us in between.
+        if env.now() - asked_at > slot.plan.client.options.op_timeout {
             scheduler.denials.end();
         }
         match locked {
             Ok(guard) => return Ok((slot, guard)),
-            Err(error) if error.is_timeout() => _ = scheduler.is_free(&slot, asked, log).await?,
-            Err(error) => scheduler.wait_out(error, asked, log)?,
+            Err(error) if error.is_timeout() => {
+                // The scheduler notes who holds the lock, in case the slot is missed.
+                scheduler.check_lock(&slot, asked_at, log).await?;
+            }
+            Err(error) => scheduler.wait_out(error, asked_at, log)?,
         }
     }
 }
 
-fn log(lock: &Lock, notice: Notice) {
+/// Tells the scheduler how an attempt has ended. It returns an error that ends the schedule.
+fn report_outcome(
+    scheduler: &mut Scheduler<'_>,
+    slot: &Slot<'_>,
+    outcome: Result<Outcome>,
+    log: impl FnMut(Notice),
+) -> Result<()> {
+    if outcome.is_ok() {
+        scheduler.was_served();
+    }
+    match outcome {
+        Ok(Outcome::Succeeded) => scheduler.skipped(slot, Skip::Done),
+        Ok(Outcome::Skipped(skip)) => scheduler.skipped(slot, skip),
+        Ok(Outcome::Failed(_)) => scheduler.ended(slot),
+        Err(error) => {
+            let may_pass = scheduler.tolerate(&error);
+            if !may_pass {
+                return Err(error);
+            }
+            if error.is_lost() {
+                scheduler.ended(slot);
+            } else {
+                scheduler.not_started(slot, GapReason::StoreFailed, &error.to_string(), log);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn log_notice(lock: &Lock, notice: Notice) {
     match notice {
         Notice::Waits(error) => tracing::warn!(lock = lock.name(), %error, "the job waits"),
         Notice::OtherSchedule(message) => tracing::warn!("{message}"),

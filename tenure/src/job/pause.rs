@@ -6,19 +6,23 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Kept, Part, Purpose, fits, unless_its_server_is_down};
-use super::gaps::{Entry, GapReason, Gaps};
+use super::companion::{Companion, Part, Purpose, fits, unless_its_server_is_down};
+use super::gaps::{Entry, Fallback, GapReason, Gaps};
+use super::kept::Kept;
 use super::schedule::Schedule;
-use super::state::{MAX_TEXT, ROUNDS, State, Timetable, contended, unreadable};
+use super::state::{MAX_ROUNDS, MAX_TEXT, State, Timetable, contended, unreadable};
 use super::{holder, wake};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
+use crate::base::system::host_name;
 use crate::client::client::Client;
-use crate::client::info::{Meta, time};
+use crate::client::info::time;
 use crate::record::Micros;
 
 /// The longest pause with an end.
 const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
+/// Stands for the end of a pause that lasts until the job is resumed.
+pub(super) const UNTIL_RESUMED: Micros = Micros::MAX;
 
 /// Why and for how long a job is paused. Anybody who can write to the store can have written its texts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,36 +55,73 @@ impl Pause {
         match unless_its_server_is_down(client, key, || Companion::read(client, key, Part::Pause, purpose)).await? {
             Some(stored) if stored.is_damaged => Err(unreadable(key)),
             Some(stored) => Ok(stored.data),
-            None => {
-                let reason = "unknown, because its server is down".to_owned();
-                let until = state.paused_until.filter(|until| *until != Micros::MAX);
-                Ok(Self { reason, until, is_active: state.paused_until.is_some(), ..Self::default() })
-            }
+            None => Ok(Self::of_copy(state)),
+        }
+    }
+
+    /// The pause as far as the job's state knows it. The state only has a copy of its end.
+    fn of_copy(state: &State) -> Self {
+        Self {
+            reason: "unknown, because its server is down".to_owned(),
+            until: state.paused_until.filter(|until| *until != UNTIL_RESUMED),
+            is_active: state.paused_until.is_some(),
+            ..Self::default()
         }
     }
 
     /// The time that it covers, which is empty if there was no pause.
     pub(super) fn span(&self) -> Range<Micros> {
-        self.since..self.until.unwrap_or(if self.is_active { Micros::MAX } else { 0 })
+        let end = match self.until {
+            Some(until) => until,
+            None if self.is_active => UNTIL_RESUMED,
+            None => 0,
+        };
+        self.since..end
     }
 
-    /// Whether the job is overdue in spite of this pause. After a pause, the machines need time to notice its end.
+    /// Whether the job is overdue in spite of this pause.
     pub(super) fn leaves_overdue(&self, state: &State, now: Micros) -> bool {
-        let Timetable { ref schedule, next, mut overdue, .. } = state.timetable;
-        // A pause that ended before the slot excuses nothing. If it covers that slot, the first one after it counts.
-        if let Some(end) = self.until.filter(|end| *end >= next && now > overdue) {
-            let after = Schedule::of_text(schedule)
-                .filter(|_| self.span().contains(&next))
-                .and_then(|schedule| schedule.around(end - 1).ok());
-            overdue = overdue.saturating_add(after.map_or(0, |(_, after)| after.saturating_sub(next)));
-            overdue = overdue.max(end.saturating_add(MAX_SKEW.as_micros() as Micros));
+        if self.lasts_at(now) {
+            return false;
         }
-        self.at(now).is_none() && (state.is_blocked(now) || now > overdue)
+        if state.is_blocked(now) {
+            return true;
+        }
+        let is_overdue_without_pause = now > state.timetable.overdue;
+        is_overdue_without_pause && now > self.postponed_overdue(&state.timetable)
+    }
+
+    /// The time at which the job becomes overdue, after this pause has ended.
+    fn postponed_overdue(&self, timetable: &Timetable) -> Micros {
+        let mut overdue = timetable.overdue;
+        let end = match self.until {
+            Some(end) if end >= timetable.next => end,
+            // A pause that ended before the expected slot excuses nothing.
+            _ => return overdue,
+        };
+        // If the pause covers the expected slot, the first slot after the pause counts instead.
+        if self.span().contains(&timetable.next)
+            && let Some(schedule) = Schedule::of_text(&timetable.schedule)
+            && let Ok((_, first_after_pause)) = schedule.around(end - 1)
+        {
+            let excused = first_after_pause.saturating_sub(timetable.next);
+            overdue = overdue.saturating_add(excused);
+        }
+        // The machines need time to notice the end of the pause.
+        let noticed_by = end.saturating_add(MAX_SKEW.as_micros() as Micros);
+        overdue.max(noticed_by)
+    }
+
+    fn lasts_at(&self, now: Micros) -> bool {
+        self.is_active && self.until.is_none_or(|until| now < until)
     }
 
     /// `None` if the job is not paused at that time.
     pub(super) fn at(&self, now: Micros) -> Option<PauseInfo> {
-        (self.is_active && self.until.is_none_or(|until| now < until)).then(|| PauseInfo {
+        if !self.lasts_at(now) {
+            return None;
+        }
+        Some(PauseInfo {
             reason: self.reason.clone(),
             host: self.host.clone(),
             since: time(self.since),
@@ -97,76 +138,94 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
     }
     let since = Clock::shared(client, key, Clock::own(client)).await?.now();
     let until = duration.map(|duration| since + duration.as_micros() as Micros);
-    let pause = Pause { reason: reason.to_owned(), host: Meta::here(None).host, since, until, is_active: true };
-    if reason.chars().count() > MAX_TEXT || !fits(&pause, 0) {
+    let pause = Pause { reason: reason.to_owned(), host: host_name(), since, until, is_active: true };
+    if reason.chars().count() > MAX_TEXT || !fits(&pause) {
         return Err(invalid(format!("the reason for the pause is too long: give at most {MAX_TEXT} plain characters")));
     }
     record_last_pause(client, key, since).await?;
-    change(client, key, Some(until.unwrap_or(Micros::MAX)), |_| Some(pause.clone())).await?;
+    let paused_until = Some(until.unwrap_or(UNTIL_RESUMED));
+    change(client, key, paused_until, |_stored| Some(pause.clone())).await?;
     if until.is_some() {
-        // It may replace a longer pause, whose end the schedulers wait for.
+        // This pause may replace a longer one, whose end the schedulers wait for.
         wake::announce(client, key).await;
     }
+    // A machine may have decided on an attempt before the pause. We wait until the caller can see that attempt.
     holder::until_recorded(client, key).await;
     Ok(())
 }
 
-/// A new pause replaces the last one. If no machine has come since that began, nothing else would say why its slots did not run.
+/// Records the slots of the last pause as gaps, because a new pause is about to replace it. If no machine has come since the last
+/// pause began, nothing else would say why its slots did not run.
 async fn record_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
     let state = State::existing(client, key).await?;
-    let span = Companion::<Pause>::read(client, key, Part::Pause, Purpose::Decide).await?.data.span();
-    let (slots, cause) =
-        (state.timetable.next..span.end.min(now), [Entry::cause(span.clone(), GapReason::Paused, None)]);
-    let has_slot = |schedule: &Schedule| {
-        !slots.is_empty() && schedule.around(slots.end - 1).is_ok_and(|(last, _)| last >= span.start)
-    };
-    if let Some(schedule) = Schedule::of_text(&state.timetable.schedule).filter(has_slot) {
-        let add = |gaps: &mut Gaps| {
-            *gaps = std::mem::take(gaps).without(state.run.as_ref());
-            let _ = gaps.add(&schedule, slots.clone(), state.run.as_ref(), &cause, None);
-        };
-        // The pause matters more than the history.
-        let _ = Kept::default().change(client, key, Part::Gaps, add).await;
-        let next = schedule.around(slots.end - 1)?.1;
-        let overdue = state.timetable.overdue.saturating_add(next - slots.start);
-        let _ = State { timetable: Timetable { next, overdue, ..state.timetable }, ..state }.revise(client, key).await;
+    let paused = Companion::<Pause>::read(client, key, Part::Pause, Purpose::Decide).await?.data.span();
+    let Some(schedule) = Schedule::of_text(&state.timetable.schedule) else { return Ok(()) };
+
+    // These slots were due before the pause ended, and have not begun.
+    let slots = state.timetable.next..paused.end.min(now);
+    if slots.is_empty() {
+        return Ok(());
     }
+    let Ok((last, next)) = schedule.around(slots.end - 1) else { return Ok(()) };
+    let are_all_before_pause = last < paused.start;
+    if are_all_before_pause {
+        return Ok(());
+    }
+
+    let causes = [Entry::plain_cause(paused, GapReason::Paused)];
+    let add = |gaps: &mut Gaps| {
+        gaps.remove_slot_of(state.run.as_ref());
+        let _ = gaps.add(&schedule, slots.clone(), state.run.as_ref(), &causes, Fallback::UNKNOWN);
+    };
+    // We go on after errors, because the new pause matters more than the history.
+    let _ = Kept::default().change(client, key, Part::Gaps, add).await;
+
+    // The state then expects the slot after these, and becomes overdue that much later.
+    let overdue = state.timetable.overdue.saturating_add(next - slots.start);
+    let timetable = Timetable { next, overdue, ..state.timetable };
+    let _ = State { timetable, ..state }.revise(client, key).await;
     Ok(())
 }
 
 /// Returns whether the job was paused.
 pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
     let now = Clock::shared(client, key, Clock::own(client)).await?.now();
-    let ended = |stored: &Companion<Pause>| {
-        let ended = Pause { since: stored.data.since, until: Some(now), ..Pause::default() };
-        (stored.is_damaged || stored.data.at(now).is_some()).then_some(ended)
+    let end_pause = |stored: &Companion<Pause>| {
+        // A damaged pause stops the job too.
+        let is_paused = stored.is_damaged || stored.data.lasts_at(now);
+        let ended = Pause { since: stored.data.since, until: Some(now), is_active: false, ..Pause::default() };
+        is_paused.then_some(ended)
     };
-    let was_paused = change(client, key, None, ended).await?;
+    let paused_until = None;
+    let was_paused = change(client, key, paused_until, end_pause).await?;
     wake::announce(client, key).await;
     Ok(was_paused)
 }
 
-/// Stores the pause that `new` returns, and copies its end to the job's note. Returns `false` if `new` returned none.
+/// Replaces the stored pause with the one that `replacement` makes of it, and copies `paused_until` to the job's state.
+/// Returns `false` if `replacement` made none.
 async fn change(
     client: &Client,
     key: &Key,
     paused_until: Option<Micros>,
-    new: impl Fn(&Companion<Pause>) -> Option<Pause>,
+    replacement: impl Fn(&Companion<Pause>) -> Option<Pause>,
 ) -> Result<bool> {
     let state = State::existing(client, key).await?;
     let mut stored = Companion::read(client, key, Part::Pause, Purpose::Decide).await?;
-    for _ in 0..ROUNDS {
-        let pause = new(&stored);
-        if let Some(pause) = &pause
-            && !stored.replace(client, pause).await?
-        {
-            continue;
+    for _ in 0..MAX_ROUNDS {
+        let new_pause = replacement(&stored);
+        if let Some(new_pause) = &new_pause {
+            let is_written = stored.replace(client, new_pause).await?;
+            if !is_written {
+                // Another write came first, and `stored` has it now.
+                continue;
+            }
         }
         if state.paused_until != paused_until {
-            // The pause itself is stored, and does not depend on this copy.
+            // An error does not matter: the pause itself is stored, and does not depend on this copy.
             let _ = State { paused_until, ..state }.revise(client, key).await;
         }
-        return Ok(pause.is_some());
+        return Ok(new_pause.is_some());
     }
     Err(contended(key))
 }

@@ -42,6 +42,7 @@ impl Plan {
         if is_companion(&key) {
             return Err(invalid(format!("the name {key:?} is reserved for the data of another job: use another name")));
         }
+        // This fails if the store has no notes.
         notes(client)?;
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
         Ok(Self { client: client.clone(), key, schedule, attempts, late, alerts })
@@ -64,16 +65,27 @@ impl Plan {
         &self.client.client.store.env
     }
 
+    /// Whether the state has our schedule.
+    pub(super) fn agrees_with(&self, state: &State) -> bool {
+        self.schedule.as_str() == state.timetable.schedule
+    }
+
     /// A warning, if the job was last run or scheduled with another schedule.
     pub(super) fn disagreement(&self, state: &State) -> Option<String> {
-        let (key, ours, theirs) = (&self.key, self.schedule.to_string(), &state.timetable.schedule);
-        let host = state.run.as_ref().map(|run| format!(", and last ran on {:?}", run.host)).unwrap_or_default();
-        (ours != *theirs).then(|| {
-            format!(
-                "the job {key:?} has the schedule {ours:?} here, but {theirs:?} in the store{host}. Give all machines the same \
-                 one: until then it runs by both"
-            )
-        })
+        if self.agrees_with(state) {
+            return None;
+        }
+        let key = &self.key;
+        let ours = self.schedule.as_str();
+        let theirs = &state.timetable.schedule;
+        let last_host = match &state.run {
+            Some(run) => format!(", and last ran on {:?}", run.host),
+            None => String::new(),
+        };
+        Some(format!(
+            "the job {key:?} has the schedule {ours:?} here, but {theirs:?} in the store{last_host}. Give all machines the same \
+             one: until then it runs by both"
+        ))
     }
 }
 
@@ -82,7 +94,8 @@ pub(super) async fn repeat<T, F>(client: &Client, retry_for: Duration, ask: impl
 where
     F: Future<Output = Result<T>>,
 {
-    let (env, mut backoff) = (&client.client.store.env, Backoff::default());
+    let env = &client.client.store.env;
+    let mut backoff = Backoff::default();
     let give_up_at = env.now() + retry_for;
     loop {
         match ask().await {

@@ -6,20 +6,22 @@ use tenure_fence::Fence;
 
 use super::info::is_running;
 use super::plan::repeat;
-use super::state::{MAX_RETRIES, ROUNDS, Record, State, contended};
+use super::state::{MAX_RETRIES, MAX_ROUNDS, Record, State, contended};
 use super::wake;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 
 /// How long the mark is written again while the store fails.
-const WRITE_MARK: Duration = Duration::from_secs(10);
+const LONGEST_WRITE: Duration = Duration::from_secs(10);
 
 /// Allows one attempt after the latest one. With `after`, it does nothing unless that is the fence of the latest one.
 pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> Result<()> {
     let mut stored = State::existing(client, key).await?;
     let latest = stored.run.as_ref().map(Record::id);
-    if after.is_some_and(|fence| Some(fence.get()) != latest.map(|(fence, _)| fence)) {
+    if let Some(fence) = after
+        && latest.map(|id| id.fence) != Some(fence.get())
+    {
         return Ok(());
     }
     check_idle(client, key, &stored, "retry").await?;
@@ -27,14 +29,15 @@ pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> R
         let why = "was triggered, and a retry would repeat the slot before it: trigger the job again";
         return Err(invalid(format!("the failed run of the job {key:?} {why}")));
     }
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         // If another attempt has begun meanwhile, it may have used up our mark, whose reply was lost.
-        if stored.retry || stored.run.as_ref().map(Record::id) != latest {
+        let has_another_begun = stored.run.as_ref().map(Record::id) != latest;
+        if stored.retry || has_another_begun {
             wake::announce(client, key).await;
             return Ok(());
         }
         let marked = State { retry: true, ..stored };
-        stored = repeat(client, WRITE_MARK, || marked.clone().revise(client, key)).await?;
+        stored = repeat(client, LONGEST_WRITE, || marked.clone().revise(client, key)).await?;
     }
     Err(contended(key))
 }

@@ -1,5 +1,6 @@
 //! Runs the work of a program as one attempt.
 
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -10,9 +11,10 @@ use tenure_fence::Fence;
 use super::next::Skip;
 use super::slot::Slot;
 use crate::base::duration::text;
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::loss::Loss;
 use crate::client::guard::Guard;
+use crate::leader::started::panicked;
 use crate::leader::work::{WorkError, with_causes};
 
 /// Makes the slot's next attempt, records its end unless `give_up` completes first, and releases the lock.
@@ -36,38 +38,76 @@ where
     if let Some(earlier) = attempt.interrupted() {
         tracing::warn!(lock = guard.name(), attempt = earlier.attempt, host = earlier.host, "the job was interrupted");
     }
+
+    // The work only gets a weak reference, so that it cannot keep the lock after its end.
     let guard = Arc::new(guard);
     let run =
         Run { slot: attempt.slot(), attempt: attempt.number(), fence: guard.fence(), guard: Arc::downgrade(&guard) };
-    let end = AssertUnwindSafe(guard.protect(async { work(run).await })).catch_unwind().await;
-    let error = match &end {
-        Ok(Ok(result)) => result.as_ref().err().map(|error| with_causes(&**error)),
-        Ok(Err(lost)) => Some(match (guard.broken_by(), guard.lost().now_or_never(), max_hold) {
-            (Some(by), ..) => format!("lock broken by {by}"),
-            (None, Some(Loss::MaxHold), Some(limit)) => format!("ended by max_hold after {}", text(limit)),
-            _ => lost.to_string(),
-        }),
-        Err(panic) => {
-            let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-            Some(format!("the work panicked{}", message.map(|message| format!(": {message}")).unwrap_or_default()))
-        }
+    let end = match AssertUnwindSafe(guard.protect(async { work(run).await })).catch_unwind().await {
+        Ok(Ok(Ok(()))) => WorkEnd::Succeeded,
+        Ok(Ok(Err(error))) => WorkEnd::Failed(error),
+        Ok(Err(loss)) => WorkEnd::LockLost(loss),
+        Err(panic) => WorkEnd::Panicked(panic),
     };
+
+    let error = end.cause(&guard, max_hold);
     if let Some(error) = &error {
         tracing::warn!(lock = guard.name(), attempt = attempt.number(), %error, "the job failed");
     }
     let recorded = tokio::select! {
         biased;
-        recorded = attempt.end(error.as_deref(), None, None) => recorded.map_err(|error| error.to_string()),
+        recorded = attempt.end_work(error.as_deref()) => recorded.map_err(|error| error.to_string()),
         () = give_up => Err("the store did not answer before the shutdown".to_owned()),
     };
     if let Err(error) = recorded {
         tracing::warn!(lock = guard.name(), %error, "the job's result was not recorded, so it counts as interrupted");
     }
-    // If another thread is just looking at the guard, or the store fails, the release goes on in the background.
+
+    // If another thread is just using the guard, or the store fails, the release goes on in the background.
     if let Some(guard) = Arc::into_inner(guard) {
         let _ = guard.release().await;
     }
-    Ok(end.unwrap_or_else(|panic| resume_unwind(panic))?.map_or_else(Outcome::Failed, |()| Outcome::Succeeded))
+    match end {
+        WorkEnd::Succeeded => Ok(Outcome::Succeeded),
+        WorkEnd::Failed(error) => Ok(Outcome::Failed(error)),
+        WorkEnd::LockLost(error) => Err(error),
+        WorkEnd::Panicked(panic) => resume_unwind(panic),
+    }
+}
+
+/// How the work of an attempt has ended.
+enum WorkEnd {
+    Succeeded,
+    Failed(WorkError),
+    /// The work was dropped, because the lock was lost.
+    LockLost(Error),
+    Panicked(Box<dyn Any + Send>),
+}
+
+impl WorkEnd {
+    /// Why the attempt has failed, in words. `None` if it has succeeded.
+    fn cause(&self, guard: &Guard, max_hold: Option<Duration>) -> Option<String> {
+        match self {
+            Self::Succeeded => None,
+            Self::Failed(error) => Some(with_causes(error.as_ref())),
+            Self::LockLost(error) => Some(cause_of_loss(error, guard, max_hold)),
+            Self::Panicked(panic) => Some(panicked("the work", panic.as_ref())),
+        }
+    }
+}
+
+fn cause_of_loss(error: &Error, guard: &Guard, max_hold: Option<Duration>) -> String {
+    let broken_by = guard.broken_by();
+    let loss = guard.lost().now_or_never();
+    if let Some(by) = broken_by {
+        return format!("lock broken by {by}");
+    }
+    if let Some(Loss::MaxHold) = loss
+        && let Some(limit) = max_hold
+    {
+        return format!("ended by max_hold after {}", text(limit));
+    }
+    error.to_string()
 }
 
 /// One attempt at a slot, as the work gets it. It is cheap to clone.

@@ -6,17 +6,20 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 #[cfg(feature = "calendar")]
-use super::calendar::{Calendar, dialect, dialect::When, fields, zone};
+use super::calendar::dialect::{self, When};
+#[cfg(feature = "calendar")]
+use super::calendar::{Calendar, fields, zone};
 use super::clock::micros;
 use crate::base::duration::{parse, text, within};
 use crate::base::error::{Result, invalid};
 use crate::record::Micros;
 
 const DAY: Duration = Duration::from_secs(86_400);
-const PERIOD: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(366 * 86_400));
+/// The shortest and the longest period.
+const PERIOD_LIMITS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(366 * 86_400));
 /// The most slots of a calendar that are counted one by one.
 #[cfg(feature = "calendar")]
-const COUNTED: usize = 1_000;
+const MAX_COUNTED: u64 = 1_000;
 
 /// A valid schedule. Machines agree on it if its text is the same.
 #[derive(Clone, Debug)]
@@ -41,19 +44,23 @@ impl Schedule {
     ///
     /// If the period is out of range, or does not fit the zone.
     pub fn every(period: Duration, zone: Option<&str>) -> Result<Self> {
-        within("the period", period, PERIOD)?;
-        let (every, slots) = (format!("every {}", text(period)), Slots::Every(period.as_micros() as Micros));
-        let in_utc = |text| Ok(Self { slots, text, warnings: Vec::new() });
+        within("the period", period, PERIOD_LIMITS)?;
+        let every = format!("every {}", text(period));
         if !is_days(period) {
-            let why =
-                "is no whole number of days, so it counts in UTC: leave out the time zone, or use a cron expression";
-            let is_utc = zone.is_none() || required(zone)? == "UTC";
-            return if is_utc { in_utc(every) } else { Err(invalid(format!("\"{every}\" {why}"))) };
+            if zone.is_some_and(|zone| real_name(zone) != "UTC") {
+                let why = "is no whole number of days, so it counts in UTC: leave out the time zone, or use a cron expression";
+                return Err(invalid(format!("\"{every}\" {why}")));
+            }
+            return Ok(Self::in_utc(period, every));
         }
         match required(zone)?.as_str() {
-            "UTC" => in_utc(format!("{every} in UTC")),
+            "UTC" => Ok(Self::in_utc(period, format!("{every} in UTC"))),
             #[cfg(feature = "calendar")]
-            zone => Ok(Self::on(Calendar::days(period.as_secs() / DAY.as_secs(), zone)?, &every, Vec::new())),
+            zone => {
+                let days = period.as_secs() / DAY.as_secs();
+                let warnings = Vec::new();
+                Ok(Self::on_calendar(Calendar::days(days, zone)?, &every, warnings))
+            }
             #[cfg(not(feature = "calendar"))]
             _ => {
                 Err(invalid("this program only knows UTC. Build it with the feature `calendar` of the crate `tenure`"))
@@ -68,51 +75,70 @@ impl Schedule {
     /// If the expression or the zone is invalid.
     #[cfg(feature = "calendar")]
     pub fn cron(expression: &str, zone: Option<&str>) -> Result<Self> {
-        let (own, when) = dialect::read(expression)?;
-        if let (Some(own), Some(given)) = (own, zone)
-            && !required(Some(own))?.eq_ignore_ascii_case(&required(zone)?)
+        let dialect::Expression { zone: own_zone, when } = dialect::read(expression)?;
+        if let Some(own) = own_zone
+            && let Some(given) = zone
+            && !real_name(own).eq_ignore_ascii_case(&real_name(given))
         {
             return Err(invalid(format!("the schedule has two time zones, {own:?} and {given:?}: leave one out")));
         }
-        let zone = own.or(zone);
+        let zone = own_zone.or(zone);
         match when {
             When::Period(period) if is_days(period) => Self::every(period, zone),
-            // All lines of a crontab have a zone, also those that need none.
             When::Period(period) => {
-                zone.map(|name| zone::find(&required(Some(name))?)).transpose()?;
-                Self::every(period, None)
+                // Such a period needs no zone, but all lines of a crontab have one. We only check that the zone exists.
+                if let Some(name) = zone {
+                    zone::find(&real_name(name))?;
+                }
+                let no_zone = None;
+                Self::every(period, no_zone)
             }
             When::Fields(written) => {
-                let (text, cron) = fields::read(&written).map_err(|why| dialect::refusal(expression, &why))?;
-                if fields::never_matches(&cron) {
+                let parsed = fields::read(&written).map_err(|why| dialect::refusal(expression, &why))?;
+                if parsed.never_matches() {
                     let why = format!("the cron expression {expression:?} never matches: give a day that exists");
                     return Err(invalid(why));
                 }
-                Ok(Self::on(Calendar::cron(cron, &required(zone)?)?, &text, fields::warnings(&text)))
+                let calendar = Calendar::cron(parsed.cron, &required(zone)?)?;
+                Ok(Self::on_calendar(calendar, &parsed.text, fields::warnings(&parsed.text)))
             }
         }
     }
 
     /// The schedule that has this text in the store, if this program can read it.
     pub(super) fn of_text(text: &str) -> Option<Self> {
-        let (when, zone) = text.rsplit_once(" in ").map_or((text, None), |(when, zone)| (when, Some(zone)));
-        #[cfg(feature = "calendar")]
-        if !when.starts_with("every ") {
-            return Self::cron(when, zone).ok();
+        let (when, zone) = match text.rsplit_once(" in ") {
+            Some((when, zone)) => (when, Some(zone)),
+            None => (text, None),
+        };
+        match when.strip_prefix("every ") {
+            Some(period) => Self::every(parse(period).ok()?, zone).ok(),
+            #[cfg(feature = "calendar")]
+            None => Self::cron(when, zone).ok(),
+            #[cfg(not(feature = "calendar"))]
+            None => None,
         }
-        Self::every(parse(when.strip_prefix("every ")?).ok()?, zone).ok()
+    }
+
+    fn in_utc(period: Duration, text: String) -> Self {
+        Self { slots: Slots::Every(period.as_micros() as Micros), text, warnings: Vec::new() }
     }
 
     #[cfg(feature = "calendar")]
-    fn on(calendar: Calendar, when: &str, mut warnings: Vec<String>) -> Self {
+    fn on_calendar(calendar: Calendar, when: &str, mut warnings: Vec<String>) -> Self {
         warnings.extend(zone::warning(calendar.zone()));
         Self { text: format!("{when} in {}", calendar.zone()), slots: Slots::Calendar(calendar), warnings }
+    }
+
+    /// The text that is stored.
+    pub(super) fn as_str(&self) -> &str {
+        &self.text
     }
 
     /// Whether a cron expression is valid but has no day, such as the 31st of February. People switch a line off in that way.
     #[cfg(all(feature = "calendar", feature = "internals"))]
     pub fn never_matches(expression: &str) -> bool {
-        fields::read(&expression.to_lowercase()).is_ok_and(|(_, cron)| fields::never_matches(&cron))
+        fields::read(&expression.to_lowercase()).is_ok_and(|parsed| parsed.never_matches())
     }
 
     /// Whether a word could be a weekday or a year of a cron expression. A crontab needs this to see where its command begins.
@@ -128,7 +154,7 @@ impl Schedule {
     /// If the zone has no name.
     #[cfg(all(feature = "calendar", feature = "internals"))]
     pub fn machine_zone() -> Result<String> {
-        required(Some(&zone::of_machine()?))
+        Ok(real_name(&zone::of_machine()?))
     }
 
     /// The reasons why the schedule may not mean what its author thinks.
@@ -144,16 +170,31 @@ impl Schedule {
     /// If the calendar does not reach that far.
     pub fn around(&self, time: Micros) -> Result<(Micros, Micros)> {
         let slots = match &self.slots {
-            Slots::Every(period) => time.checked_add(period - time % period).map(|next| (next - period, next)),
+            Slots::Every(period) => {
+                let slot = time - time % period;
+                slot.checked_add(*period).map(|next| (slot, next))
+            }
             #[cfg(feature = "calendar")]
             Slots::Calendar(calendar) => calendar.around(time),
         };
         slots.ok_or_else(|| invalid(format!("the schedule \"{self}\" has no slot at this time: check the clock")))
     }
 
+    /// The latest slot that is not after `time`.
+    pub(super) fn slot_at(&self, time: Micros) -> Result<Micros> {
+        let (slot, _next) = self.around(time)?;
+        Ok(slot)
+    }
+
+    /// The latest slot that is before `time`.
+    pub(super) fn slot_before(&self, time: Micros) -> Result<Micros> {
+        self.slot_at(time.saturating_sub(1))
+    }
+
     /// The slot that is nearest to `time`, and the later one of two.
     pub(super) fn nearest(&self, time: Micros) -> Result<Micros> {
-        self.around(time).map(|(slot, next)| if time.abs_diff(slot) < time.abs_diff(next) { slot } else { next })
+        let (slot, next) = self.around(time)?;
+        Ok(if time.abs_diff(slot) < time.abs_diff(next) { slot } else { next })
     }
 
     /// The number of slots from `first` to `last`; `None` if they are too many to count.
@@ -162,8 +203,15 @@ impl Schedule {
             Slots::Every(period) => Some(last.checked_sub(first)? / period + 1),
             #[cfg(feature = "calendar")]
             Slots::Calendar(calendar) => {
-                let slots = std::iter::successors(Some(first), |slot| Some(calendar.around(*slot)?.1));
-                slots.take(COUNTED).position(|slot| slot >= last).map(|before| before as u64 + 1)
+                let mut slot = first;
+                for count in 1..=MAX_COUNTED {
+                    if slot >= last {
+                        return Some(count);
+                    }
+                    let (_, next) = calendar.around(slot)?;
+                    slot = next;
+                }
+                None
             }
         }
     }
@@ -192,17 +240,23 @@ fn is_days(period: Duration) -> bool {
     period.as_nanos().is_multiple_of(DAY.as_nanos())
 }
 
-/// The zone's real name. There is no default: with days of UTC, a job that cron starts at 01:30 in Berlin would miss a day each year.
+/// The real name of a zone that must be given. There is no default: with days of UTC, a job that cron starts at 01:30 in Berlin would
+/// miss a day each year.
 fn required(zone: Option<&str>) -> Result<String> {
     let zone = zone.ok_or_else(|| {
         invalid("days and cron expressions need a time zone: give one, such as Europe/Berlin or UTC, by --tz or `time_zone`")
     })?;
-    // Under the name `localtime`, machines in two zones seem to agree. It only stays if we find no other name.
+    Ok(real_name(zone))
+}
+
+/// The name under which a zone is stored.
+fn real_name(zone: &str) -> String {
+    // Under the name `localtime`, machines in two zones seem to agree. So that name only stays if we find no other one.
     #[cfg(feature = "calendar")]
-    let real = zone.eq_ignore_ascii_case("localtime").then(zone::of_localtime).and_then(Result::ok);
+    let local = if zone.eq_ignore_ascii_case("localtime") { zone::of_localtime().ok() } else { None };
     #[cfg(feature = "calendar")]
-    let zone = real.as_deref().unwrap_or(zone);
-    Ok(if is_utc(zone) { "UTC".to_owned() } else { zone.to_owned() })
+    let zone = local.as_deref().unwrap_or(zone);
+    if is_utc(zone) { "UTC".to_owned() } else { zone.to_owned() }
 }
 
 /// Servers often call this zone `Etc/UTC`.

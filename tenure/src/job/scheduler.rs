@@ -5,14 +5,14 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use super::account::Obstacle;
 use super::clock::{Clock, MAX_SKEW, micros};
 use super::companion::hash;
 use super::gaps::GapReason;
 use super::next::Skip;
+use super::obstacle::Obstacle;
 use super::plan::Plan;
 use super::schedule::Schedule;
-use super::slot::Slot;
+use super::slot::{Decision, Slot};
 use super::source::Source;
 use super::state::State;
 use super::wake::{OnFailure, Sleeper};
@@ -26,6 +26,12 @@ use crate::record::Micros;
 
 /// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an operator's change.
 pub(super) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
+/// The longest pause between two reads of [`Scheduler::watch`].
+const LONGEST_WATCH_PAUSE: Duration = Duration::from_secs(10);
+/// The shortest time between two requests to look for alerts. A job with a short period changes all the time.
+const SHORTEST_ALERT_PAUSE: Duration = Duration::from_secs(30);
+/// The least time for which the store must fail before a scheduler reports an outage.
+const SHORTEST_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Something that the user of a [`Scheduler`] should report.
 #[derive(Debug)]
@@ -45,45 +51,64 @@ pub enum Notice {
 pub struct Scheduler<'a> {
     plan: &'a Plan,
     /// Slots up to this time are skipped, unless an operator asks for a retry. `None` before the store was reached.
-    done: Option<Micros>,
-    /// The slot of our last attempt that did not succeed, and the number of such attempts at it.
-    failures: (Micros, u32),
+    done_up_to: Option<Micros>,
+    failures: Failures,
     /// The slot in which we last reported another schedule.
-    warned: Option<Micros>,
+    warned_in: Option<Micros>,
     /// The last thing that has kept us from starting the job.
     obstacle: Option<Obstacle>,
+    /// Whether we have reported an outage, but not its end.
     is_in_outage: bool,
     /// When we last began to read the store.
-    asked: Moment,
-    /// The job's source, and whether it is stored.
-    source: Option<(Source, bool)>,
-    /// The state's version and the moment at which we last had the history read.
-    looked: Option<(u128, Moment)>,
+    asked_at: Moment,
+    source: Option<OwnSource>,
+    last_look: Option<Look>,
     sleeper: Sleeper,
+    /// How long [`due`](Self::due) sleeps before its next read of the store.
     pause: Duration,
     backoff: Backoff,
     pub(super) denials: Denials,
 }
 
+/// The slot of our last attempt that did not succeed, and the number of such attempts at it.
+#[derive(Debug, Default)]
+struct Failures {
+    slot: Micros,
+    count: u32,
+}
+
+/// The job's source on this machine.
+#[derive(Debug)]
+struct OwnSource {
+    source: Source,
+    is_stored: bool,
+}
+
+/// A request to look for alerts in the history.
+#[derive(Debug)]
+struct Look {
+    /// The version of the job's state at that moment.
+    version: u128,
+    at: Moment,
+}
+
 impl<'a> Scheduler<'a> {
     /// It does nothing before [`due`](Self::due).
     pub fn new(plan: &'a Plan) -> Self {
-        let (done, failures, warned, obstacle, is_in_outage, asked, source, looked, sleeper, pause, backoff, denials) =
-            Default::default();
         Self {
             plan,
-            done,
-            failures,
-            warned,
-            obstacle,
-            is_in_outage,
-            asked,
-            source,
-            looked,
-            sleeper,
-            pause,
-            backoff,
-            denials,
+            done_up_to: None,
+            failures: Failures::default(),
+            warned_in: None,
+            obstacle: None,
+            is_in_outage: false,
+            asked_at: Moment::default(),
+            source: None,
+            last_look: None,
+            sleeper: Sleeper::default(),
+            pause: Duration::ZERO,
+            backoff: Backoff::default(),
+            denials: Denials::default(),
         }
     }
 
@@ -91,7 +116,10 @@ impl<'a> Scheduler<'a> {
     #[cfg(feature = "internals")]
     pub fn describe(&mut self, file: &str, line: u32, command: &str) {
         let source = Source { file: file.to_owned(), line, command: command.to_owned() };
-        self.source = self.source.take().filter(|(old, _)| *old == source).or(Some((source, false)));
+        let is_same = self.source.as_ref().is_some_and(|own| own.source == source);
+        if !is_same {
+            self.source = Some(OwnSource { source, is_stored: false });
+        }
     }
 
     /// Waits, also through outages, until the latest slot may get an attempt. Make the attempt, and call [`ended`](Self::ended).
@@ -108,17 +136,23 @@ impl<'a> Scheduler<'a> {
         loop {
             let pause = std::mem::take(&mut self.pause);
             self.sleeper.sleep(&self.plan.client, &self.plan.key, pause, on_failure).await;
-            self.asked = self.plan.env().now();
-            let step = Box::pin(self.step(&mut notify)).await;
+            self.asked_at = self.plan.env().now();
+            let found = Box::pin(self.find_due_slot(&mut notify)).await;
+            // An outage leaves an obstacle, which stays until the job is idle or a run has begun.
             if self.obstacle.is_none() {
                 self.end_outage(&mut notify);
             }
-            // An idle job would notice an outage only at its next look, which may be a minute away.
-            on_failure = if matches!(step, Ok(None)) { OnFailure::Wake } else { OnFailure::Sleep };
-            match step {
-                Ok(Some(due)) => return Ok(due),
-                Ok(None) => self.was_served(),
-                Err(error) => self.wait_out(error, self.asked, &mut notify)?,
+            match found {
+                Ok(Some(slot)) => return Ok(slot),
+                Ok(None) => {
+                    self.was_served();
+                    // An idle job would otherwise notice an outage only at its next read, which may be a minute away.
+                    on_failure = OnFailure::Wake;
+                }
+                Err(error) => {
+                    self.wait_out(error, self.asked_at, &mut notify)?;
+                    on_failure = OnFailure::Sleep;
+                }
             }
         }
     }
@@ -136,22 +170,32 @@ impl<'a> Scheduler<'a> {
     pub async fn due_and_free(&mut self, mut notify: impl FnMut(Notice)) -> Result<Slot<'a>> {
         loop {
             let slot = self.due(&mut notify).await?;
-            if self.is_free(&slot, self.plan.env().now(), &mut notify).await? {
+            let is_free = self.check_lock(&slot, self.plan.env().now(), &mut notify).await?;
+            if is_free {
                 return Ok(slot);
             }
         }
     }
 
-    /// Whether the job's lock is free. Otherwise its holder has been in our way `since` that moment.
-    pub(super) async fn is_free(&mut self, slot: &Slot<'_>, since: Moment, notify: impl FnMut(Notice)) -> Result<bool> {
-        match Obstacle::holder(self.plan, since).await.inspect(|_| self.was_served()) {
-            Ok(None) => return Ok(true),
-            Ok(Some(holder)) => {
-                self.meet(holder, notify);
-                self.busy(slot);
+    /// Reads the job's lock, and returns whether it is free. Otherwise it sets the next pause, and notes the holder or the store's
+    /// error as an obstacle that began at `since`.
+    pub(super) async fn check_lock(
+        &mut self,
+        slot: &Slot<'_>,
+        since: Moment,
+        notify: impl FnMut(Notice),
+    ) -> Result<bool> {
+        let holder = match Obstacle::read_holder(self.plan, since).await {
+            Ok(holder) => holder,
+            Err(error) => {
+                self.wait_out(error, since, notify)?;
+                return Ok(false);
             }
-            Err(error) => self.wait_out(error, since, notify)?,
-        }
+        };
+        self.was_served();
+        let Some(holder) = holder else { return Ok(true) };
+        self.note_obstacle(holder, notify);
+        self.busy(slot);
         Ok(false)
     }
 
@@ -163,115 +207,185 @@ impl<'a> Scheduler<'a> {
     pub async fn watch(&mut self, after: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
         let plan = self.plan;
         let since = plan.env().now();
-        // We have to see that the outage has ended, or we would take the next one for a part of it.
+        // A busy lock has its holder as the obstacle. For any other reason, we only have the caller's word.
+        let is_lock_busy = reason == GapReason::Busy;
+        // During an outage we begin at once. We have to see its end, or we would take the next outage for a part of it.
         let mut pause = if self.is_in_outage { Duration::ZERO } else { after };
         loop {
             plan.env().sleep(pause.max(Duration::from_secs(1))).await;
-            if reason != GapReason::Busy {
-                self.meet(Obstacle::new(plan, since, reason, None), &mut notify);
+            if !is_lock_busy {
+                let detail = None;
+                self.note_obstacle(Obstacle::new(plan, since, reason, detail), &mut notify);
             }
-            (pause, self.pause) = (LONGEST_SLEEP / 6, Duration::ZERO);
-            let Ok(slot) = self.due(&mut notify).await else { continue };
-            if reason == GapReason::Busy {
-                let _ = self.is_free(&slot, plan.env().now(), &mut notify).await;
+            // `due` records the gaps. We have just slept, so it is to read the store at once.
+            self.pause = Duration::ZERO;
+            let Ok(slot) = self.due(&mut notify).await else {
+                pause = LONGEST_WATCH_PAUSE;
+                continue;
+            };
+            if is_lock_busy {
+                let _ = self.check_lock(&slot, plan.env().now(), &mut notify).await;
             }
-            pause = pause.min(slot.time_left());
+            pause = slot.time_left().min(LONGEST_WATCH_PAUSE);
         }
     }
 
-    async fn step(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
-        let plan @ Plan { client, key, .. } = self.plan;
+    /// Reads the job once, and returns the present slot if it or a trigger is to be run. Otherwise it sets the next pause.
+    async fn find_due_slot(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
+        let (mut slot, state) = self.read_job(notify).await?;
+        let mut pause = slot.until_next().min(until_next_read(&slot));
+
+        let is_done = self.done_up_to.is_some_and(|done| slot.at <= done);
+        if !is_done || state.retry {
+            let skipped = match slot.decide(&state).await? {
+                Decision::Run(_) => return Ok(Some(slot)),
+                Decision::Skip(skipped) => skipped,
+            };
+            self.skipped(&slot, skipped.skip);
+            // If an operator has paused the job for some time, we wake up at the end of that time.
+            if let Some(paused_until) = skipped.pause.and_then(|paused| paused.until) {
+                pause = pause.min(slot.clock.until(micros(paused_until)));
+            }
+        }
+
+        if state.has_trigger_at(slot.clock.now()) {
+            slot.is_triggered = true;
+            if let Decision::Run(_) = slot.decide(&state).await? {
+                return Ok(Some(slot));
+            }
+        }
+
+        // The job is idle, so nothing is in our way.
+        self.pause = pause.min(slot.until_next());
+        self.obstacle = None;
+        Ok(None)
+    }
+
+    /// Returns the present slot and the job's state. It stores the job if the store lacks it, and has its alerts looked for.
+    async fn read_job(&mut self, notify: &mut impl FnMut(Notice)) -> Result<(Slot<'a>, State)> {
+        let Plan { client, key, alerts, .. } = self.plan;
         client.client.check_open()?;
-        // The slot comes before the state. With an older state, slots that have run would look missed.
-        let (mut slot, stored) = (self.present_slot().await?, State::read(client, key).await?);
-        let started = stored.as_ref().and_then(|stored| Some(stored.run.as_ref()?.started));
-        self.obstacle.take_if(|obstacle| started > Some(slot.clock.time_of(obstacle.time.start)));
+        // We choose the slot before we read the state. With an older state, slots that have run would look missed.
+        let mut slot = self.present_slot().await?;
+        let stored = State::read(client, key).await?;
+
+        if self.has_run_since_obstacle(stored.as_ref(), &slot.clock) {
+            self.obstacle = None;
+        }
         slot.obstacle = self.obstacle.clone();
         if let Some(stored) = &stored {
             self.report_other_schedule(&slot, stored, notify);
         }
-        let (is_new, state) = (stored.is_none(), self.store_job(&slot, stored).await?);
-        if is_new || self.looked.is_none() {
-            plan.alerts.marks(&state).await;
+
+        let is_new_job = stored.is_none();
+        let is_first_read = self.last_look.is_none();
+        let state = self.store_job(&slot, stored).await?;
+        if is_new_job || is_first_read {
+            // The marks must exist before the next attempt, because new marks count everything that has ended as reported.
+            alerts.ensure_marks(&state).await;
         }
         self.look_for_alerts(&state);
-        let mut pause = slot.until_next().min(until_next_look(&slot));
-        if Some(slot.at) > self.done || state.retry {
-            let Err(skipped) = slot.decide(&state).await? else { return Ok(Some(slot)) };
-            self.skipped(&slot, skipped.skip);
-            if let Some(until) = skipped.pause.and_then(|pause| pause.until) {
-                pause = pause.min(slot.clock.until(micros(until)));
+        Ok((slot, state))
+    }
+
+    /// Whether some machine has begun an attempt since our obstacle began. That obstacle then explains no further slot.
+    fn has_run_since_obstacle(&self, state: Option<&State>, clock: &Clock) -> bool {
+        let Some(obstacle) = &self.obstacle else { return false };
+        let obstacle_began = clock.time_of(obstacle.time.start);
+        let latest_run = state.and_then(|state| state.run.as_ref());
+        latest_run.is_some_and(|run| run.started > obstacle_began)
+    }
+
+    async fn present_slot(&self) -> Result<Slot<'a>> {
+        let Plan { client, key, .. } = self.plan;
+        // Far from their slots, the jobs of a client share a reading of the store's clock.
+        if let Some(clock) = Clock::recent(client)
+            && let Ok(slot) = Slot::containing(self.plan, clock.now(), clock)
+            && self.done_up_to == Some(slot.at)
+            && slot.until_next() > 2 * LONGEST_SLEEP
+        {
+            return Ok(slot);
+        }
+        let clock = Clock::shared(client, key, Clock::own(client)).await?;
+        Slot::containing(self.plan, clock.now(), clock)
+    }
+
+    /// Asks for a look for alerts in the history if the job has changed, or if its run may have died.
+    fn look_for_alerts(&mut self, state: &State) {
+        let now = self.plan.env().now();
+        if let Some(last) = &self.last_look {
+            let has_changed = state.version() != last.version;
+            let may_have_died = state.run.as_ref().is_some_and(|run| run.ended.is_none());
+            let may_have_news = has_changed || may_have_died;
+            let is_too_soon = now - last.at < SHORTEST_ALERT_PAUSE;
+            if is_too_soon || !may_have_news {
+                return;
             }
         }
-        slot.is_triggered = true;
-        if state.trigger > Some(slot.clock.now()) && slot.decide(&state).await?.is_ok() {
-            return Ok(Some(slot));
-        }
-        (self.pause, self.obstacle) = (pause.min(slot.until_next()), None);
-        Ok(None)
-    }
-
-    /// Far from their slots, the jobs of a client share a reading of the store's clock.
-    async fn present_slot(&self) -> Result<Slot<'a>> {
-        let plan @ Plan { client, key, .. } = self.plan;
-        let of = |clock: Clock| Slot::containing(plan, clock.now(), clock);
-        match Clock::recent(client).map(of) {
-            Some(Ok(slot)) if Some(slot.at) == self.done && slot.until_next() > 2 * LONGEST_SLEEP => Ok(slot),
-            _ => of(Clock::shared(client, key, Clock::own(client)).await?),
-        }
-    }
-
-    /// Has the history read if the job has changed, or its run may have died. A job with a short period changes all the time.
-    fn look_for_alerts(&mut self, state: &State) {
-        let (now, is_open) = (self.plan.env().now(), state.run.as_ref().is_some_and(|run| run.ended.is_none()));
-        if self
-            .looked
-            .is_none_or(|(version, time)| (is_open || version != state.version()) && now - time >= LONGEST_SLEEP / 2)
-        {
-            self.looked = Some((state.version(), now));
-            self.plan.alerts.look_again();
-        }
+        self.last_look = Some(Look { version: state.version(), at: now });
+        self.plan.alerts.look_again();
     }
 
     fn report_other_schedule(&mut self, slot: &Slot<'_>, stored: &State, notify: &mut impl FnMut(Notice)) {
         let warning = self.plan.disagreement(stored).or_else(|| zone_data::warning(self.plan, stored));
-        if let Some(message) = warning.filter(|_| self.warned != Some(slot.at)) {
-            self.warned = Some(slot.at);
+        if let Some(message) = warning
+            && self.warned_in != Some(slot.at)
+        {
+            self.warned_in = Some(slot.at);
             notify(Notice::OtherSchedule(message));
         }
     }
 
-    /// Stores our schedule and source unless the store has them, and sets the slots that are `done`.
+    /// Stores our schedule and source unless the store has them, and sets `done_up_to`. Returns the job's state.
     async fn store_job(&mut self, slot: &Slot<'a>, stored: Option<State>) -> Result<State> {
-        let plan @ Plan { client, key, .. } = self.plan;
-        // A new or changed schedule begins with the next slot, so that a deployment starts no job by surprise. Otherwise the
-        // present slot is caught up.
-        let known = stored.as_ref().filter(|stored| plan.disagreement(stored).is_none());
-        let ours = self.done.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
-        let mut done = ours.or(known.map(|known| known.timetable.since.min(slot.at))).unwrap_or(slot.at);
-        done = done.max(known.and_then(|known| zone_data::since(plan, known)).map_or(0, |since| since.min(slot.at)));
-        // The store has lost or forgotten the attempt that we made.
-        if self.failures.0 == slot.at && stored.is_none() {
-            done = slot.at;
-        }
-        // A machine with another schedule may have overwritten ours, and may have been shut down since. If the job was forgotten,
-        // an old `done` would make it overdue at once.
-        let (is_new, since) =
-            (stored.is_none(), if stored.is_some() { done } else { done.max(slot.at.saturating_sub(1)) });
-        let state = slot.store_schedule(stored, since, Duration::ZERO).await?;
-        self.done = Some(done);
-        if let Some((source, is_stored)) = self.source.as_mut().filter(|(_, is_stored)| is_new || !is_stored) {
-            *is_stored = source.store(client, key).await.is_ok();
+        let Plan { client, key, .. } = self.plan;
+        let is_new_job = stored.is_none();
+        let done_up_to = self.last_done(slot, stored.as_ref());
+        // If the job was forgotten, an old `done_up_to` would make it overdue at once. So it expects no slot before the present one.
+        let just_before_slot = slot.at.saturating_sub(1);
+        let since = if is_new_job { done_up_to.max(just_before_slot) } else { done_up_to };
+        // We do this at each read, because a machine with another schedule may have overwritten ours, and may be gone by now.
+        let lag = Duration::ZERO;
+        let state = slot.store_schedule(stored, since, lag).await?;
+        self.done_up_to = Some(done_up_to);
+
+        if let Some(own) = &mut self.source
+            && (is_new_job || !own.is_stored)
+        {
+            let written = own.source.store(client, key).await;
+            own.is_stored = written.is_ok();
         }
         Ok(state)
+    }
+
+    /// The time up to which we leave the slots alone. `slot` is the present one.
+    fn last_done(&self, slot: &Slot<'_>, stored: Option<&State>) -> Micros {
+        // A time in the future does not count: we got it from a clock that was wrong.
+        let remembered = self.done_up_to.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
+        match stored {
+            // The store knows our schedule, so the present slot is caught up, unless the schedule only begins after it.
+            Some(state) if self.plan.agrees_with(state) => {
+                let done = remembered.unwrap_or(state.timetable.since.min(slot.at));
+                // With our data of the time zone, the schedule may begin later than the store says.
+                match zone_data::since(self.plan, state) {
+                    Some(since) => done.max(since.min(slot.at)),
+                    None => done,
+                }
+            }
+            // The store has lost or forgotten the attempt that we have made at this slot.
+            None if self.failures.slot == slot.at => slot.at,
+            // A new or changed schedule begins with the next slot, so that a deployment starts no job by surprise.
+            _ => remembered.unwrap_or(slot.at),
+        }
     }
 
     /// Reports that an attempt at the slot has ended in any way, or could not be made. The store says whether another one follows.
     /// That one comes after a pause, so that another machine can get it, and a passing fault has time to pass.
     pub fn ended(&mut self, slot: &Slot<'_>) {
-        let earlier = if self.failures.0 == slot.at { self.failures.1 } else { 0 };
-        (self.failures, self.backoff) = ((slot.at, earlier.saturating_add(1)), Backoff::default());
-        self.pause = slot.until_next().min(pause_after(self.failures.1));
+        let earlier = if self.failures.slot == slot.at { self.failures.count } else { 0 };
+        self.failures = Failures { slot: slot.at, count: earlier.saturating_add(1) };
+        self.backoff = Backoff::default();
+        self.pause = slot.until_next().min(pause_after(self.failures.count));
     }
 
     /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be broken, so it
@@ -279,26 +393,31 @@ impl<'a> Scheduler<'a> {
     #[cfg(feature = "internals")]
     pub fn failed(&mut self, slot: &Slot<'_>) {
         self.ended(slot);
-        self.pause = self.pause.max((2 * lock_poll(slot)).min(slot.time_left() / 2));
+        // The others get two reads of the lock, but at most half of the time that the slot has left.
+        let head_start = (2 * lock_poll(slot)).min(slot.time_left() / 2);
+        self.pause = self.pause.max(head_start);
         self.plan.alerts.look_again();
     }
 
     /// Reports that no attempt could be made for that reason.
     pub fn not_started(&mut self, slot: &Slot<'_>, reason: GapReason, detail: &str, notify: impl FnMut(Notice)) {
         self.ended(slot);
-        self.meet(Obstacle::new(self.plan, self.asked, reason, Some(detail.to_owned())), notify);
+        self.note_obstacle(Obstacle::new(self.plan, self.asked_at, reason, Some(detail.to_owned())), notify);
     }
 
-    /// Notes an obstacle, which may continue the last one.
-    fn meet(&mut self, mut new: Obstacle, mut notify: impl FnMut(Notice)) {
-        if let Some(old) = self.obstacle.take().filter(|old| old.reason == new.reason && old.time.end >= new.time.start)
+    /// Notes an obstacle, which may continue the last one. It also reports that an outage has begun or ended.
+    fn note_obstacle(&mut self, mut new: Obstacle, mut notify: impl FnMut(Notice)) {
+        let earlier = self.obstacle.take();
+        if let Some(earlier) = earlier
+            && new.continues(&earlier)
         {
-            new.time.start = old.time.start;
+            new.time.start = earlier.time.start;
         }
-        let lasted = self.plan.env().now() - new.time.start;
+        let env = self.plan.env();
+        let lasted = env.now() - new.time.start;
         match new.reason {
             GapReason::StoreFailed => {
-                if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, time(self.plan.env().wall())) {
+                if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, time(env.wall())) {
                     self.is_in_outage = true;
                     notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
                 }
@@ -326,10 +445,12 @@ impl<'a> Scheduler<'a> {
     /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the pause.
     pub(super) fn skipped(&mut self, slot: &Slot<'_>, skip: Skip) {
         if skip != Skip::Paused && !slot.is_triggered {
-            self.done = self.done.max(Some(slot.at));
+            let done_before = self.done_up_to.unwrap_or(0);
+            self.done_up_to = Some(done_before.max(slot.at));
         }
-        // The next read finds a trigger that has come together with the slot.
-        (self.pause, self.backoff) = (slot.until_next().min(Duration::from_secs(1)), Backoff::default());
+        // We read again soon, to find a trigger that has come together with the slot.
+        self.pause = slot.until_next().min(Duration::from_secs(1));
+        self.backoff = Backoff::default();
     }
 
     /// Ends a series of errors. A read alone does not show that, because the store may only refuse the writes of a due slot.
@@ -338,46 +459,55 @@ impl<'a> Scheduler<'a> {
         self.denials.end();
     }
 
-    /// Pauses before the next request, or returns an error that ends the schedule.
+    /// Sets the pause before the next request, or returns the error if it ends the schedule. The request began at `since`.
     pub(super) fn wait_out(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
-        if !self.may_pass(&error) {
+        let may_pass = self.tolerate(&error);
+        if !may_pass {
             return Err(error);
         }
         if error.kind() == ErrorKind::Mismatch {
-            // The store has answered.
-            self.obstacle.take_if(|obstacle| obstacle.reason == GapReason::StoreFailed);
+            // This error comes from an answer of the store, so the store works again.
+            if self.obstacle.as_ref().is_some_and(|obstacle| obstacle.reason == GapReason::StoreFailed) {
+                self.obstacle = None;
+            }
             self.end_outage(&mut notify);
         } else {
-            self.meet(Obstacle::new(self.plan, since, GapReason::StoreFailed, Some(error.to_string())), &mut notify);
+            let failure = Obstacle::new(self.plan, since, GapReason::StoreFailed, Some(error.to_string()));
+            self.note_obstacle(failure, &mut notify);
         }
-        if self.backoff.failures() == 0 {
+        let is_first_of_series = self.backoff.failures() == 0;
+        if is_first_of_series {
             notify(Notice::Waits(error));
         }
         self.pause = self.backoff.failed(self.plan.env());
         Ok(())
     }
 
-    /// Whether the schedule goes on after this error.
-    pub(super) fn may_pass(&mut self, error: &Error) -> bool {
-        error.is_transient()
-            || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
-            || self.denials.may_pass(&self.plan.client, error)
+    /// Returns whether the schedule goes on after this error. A denial is counted, because only a short series of them may pass.
+    pub(super) fn tolerate(&mut self, error: &Error) -> bool {
+        if error.is_transient() || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
+        {
+            return true;
+        }
+        self.denials.may_pass(&self.plan.client, error)
     }
 }
 
 /// After this time, a scheduler reports that the store fails. A short failover that costs no slot should wake nobody.
 pub fn longest_outage(schedule: &Schedule, now: SystemTime) -> Duration {
-    schedule.period_at(now).unwrap_or_default().clamp(LONGEST_SLEEP / 6, LONGEST_SLEEP)
+    schedule.period_at(now).unwrap_or_default().clamp(SHORTEST_OUTAGE, LONGEST_SLEEP)
 }
 
 /// The pause between two reads of a busy lock. The longer a run takes, the less often we ask whether it has ended.
 fn lock_poll(slot: &Slot<'_>) -> Duration {
-    let busy = if slot.is_triggered { Duration::ZERO } else { slot.clock.since(slot.at) };
-    (busy / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
+    let busy_for = if slot.is_triggered { Duration::ZERO } else { slot.clock.since(slot.at) };
+    (busy_for / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
 }
 
 /// Each job is read at its own moment of the minute. The reads of a large crontab would otherwise come together, and delay a slot.
-fn until_next_look(slot: &Slot<'_>) -> Duration {
-    let passed = (hash(&slot.plan.key) / 2 + u128::from(slot.clock.now())) % LONGEST_SLEEP.as_micros();
-    LONGEST_SLEEP - Duration::from_micros(passed as u64)
+fn until_next_read(slot: &Slot<'_>) -> Duration {
+    // Half of the hash leaves room to add the time without an overflow.
+    let offset = hash(&slot.plan.key) / 2;
+    let since_last_read = (offset + u128::from(slot.clock.now())) % LONGEST_SLEEP.as_micros();
+    LONGEST_SLEEP - Duration::from_micros(since_last_read as u64)
 }

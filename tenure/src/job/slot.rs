@@ -7,25 +7,29 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use super::account::{Obstacle, Visit};
+use super::account::Visit;
 use super::attempt::Attempt;
 use super::clock::{Clock, MAX_SKEW, micros};
 use super::companion::Purpose;
 use super::gaps::GapReason;
 use super::history::Pages;
 use super::holder::SLOW_START;
-use super::next::{Next, Skip};
-use super::pause::{Pause, PauseInfo};
+use super::next::{Next, NextAttempt, Skip};
+use super::obstacle::Obstacle;
+use super::pause::{Pause, PauseInfo, UNTIL_RESUMED};
 use super::plan::{Plan, repeat};
 use super::state::{Record, State, Timetable};
 use super::{retry, zone_data};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::system::host_name;
 use crate::client::guard::Guard;
-use crate::client::info::Meta;
 use crate::record::Micros;
 
 /// A caller that starts at most this long before a slot, and at most a tenth of the period, gets that slot.
 const EARLY: Duration = Duration::from_secs(5);
+/// The shortest and the longest pause between two records of who keeps a caller waiting for the lock.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// A [`Skip`], with what the store said about it.
 #[derive(Debug)]
@@ -38,11 +42,29 @@ pub struct Skipped {
     state: Box<State>,
 }
 
+impl Skipped {
+    fn new(skip: Skip, state: &State) -> Self {
+        Self { skip, pause: None, state: Box::new(state.clone()) }
+    }
+
+    fn paused(pause: PauseInfo, state: &State) -> Self {
+        Self { pause: Some(pause), ..Self::new(Skip::Paused, state) }
+    }
+}
+
+/// Whether a slot is to be run. `T` is the attempt that may begin, or the one that has begun.
+pub(super) enum Decision<T> {
+    Run(T),
+    Skip(Skipped),
+}
+
 /// One scheduled time of a job.
 #[derive(Debug)]
 pub struct Slot<'a> {
     pub(super) plan: &'a Plan,
+    /// The scheduled time.
     pub(super) at: Micros,
+    /// The time of the slot after this one.
     pub(super) next: Micros,
     pub(super) clock: Clock,
     /// How far the caller's clock is behind the store's. The caller is expected to start the next slot that much later.
@@ -54,8 +76,8 @@ pub struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// The slot of a caller that was `started` by its own clock, which says `now` meanwhile. It waits until the store's clock
-    /// has reached the slot. A caller that was started a few seconds before a slot gets that slot.
+    /// The slot in which the caller was `started`. That time and `now` are on the caller's own clock. It waits until the store's
+    /// clock has reached the slot. A caller that was started a few seconds before a slot gets that slot.
     ///
     /// The caller's clock chooses, because cron reads the same one. By the store's clock, a machine that is a second ahead would
     /// get the slot before.
@@ -70,18 +92,11 @@ impl<'a> Slot<'a> {
     pub async fn of_caller(plan: &'a Plan, started: SystemTime, now: SystemTime, retry_for: Duration) -> Result<Self> {
         let own = Clock::at(plan.env(), micros(now));
         let clock = repeat(&plan.client, retry_for, || Clock::shared(&plan.client, &plan.key, own.clone())).await?;
-        let (ours, theirs) = (own.now() / 1_000_000, clock.now() / 1_000_000);
-        if ours.abs_diff(theirs) > MAX_SKEW.as_secs() {
-            let (key, skew, side) =
-                (&plan.key, ours.abs_diff(theirs), if ours > theirs { "ahead of" } else { "behind" });
-            let message = format!(
-                "the job {key:?} was not started: this machine's clock (Unix time {ours}) is {skew}s {side} the store's \
-                 ({theirs}). Set the wrong one: they may differ by {MAX_SKEW:?}"
-            );
-            return Err(Error::new(ErrorKind::Mismatch, message));
-        }
-        let (early, behind) = (EARLY.min(plan.schedule.period_at(started)? / 10), clock.since(own.now()));
-        let slot = Self { behind, ..Self::containing(plan, micros(started + early), clock)? };
+        check_skew(plan, &own, &clock)?;
+        let early = EARLY.min(plan.schedule.period_at(started)? / 10);
+        let behind = clock.since(own.now());
+        let mut slot = Self::containing(plan, micros(started + early), clock)?;
+        slot.behind = behind;
         plan.env().sleep(slot.clock.until(slot.at)).await;
         Ok(slot)
     }
@@ -110,9 +125,15 @@ impl<'a> Slot<'a> {
         Ok(slot)
     }
 
+    /// The latest slot that is not after that time.
     pub(super) fn containing(plan: &'a Plan, time: Micros, clock: Clock) -> Result<Self> {
         let (at, next) = plan.schedule.around(time)?;
         Ok(Self { plan, at, next, clock, behind: Duration::ZERO, obstacle: None, is_triggered: false })
+    }
+
+    /// The slot of the same caller that contains another time.
+    fn moved_to(&self, time: Micros) -> Result<Self> {
+        Ok(Self { behind: self.behind, ..Self::containing(self.plan, time, self.clock.clone())? })
     }
 
     /// The scheduled time.
@@ -132,10 +153,20 @@ impl<'a> Slot<'a> {
         self.clock.until(self.next)
     }
 
-    /// The time for which it can still begin.
+    /// The time from this slot to the next one.
+    fn period(&self) -> Duration {
+        Duration::from_micros(self.next - self.at)
+    }
+
+    /// The time for which it can still begin: until the next slot, or until it is too late.
+    ///
+    /// If it is too late already, only the next slot counts, because a retry or a trigger may still begin.
     pub(super) fn time_left(&self) -> Duration {
-        let late = self.plan.late.and_then(|late| late.checked_sub(self.clock.since(self.at)));
-        self.until_next().min(late.unwrap_or(Duration::MAX))
+        let until_too_late = self.plan.late.and_then(|late| late.checked_sub(self.clock.since(self.at)));
+        match until_too_late {
+            Some(until_too_late) => self.until_next().min(until_too_late),
+            None => self.until_next(),
+        }
     }
 
     /// Moves on to the latest slot, if its time has come while the caller waited for the lock. Otherwise callers that have queued
@@ -145,9 +176,11 @@ impl<'a> Slot<'a> {
     ///
     /// If the calendar does not reach that far.
     pub fn catch_up(&mut self, now: SystemTime) -> Result<()> {
-        let now = micros(now).min(self.clock.now());
-        if now >= self.next {
-            (self.at, self.next) = self.plan.schedule.around(now)?;
+        let reached_by_both_clocks = micros(now).min(self.clock.now());
+        if reached_by_both_clocks >= self.next {
+            let (at, next) = self.plan.schedule.around(reached_by_both_clocks)?;
+            self.at = at;
+            self.next = next;
         }
         Ok(())
     }
@@ -162,18 +195,23 @@ impl<'a> Slot<'a> {
     ///
     /// The schedule may have been stored.
     pub async fn check(&self, retry_for: Duration, warn: impl FnOnce(String)) -> Result<Option<Skipped>> {
-        let plan @ Plan { client, key, .. } = self.plan;
+        let plan = self.plan;
+        let Plan { client, key, .. } = plan;
         let stored = repeat(client, retry_for, || State::read(client, key)).await?;
-        if let Some(message) =
-            stored.as_ref().and_then(|stored| plan.disagreement(stored).or_else(|| zone_data::warning(plan, stored)))
+        if let Some(stored) = &stored
+            && let Some(message) = plan.disagreement(stored).or_else(|| zone_data::warning(plan, stored))
         {
             warn(message);
         }
         let state = repeat(client, retry_for, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
         if plan.alerts.by_hook {
-            plan.alerts.marks(&state).await;
+            // The marks must exist before our attempt, because new marks count everything that has ended as reported.
+            plan.alerts.ensure_marks(&state).await;
         }
-        Ok(repeat(client, retry_for, || self.decide(&state)).await?.err())
+        match repeat(client, retry_for, || self.decide(&state)).await? {
+            Decision::Run(_) => Ok(None),
+            Decision::Skip(skipped) => Ok(Some(skipped)),
+        }
     }
 
     /// Records from time to time who keeps the caller waiting for the job's lock, and the slots that are missed meanwhile.
@@ -182,11 +220,16 @@ impl<'a> Slot<'a> {
     ///
     /// Nothing is lost.
     pub async fn wait_for_lock(&self) -> Infallible {
-        let (since, mut pause) = (self.plan.env().now(), Duration::from_secs(1));
+        let env = self.plan.env();
+        let since = env.now();
+        let mut pause = SHORTEST_PAUSE;
         loop {
-            self.plan.env().sleep(pause).await;
-            let _ = async { self.record_obstacle(Obstacle::holder(self.plan, since).await?).await }.await;
-            pause = Duration::from_micros(self.next - self.at).clamp(Duration::from_secs(1), Duration::from_secs(60));
+            env.sleep(pause).await;
+            // If the store fails, we try again after the next pause.
+            if let Ok(holder) = Obstacle::read_holder(self.plan, since).await {
+                let _ = self.record_obstacle(holder).await;
+            }
+            pause = self.period().clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
         }
     }
 
@@ -197,77 +240,128 @@ impl<'a> Slot<'a> {
     /// The cause may stay unknown.
     #[cfg(feature = "internals")]
     pub async fn give_up(&self, error: Option<&str>) {
-        let (plan, now) = (self.plan, self.plan.env().now());
+        let now = self.plan.env().now();
         let obstacle = match error {
-            Some(error) => Some(Obstacle::new(plan, now, GapReason::CannotStart, Some(error.to_owned()))),
-            None => Obstacle::holder(plan, now).await.unwrap_or_default(),
+            Some(error) => Some(Obstacle::new(self.plan, now, GapReason::CannotStart, Some(error.to_owned()))),
+            None => Obstacle::read_holder(self.plan, now).await.unwrap_or_default(),
         };
         let _ = self.record_obstacle(obstacle).await;
     }
 
+    /// Records the slots that the caller has missed up to now, with that obstacle as their cause.
     async fn record_obstacle(&self, obstacle: Option<Obstacle>) -> Result<()> {
-        let now = self.at.max(self.clock.now() - self.behind.as_micros() as Micros);
-        let latest = Slot { obstacle, behind: self.behind, ..Self::containing(self.plan, now, self.clock.clone())? };
+        let callers_now = self.clock.now() - self.behind.as_micros() as Micros;
+        let mut latest = self.moved_to(callers_now.max(self.at))?;
+        latest.obstacle = obstacle;
         let Some(state) = State::read(&self.plan.client, &self.plan.key).await? else { return Ok(()) };
-        Box::pin(latest.decide(&state)).await.map(drop)
+        // We only need the gaps that `decide` records, and not its decision.
+        Box::pin(latest.decide(&state)).await?;
+        Ok(())
     }
 
-    fn visit(&self) -> Visit<'_> {
-        Visit { plan: self.plan, at: self.at, clock: &self.clock, obstacle: self.obstacle.as_ref() }
+    /// Records the slots up to this one that did not run. `skipped` says why the caller leaves out this one, if it does.
+    async fn record_gaps(&self, state: &State, pause: &Pause, skipped: Option<GapReason>) -> Result<()> {
+        let obstacle = self.obstacle.as_ref();
+        let visit = Visit { plan: self.plan, at: self.at, clock: &self.clock, obstacle, state, pause, skipped };
+        visit.record_gaps().await
     }
 
-    /// Stores our schedule, whose slots count after `since`, unless the store has it. A job that is always too late, or never gets
-    /// its lock, must still become overdue. The next slot is expected to begin with that `lag`.
+    /// Stores our schedule, unless the store has it, and returns the job's state. The schedule is stored before any attempt,
+    /// because a job that is always too late, or never gets its lock, must still become overdue.
+    ///
+    /// The schedule begins with the first slot after `since`. The caller is expected to start that slot with that `lag`.
     pub(super) async fn store_schedule(&self, stored: Option<State>, since: Micros, lag: Duration) -> Result<State> {
-        let plan @ Plan { client, key, .. } = self.plan;
-        // A schedule that was stored with a wrong clock would never become overdue.
-        let is_ours =
-            |state: &State| plan.disagreement(state).is_none() && self.clock.until(state.timetable.since) <= MAX_SKEW;
+        let Plan { client, key, .. } = self.plan;
         let state = match stored {
-            Some(state) if is_ours(&state) => return Ok(state),
-            stored => stored.unwrap_or_default(),
+            Some(state) if self.has_our_schedule(&state) => return Ok(state),
+            Some(state) => state,
+            None => State::default(),
         };
-        if (1..=self.clock.now()).contains(&state.timetable.next) {
-            self.visit().record(&state, &Pause::read(client, key, &state, Purpose::Decide).await?, None).await?;
+        // The slots that the old schedule has left out are recorded before we replace it. A new job expects no slot.
+        let expected = state.timetable.next;
+        let is_slot_due = expected <= self.clock.now() && expected != 0;
+        if is_slot_due {
+            let pause = Pause::read(client, key, &state, Purpose::Decide).await?;
+            let skipped = None;
+            self.record_gaps(&state, &pause, skipped).await?;
         }
-        let ran = state.run.as_ref().map_or(0, Record::slot).min(self.at);
-        let last = Slot { behind: self.behind, ..Self::containing(plan, since.max(ran), self.clock.clone())? };
-        State { timetable: last.timetable(since.max(1), lag), ..state }.revise(client, key).await
+        // The new timetable must expect no slot that has run already. If the latest run is in the future, our own slot counts.
+        let latest_run_slot = state.run.as_ref().map_or(0, Record::slot).min(self.at);
+        let before_first = self.moved_to(since.max(latest_run_slot))?;
+        // A stored `since` of 0 would mean that a slot of this schedule has begun.
+        let timetable = before_first.timetable(since.max(1), lag);
+        State { timetable, ..state }.revise(client, key).await
+    }
+
+    /// A schedule that begins in the future does not count. It was stored with a wrong clock, and would never become overdue.
+    fn has_our_schedule(&self, state: &State) -> bool {
+        self.plan.agrees_with(state) && self.clock.until(state.timetable.since) <= MAX_SKEW
     }
 
     /// Whether the slot is to be run. It also records the slots that will not run, as gaps.
-    pub(super) async fn decide(&self, state: &State) -> Result<Result<Next, Skipped>> {
-        let plan @ Plan { client, key, .. } = self.plan;
-        let skipped = |skip, pause| Ok(Err(Skipped { skip, pause, state: Box::new(state.clone()) }));
-        let choose = if self.is_triggered { Next::for_trigger } else { Next::for_slot };
-        let next = match choose(plan, state, self.at..self.next, &self.clock)? {
-            Ok(next) => Some(next),
-            Err(Skip::TooLate) => None,
-            Err(skip) => return skipped(skip, None),
+    pub(super) async fn decide(&self, state: &State) -> Result<Decision<NextAttempt>> {
+        let period = self.at..self.next;
+        let next = if self.is_triggered {
+            Next::for_trigger(self.plan, state, period, &self.clock)?
+        } else {
+            Next::for_slot(self.plan, state, period, &self.clock)?
         };
-        let stored_pause = Pause::read(client, key, state, Purpose::Decide).await?;
-        let pause = stored_pause.at(self.clock.now());
-        let reason = pause.as_ref().map(|_| GapReason::Paused).or(next.is_none().then_some(GapReason::TooLate));
-        self.visit().record(state, &stored_pause, reason).await?;
-        let Some(pause) = pause else {
-            // A slot that `late` has skipped does not make the job overdue.
-            let timetable = Timetable { next: self.at, ..self.timetable(state.timetable.since, Duration::ZERO) };
-            if next.is_none()
-                && plan.alerts.gaps.get().latest_reason() == Some(GapReason::TooLate)
-                && state.timetable.next == self.at
-                && state.timetable.overdue < timetable.overdue - self.behind.as_micros() as Micros
-            {
-                let _ = State { timetable, ..state.clone() }.revise(client, key).await;
-            }
-            return next.map_or_else(|| skipped(Skip::TooLate, None), |next| Ok(Ok(next)));
+        let is_late = match next {
+            Next::Begin(_) => false,
+            Next::Skip(Skip::TooLate) => true,
+            // The slot or a later one has run, or the trigger has expired. That leaves no gap to record.
+            Next::Skip(skip) => return Ok(Decision::Skip(Skipped::new(skip, state))),
         };
-        // The job's next slot moves on, so that the skipped slot does not make the job overdue when the pause ends.
-        if state.timetable.next <= self.at {
-            let paused_until = Some(pause.until.map_or(Micros::MAX, micros));
-            let timetable = self.timetable(state.timetable.since, self.lag());
-            State { timetable, paused_until, ..state.clone() }.revise(client, key).await?;
+
+        let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, Purpose::Decide).await?;
+        let active_pause = latest_pause.at(self.clock.now());
+        let skipped = match active_pause {
+            Some(_) => Some(GapReason::Paused),
+            None if is_late => Some(GapReason::TooLate),
+            None => None,
+        };
+        self.record_gaps(state, &latest_pause, skipped).await?;
+        if let Some(pause) = &active_pause {
+            self.excuse_paused_slot(state, pause).await?;
+        } else if is_late {
+            self.excuse_late_slot(state).await;
         }
-        if next.is_some() { skipped(Skip::Paused, Some(pause)) } else { skipped(Skip::TooLate, None) }
+
+        Ok(match (next, active_pause) {
+            (Next::Skip(skip), _) => Decision::Skip(Skipped::new(skip, state)),
+            (Next::Begin(_), Some(pause)) => Decision::Skip(Skipped::paused(pause, state)),
+            (Next::Begin(attempt), None) => Decision::Run(attempt),
+        })
+    }
+
+    /// Lets the state expect the next slot, so that this one does not make the job overdue when the pause ends.
+    async fn excuse_paused_slot(&self, state: &State, pause: &PauseInfo) -> Result<()> {
+        let expects_later_slot = state.timetable.next > self.at;
+        if expects_later_slot {
+            return Ok(());
+        }
+        let paused_until = Some(pause.until.map_or(UNTIL_RESUMED, micros));
+        let timetable = self.timetable(state.timetable.since, self.lag());
+        State { timetable, paused_until, ..state.clone() }.revise(&self.plan.client, &self.plan.key).await?;
+        Ok(())
+    }
+
+    /// A slot that the option `late` has skipped does not make the job overdue. The state still expects this slot, but the job
+    /// only becomes overdue with the next one.
+    async fn excuse_late_slot(&self, state: &State) {
+        // A late slot can also be missed, and then its gap has another reason.
+        let is_skipped = self.plan.alerts.gaps.get().latest_reason() == Some(GapReason::TooLate);
+        let is_expected = state.timetable.next == self.at;
+        if !(is_skipped && is_expected) {
+            return;
+        }
+        let lag = Duration::ZERO;
+        let timetable = Timetable { next: self.at, ..self.timetable(state.timetable.since, lag) };
+        // We only write if that postpones the time by more than our clock is behind.
+        let overdue_without_skew = timetable.overdue - self.behind.as_micros() as Micros;
+        if overdue_without_skew > state.timetable.overdue {
+            let _ = State { timetable, ..state.clone() }.revise(&self.plan.client, &self.plan.key).await;
+        }
     }
 
     /// The last attempt of a slot that was skipped because it has failed for good.
@@ -284,12 +378,12 @@ impl<'a> Slot<'a> {
         if skipped.skip != Skip::NoAttemptsLeft {
             return Ok(None);
         }
-        let seen = super::info::observe_run(&self.plan.client, &self.plan.key, *skipped.state).await?;
-        let run = seen.and_then(|(state, is_interrupted)| Some(super::info::RunInfo::new(state.run?, is_interrupted)));
+        let observed = super::info::observe_run(&self.plan.client, &self.plan.key, *skipped.state).await?;
+        let run = observed.and_then(|observed| observed.into_latest_run());
         Ok(run.filter(|run| run.cause().is_some() && !run.triggered))
     }
 
-    /// Records that the next attempt begins, unless the slot is no longer to be run.
+    /// Records that the next attempt begins, unless the slot is no longer to be run. The inner `Err` says why it is skipped then.
     ///
     /// # Errors
     ///
@@ -299,78 +393,106 @@ impl<'a> Slot<'a> {
     ///
     /// The attempt may be used up.
     pub async fn begin(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
-        let plan @ Plan { client, key, .. } = self.plan;
         let retry_for = guard.remaining();
-        let begin = async {
-            let asked = plan.env().now();
-            let attempt = match self.win(guard).await? {
-                Ok(attempt) => attempt,
-                Err(skipped) => return Ok(Err(skipped)),
-            };
-            // An operator who has paused the job meanwhile no longer waits for us, and may have seen the job idle.
-            if plan.env().now() - asked > SLOW_START {
-                let read = || Pause::read(client, key, &attempt.state, Purpose::Decide);
-                if let pause @ Some(_) = repeat(client, retry_for, read).await?.at(self.clock.now()) {
-                    let (state, is_triggered) = (Box::new(attempt.state.clone()), attempt.run.is_triggered());
-                    attempt.end(Some("not started, because the job was paused at that moment"), None, None).await?;
-                    if !is_triggered {
-                        retry::retry(client, key, Some(guard.fence())).await?;
-                    }
-                    return Ok(Err(Skipped { skip: Skip::Paused, pause, state }));
-                }
-            }
-            Ok(Ok(attempt))
+        let unless_lost = guard.protect(self.begin_unless_paused(guard, retry_for)).await?;
+        match unless_lost? {
+            Decision::Run(attempt) => Ok(Ok(attempt)),
+            Decision::Skip(skipped) => Ok(Err(skipped)),
+        }
+    }
+
+    /// Records that the next attempt begins. If that was slow, and the job was paused meanwhile, it ends the attempt at once.
+    async fn begin_unless_paused(&self, guard: &Guard, retry_for: Duration) -> Result<Decision<Attempt<'a>>> {
+        let Plan { client, key, .. } = self.plan;
+        let asked_at = self.plan.env().now();
+        let attempt = match self.win(guard).await? {
+            Decision::Run(attempt) => attempt,
+            skip @ Decision::Skip(_) => return Ok(skip),
         };
-        guard.protect(begin).await?
+        let took = self.plan.env().now() - asked_at;
+        if took <= SLOW_START {
+            return Ok(Decision::Run(attempt));
+        }
+
+        // An operator who has paused the job meanwhile no longer waits for us, and may have seen the job idle.
+        let read_pause = || Pause::read(client, key, &attempt.state, Purpose::Decide);
+        let Some(pause) = repeat(client, retry_for, read_pause).await?.at(self.clock.now()) else {
+            return Ok(Decision::Run(attempt));
+        };
+        let skipped = Skipped::paused(pause, &attempt.state);
+        let is_triggered = attempt.run.is_triggered();
+        attempt.end_work(Some("not started, because the job was paused at that moment")).await?;
+        if !is_triggered {
+            // The slot gets its attempt back.
+            retry::retry(client, key, Some(guard.fence())).await?;
+        }
+        Ok(Decision::Skip(skipped))
     }
 
     /// Writes the next attempt into the job's state, until that write comes first or the slot is no longer to be run.
-    async fn win(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
-        let plan @ Plan { client, key, .. } = self.plan;
+    async fn win(&self, guard: &Guard) -> Result<Decision<Attempt<'a>>> {
+        let plan = self.plan;
+        let Plan { client, key, .. } = plan;
         let retry_for = guard.remaining();
         let mut stored = repeat(client, retry_for, || State::read(client, key)).await?.unwrap_or_default();
         let mut history = Pages::default();
         loop {
             let next = match repeat(client, retry_for, || self.decide(&stored)).await? {
-                Ok(next) => next,
-                Err(skipped) => return Ok(Err(skipped)),
+                Decision::Run(next) => next,
+                Decision::Skip(skipped) => return Ok(Decision::Skip(skipped)),
             };
             if let Some(previous) = &stored.run {
-                history = repeat(client, retry_for, || Pages::with_previous(client, key, previous)).await?;
+                history = repeat(client, retry_for, || Pages::add_previous(client, key, previous)).await?;
             }
-            let run = self.record(&next, guard);
-            let since = if next.retries > 0 { stored.timetable.since } else { 0 };
-            let state = State {
-                // A triggered run uses up no slot.
-                timetable: if run.is_triggered() { stored.timetable } else { self.timetable(since, self.lag()) },
-                run: Some(run.clone()),
-                success: stored.success,
-                previous_failure: stored.run.as_ref().and_then(Record::failure),
-                trigger: stored.trigger.filter(|until| !run.answers_trigger() && *until > run.started),
-                ..State::default()
-            };
+            let run = self.new_record(&next, guard);
+            let state = self.state_with(&run, &stored);
             let interrupted = stored.run.filter(|previous| previous.ended.is_none());
             // After a lost reply, the same write finds out whether the attempt is ours.
             stored = repeat(client, retry_for, || state.raise(client, key)).await?;
-            if stored.run.as_ref().is_some_and(|won| (&won.request, won.id()) == (&run.request, run.id())) {
-                return Ok(Ok(Attempt { plan, clock: self.clock.clone(), run, state, history, interrupted }));
+            let is_ours = stored.run.as_ref().is_some_and(|won| won.request == run.request && won.id() == run.id());
+            if is_ours {
+                let clock = self.clock.clone();
+                return Ok(Decision::Run(Attempt { plan, clock, run, state, history, interrupted }));
             }
         }
     }
 
-    fn record(&self, next: &Next, guard: &Guard) -> Record {
-        let Meta { host, pid, .. } = Meta::here(None);
+    /// The record of an attempt that begins now, in this process.
+    fn new_record(&self, next: &NextAttempt, guard: &Guard) -> Record {
         Record {
+            // Each retry adds a microsecond to the slot, so that the note gets a higher version.
             position: next.slot + next.retries,
             retries: next.retries,
             attempt: next.attempt,
             attempts: next.attempts,
             request: guard.id().to_string(),
             fence: guard.fence().get(),
-            host,
-            pid,
+            host: host_name(),
+            pid: std::process::id(),
             started: self.clock.now(),
             ..Record::default()
+        }
+    }
+
+    /// The state that follows the stored one when that attempt begins.
+    fn state_with(&self, run: &Record, stored: &State) -> State {
+        let timetable = if run.is_triggered() {
+            // A triggered run uses up no slot.
+            stored.timetable.clone()
+        } else {
+            // A `since` of 0 says that a slot of this schedule has begun. A retry may repeat a slot of an earlier schedule.
+            let is_retry = run.retries > 0;
+            let since = if is_retry { stored.timetable.since } else { 0 };
+            self.timetable(since, self.lag())
+        };
+        let still_waits = !run.answers_trigger() && stored.has_trigger_at(run.started);
+        State {
+            timetable,
+            run: Some(run.clone()),
+            success: stored.success,
+            previous_failure: stored.run.as_ref().and_then(Record::failure),
+            trigger: if still_waits { stored.trigger } else { None },
+            ..State::default()
         }
     }
 
@@ -382,9 +504,28 @@ impl<'a> Slot<'a> {
 
     /// When the slot after this one is due, and when it is overdue.
     fn timetable(&self, since: Micros, lag: Duration) -> Timetable {
-        let period = Duration::from_micros(self.next - self.at);
-        let tolerance = self.plan.late.unwrap_or(lag).min(period) + period.min(MAX_SKEW) + self.behind;
+        let period = self.period();
+        let allowed_delay = self.plan.late.unwrap_or(lag).min(period);
+        let margin = MAX_SKEW.min(period);
+        let tolerance = allowed_delay + margin + self.behind;
         let overdue = self.next + tolerance.as_micros() as Micros;
         Timetable { schedule: self.plan.schedule.to_string(), since, next: self.next, overdue }
     }
+}
+
+/// Refuses to start the job if this machine's clock and the store's are too far apart.
+fn check_skew(plan: &Plan, own: &Clock, of_store: &Clock) -> Result<()> {
+    let ours = Duration::from_micros(own.now()).as_secs();
+    let theirs = Duration::from_micros(of_store.now()).as_secs();
+    let skew = ours.abs_diff(theirs);
+    if skew <= MAX_SKEW.as_secs() {
+        return Ok(());
+    }
+    let key = &plan.key;
+    let side = if ours > theirs { "ahead of" } else { "behind" };
+    let message = format!(
+        "the job {key:?} was not started: this machine's clock (Unix time {ours}) is {skew}s {side} the store's \
+         ({theirs}). Set the wrong one: they may differ by {MAX_SKEW:?}"
+    );
+    Err(Error::new(ErrorKind::Mismatch, message))
 }

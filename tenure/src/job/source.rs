@@ -21,16 +21,19 @@ pub struct Source {
 }
 
 impl Source {
-    /// It is only shown, so a job is listed without it if it cannot be read.
+    /// The source is only shown, so a job is listed without it if it cannot be read.
     pub(super) async fn read(client: &Client, key: &Key) -> Option<Self> {
-        Companion::read(client, key, Part::Source, Purpose::Show).await.ok()?.data
+        let stored = Companion::<Option<Self>>::read(client, key, Part::Source, Purpose::Show).await.ok()?;
+        stored.data
     }
 
     pub(super) async fn store(&self, client: &Client, key: &Key) -> Result<()> {
-        let shortened =
-            |most| Some(Self { file: shorten(&self.file, most), command: shorten(&self.command, most), ..*self });
-        let (ours, mut stored) =
-            (fit(shortened, 0), Companion::read(client, key, Part::Source, Purpose::Decide).await?);
-        stored.update(client, key, |stored| (*stored != ours).then(|| ours.clone())).await
+        let ours = fit(|max_chars| Some(self.shortened(max_chars)));
+        let mut stored = Companion::read(client, key, Part::Source, Purpose::Decide).await?;
+        stored.write_unless(client, key, &ours, |stored| *stored == ours).await
+    }
+
+    fn shortened(&self, max_chars: usize) -> Self {
+        Self { file: shorten(&self.file, max_chars), line: self.line, command: shorten(&self.command, max_chars) }
     }
 }

@@ -9,14 +9,14 @@
 //! changes, such as a new schedule. A step that is written at the same moment overwrites such a change, so everything that must
 //! never be lost is in a [companion](super::companion).
 //!
-//! Clients of 5b34e3f use the same note. They compute its version in the same way, and drop the fields that they do not know.
+//! Clients of 0.1.1 use the same note. They compute its version in the same way, and drop the fields that they do not know.
 
 use std::ops::Not;
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::clock::MAX_SKEW;
+use super::clock::{MAX_SKEW, timestamp};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -30,7 +30,7 @@ pub(super) const MAX_RETRIES: Micros = 9_999;
 /// The longest cause of a failure, and the longest reason for a pause, in characters.
 pub(super) const MAX_TEXT: usize = 200;
 /// How often a change is tried while other writes come first.
-pub(super) const ROUNDS: u32 = 16;
+pub(super) const MAX_ROUNDS: u32 = 16;
 /// The cause of an attempt that recorded no end.
 pub(super) const INTERRUPTED: &str = "its process died or was cut off";
 
@@ -72,13 +72,15 @@ pub(super) struct Timetable {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
     /// The slot plus `retries` microseconds. A retry needs a higher version, and no step is higher than a success, so the retry
-    /// raises the slot's part of the version. Clients of 5b34e3f take it for a later slot, and start nothing.
+    /// raises the slot's part of the version. Clients of 0.1.1 take it for a later slot, and start nothing.
     #[serde(rename = "slot")]
     pub(super) position: Micros,
+    /// How many retries and triggers an operator has added to the slot.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) retries: Micros,
     pub(super) attempt: u32,
-    /// 0 marks a triggered run, which is stored like a retry of the attempt before it. Earlier releases would drop a new field.
+    /// The attempts that the slot may get. 0 marks a triggered run, which is stored like a retry of the attempt before it. A new
+    /// field could not mark it, because earlier releases would drop that field.
     pub(super) attempts: u32,
     /// The id of the request that holds the lock for it.
     pub(super) request: String,
@@ -96,6 +98,20 @@ fn is_zero(number: &Micros) -> bool {
     *number == 0
 }
 
+/// Identifies an attempt. Later attempts have higher ids, also after a clock was set back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AttemptId {
+    pub(super) fence: u64,
+    pub(super) attempt: u32,
+}
+
+/// The numbers of an attempt as users see them. For a triggered run, they differ from the stored ones.
+pub(super) struct Shown {
+    pub(super) slot: Micros,
+    pub(super) attempt: u32,
+    pub(super) attempts: u32,
+}
+
 impl Record {
     pub(super) fn slot(&self) -> Micros {
         self.position.saturating_sub(self.retries)
@@ -105,14 +121,23 @@ impl Record {
         self.attempts == 0
     }
 
-    /// Between two attempts at a slot, a trigger only starts the next attempt sooner.
+    /// Whether a trigger is used up by this attempt. Between two attempts at a slot, a trigger only starts the next attempt sooner.
     pub(super) fn answers_trigger(&self) -> bool {
         self.is_triggered() || self.attempt > 1
     }
 
-    /// The slot, the attempt and the attempts that users see. A triggered run has its start as its slot, which makes that unique.
-    pub(super) fn shown(&self) -> (Micros, u32, u32) {
-        if self.is_triggered() { (self.started, 1, 1) } else { (self.slot(), self.attempt, self.attempts) }
+    pub(super) fn shown(&self) -> Shown {
+        if self.is_triggered() {
+            // Its start serves as its slot, so that the slot is unique.
+            Shown { slot: self.started, attempt: 1, attempts: 1 }
+        } else {
+            Shown { slot: self.slot(), attempt: self.attempt, attempts: self.attempts }
+        }
+    }
+
+    /// Names the attempt in the detail of a gap.
+    pub(super) fn describe(&self) -> String {
+        format!("the run that began at {:.0} on {:?}", timestamp(self.started), self.host)
     }
 
     /// The request that holds the job's lock while the attempt runs.
@@ -120,9 +145,17 @@ impl Record {
         RequestId::parse(&self.request).map(RequestId::without_attempt)
     }
 
-    /// Identifies the attempt. Later attempts have higher ids, also after a clock was set back.
-    pub(super) fn id(&self) -> (u64, u32) {
-        (self.fence, self.attempt)
+    pub(super) fn id(&self) -> AttemptId {
+        AttemptId { fence: self.fence, attempt: self.attempt }
+    }
+
+    /// The middle part of the note's version. Each attempt has two steps: it began, and it failed. A success is the highest step.
+    fn step(&self) -> u32 {
+        if self.has_succeeded() {
+            return u32::MAX;
+        }
+        let began = 2 * self.attempt.min(MAX_ATTEMPTS);
+        if self.ended.is_some() { began + 1 } else { began }
     }
 
     pub(super) fn has_succeeded(&self) -> bool {
@@ -138,32 +171,51 @@ impl Record {
 impl State {
     /// Whether the last run had a wrong clock, so that its slot is in the future.
     pub(super) fn is_blocked(&self, now: Micros) -> bool {
-        self.run.as_ref().is_some_and(|run| run.slot() > now + MAX_SKEW.as_micros() as Micros)
+        let horizon = now + MAX_SKEW.as_micros() as Micros;
+        self.run.as_ref().is_some_and(|run| run.slot() > horizon)
+    }
+
+    /// Whether a trigger waits for a run, and has not expired.
+    pub(super) fn has_trigger_at(&self, now: Micros) -> bool {
+        self.trigger.is_some_and(|until| now < until)
     }
 
     pub(super) fn version(&self) -> u128 {
-        let (slot, step) = match &self.run {
-            None => (0, 0),
-            Some(run) if run.has_succeeded() => (run.position, u32::MAX),
-            Some(run) => (run.position, 2 * run.attempt.min(MAX_ATTEMPTS) + u32::from(run.ended.is_some())),
-        };
-        u128::from(slot) << 64 | u128::from(step) << 32 | u128::from(self.revision)
+        let revision = u128::from(self.revision);
+        let Some(run) = &self.run else { return revision };
+        (u128::from(run.position) << 64) | (u128::from(run.step()) << 32) | revision
     }
 
     /// Shortens the cause of a failure until the note fits.
     fn encode(mut self) -> Result<Note> {
         loop {
-            let note = Note::new(self.version(), serde_json::to_vec(&self).expect("text and numbers can be encoded"));
-            let cause = self.previous_failure.as_mut().or(self.run.as_mut().and_then(|run| run.error.as_mut()));
-            if note.is_ok() || cause.and_then(String::pop).is_none() {
-                return note;
+            let value = serde_json::to_vec(&self).expect("text and numbers can be encoded");
+            let too_long = match Note::new(self.version(), value) {
+                Ok(note) => return Ok(note),
+                Err(error) => error,
+            };
+            match self.cause_mut() {
+                Some(cause) if !cause.is_empty() => {
+                    cause.pop();
+                }
+                _ => return Err(too_long),
             }
         }
     }
 
+    /// The cause of the previous failure, or else that of the latest attempt.
+    fn cause_mut(&mut self) -> Option<&mut String> {
+        if let Some(cause) = &mut self.previous_failure {
+            return Some(cause);
+        }
+        self.run.as_mut()?.error.as_mut()
+    }
+
     fn decode(key: &Key, note: &Note) -> Result<Self> {
-        let state = serde_json::from_slice(&note.value).ok();
-        state.filter(|state: &Self| state.version() == note.version).ok_or_else(|| unreadable(key))
+        match serde_json::from_slice::<Self>(&note.value) {
+            Ok(state) if state.version() == note.version => Ok(state),
+            _ => Err(unreadable(key)),
+        }
     }
 
     pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
@@ -179,7 +231,9 @@ impl State {
 
     /// Writes it, unless the store has a later state. Returns what is stored now.
     pub(super) async fn raise(&self, client: &Client, key: &Key) -> Result<Self> {
-        Self::decode(key, &raise(client, key, self.clone().encode()?).await?)
+        let note = self.clone().encode()?;
+        let stored = raise(client, key, note).await?;
+        Self::decode(key, &stored)
     }
 
     /// Writes it as the next revision. Returns what is stored now, which lacks the change if another write came first.
@@ -200,12 +254,12 @@ pub(super) async fn with_notes<T: Send + 'static>(
     key: &Key,
     operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
 ) -> Result<T> {
-    let result =
-        ask::for_job(&client.client.store, key, client.options.op_timeout, move |store, key| match notes_of(store) {
-            Ok(notes) => operation(notes, key),
-            Err(error) => Box::pin(async { Err(error) }),
-        });
-    result.await
+    let limit = client.options.op_timeout;
+    let request = ask::for_job(&client.client.store, key, limit, move |store, key| match notes_of(store) {
+        Ok(notes) => operation(notes, key),
+        Err(unsupported) => Box::pin(async { Err(unsupported) }),
+    });
+    request.await
 }
 
 /// See [`NoteStore::raise`].
@@ -226,19 +280,23 @@ pub(super) fn is_unreadable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Foreign)
 }
 
-/// The error of a change that lost against other writes [`ROUNDS`] times.
+/// The error of a change that lost against other writes [`MAX_ROUNDS`] times.
 pub(super) fn contended(key: &Key) -> Error {
     let message = format!("the job {key:?} was not changed, because others keep changing it. Try again");
     Error::new(ErrorKind::Unavailable, message)
 }
 
 /// At most so many characters of the text. It leaves out the middle, because a chain of errors ends with the root cause.
-pub(super) fn shorten(text: &str, most: usize) -> String {
+pub(super) fn shorten(text: &str, max_chars: usize) -> String {
     let length = text.chars().count();
-    if length <= most {
+    if length <= max_chars {
         return text.to_owned();
     }
-    let (head, tail) = (text.chars().take(most / 2), text.chars().skip(length - most.saturating_sub(1) / 2));
+    // One character is left for the ellipsis.
+    let head_length = max_chars / 2;
+    let tail_length = max_chars.saturating_sub(1) / 2;
+    let head = text.chars().take(head_length);
+    let tail = text.chars().skip(length - tail_length);
     head.chain(['…']).chain(tail).collect()
 }
 

@@ -10,7 +10,7 @@ use super::history::History;
 use super::info::RunInfo;
 use super::pause::Pause;
 use super::retry::check_idle;
-use super::state::{ROUNDS, State, contended};
+use super::state::{MAX_ROUNDS, State, contended};
 use super::{holder, wake};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
@@ -20,35 +20,50 @@ use crate::store::WallClock;
 
 /// How long the caller waits for a machine.
 const WAIT_FOR_MACHINE: Duration = Duration::from_secs(10);
+/// How often the caller reads the job's state meanwhile.
 const POLL: Duration = Duration::from_millis(200);
 
+/// Writes the mark, and waits until a machine has begun the run.
 pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
-    let (store, clock) = (&client.client.store, Clock::shared(client, key, Clock::own(client)).await?);
+    let store = &client.client.store;
+    let clock = Clock::shared(client, key, Clock::own(client)).await?;
     let mut state = State::existing(client, key).await?;
     check_idle(client, key, &state, "trigger").await?;
-    if Pause::read(client, key, &state, Purpose::Decide).await?.at(clock.now()).is_some() {
+    let is_paused = Pause::read(client, key, &state, Purpose::Decide).await?.at(clock.now()).is_some();
+    if is_paused {
         return Err(invalid(format!("the job {key:?} is paused: resume it before you trigger it")));
     }
-    let (before, give_up_at) = (state.run.as_ref().map_or(0, |run| run.fence), store.env.now() + WAIT_FOR_MACHINE);
+
+    let fence_before = state.run.as_ref().map_or(0, |run| run.fence);
+    let give_up_at = store.env.now() + WAIT_FOR_MACHINE;
+    // The mark is the time at which the trigger expires. Without a common clock, it must also last for a machine that is ahead.
     let skew = if store.properties.wall_clock == WallClock::Common { Duration::ZERO } else { MAX_SKEW };
-    let mark = Some(clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros);
-    let mut announced = Ok(());
+    let mark = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
+    let mut announce_error = None;
     while store.env.now() < give_up_at {
-        // The mark is missing at first, after the run has begun, and after another write has dropped it.
-        if state.trigger < mark {
-            if let Some(run) = run_after(client, key, before).await? {
+        // The mark is missing at first, after the run has begun, and after another write has dropped it. The mark of a later caller
+        // serves us too.
+        let is_marked = state.trigger.is_some_and(|stored| stored >= mark);
+        if !is_marked {
+            if let Some(run) = run_after(client, key, fence_before).await? {
                 return Ok(run);
             }
-            State { trigger: mark, ..state }.revise(client, key).await?;
-            announced = wake::try_announce(client, key).await;
+            State { trigger: Some(mark), ..state }.revise(client, key).await?;
+            announce_error = wake::try_announce(client, key).await.err();
         }
         store.env.sleep(POLL).await;
         state = State::existing(client, key).await?;
     }
+
     withdraw(client, key, state, mark).await?;
-    let advice = if !holder::until_recorded(client, key).await {
+    // A machine may have taken the trigger at the last moment. So we wait until the holder of the lock has recorded its run.
+    let is_recorded = holder::until_recorded(client, key).await;
+    if let Some(run) = run_after(client, key, fence_before).await? {
+        return Ok(run);
+    }
+    let advice = if !is_recorded {
         "Somebody holds its lock. See `tenure show` and the job's history before you try again".to_owned()
-    } else if let Err(error) = announced {
+    } else if let Some(error) = announce_error {
         format!("The machines could not be notified: {error}. Try again")
     } else {
         "Check that a program or `tenure cron` keeps its schedule, and that --parallel leaves room for it. If your own cron starts \
@@ -56,19 +71,21 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
             .to_owned()
     };
     let message = format!("no machine has taken the trigger of the job {key:?} within {WAIT_FOR_MACHINE:?}. {advice}");
-    run_after(client, key, before).await?.ok_or_else(|| Error::new(ErrorKind::Timeout, message))
+    Err(Error::new(ErrorKind::Timeout, message))
 }
 
 /// A run with a higher fence that has answered the trigger. A slot may have begun since, so the job's state is not enough.
 async fn run_after(client: &Client, key: &Key, fence: u64) -> Result<Option<RunInfo>> {
-    let runs = History::read(client, key).await?.map(|history| history.runs).unwrap_or_default();
-    Ok(runs.into_iter().find(|run| (run.triggered || run.attempt > 1) && run.fence.get() > fence))
+    let Some(history) = History::read(client, key).await? else { return Ok(None) };
+    // Between two attempts at a slot, a trigger only starts the next attempt sooner.
+    let answers_trigger = |run: &RunInfo| run.triggered || run.attempt > 1;
+    Ok(history.runs.into_iter().find(|run| answers_trigger(run) && run.fence.get() > fence))
 }
 
 /// Removes our mark, but not that of a later caller.
-async fn withdraw(client: &Client, key: &Key, mut state: State, mark: Option<Micros>) -> Result<()> {
-    for _ in 0..ROUNDS {
-        if state.trigger != mark {
+async fn withdraw(client: &Client, key: &Key, mut state: State, mark: Micros) -> Result<()> {
+    for _ in 0..MAX_ROUNDS {
+        if state.trigger != Some(mark) {
             return Ok(());
         }
         state = State { trigger: None, ..state }.revise(client, key).await?;

@@ -15,6 +15,7 @@ use crate::client::client::Client;
 use crate::leader::work::rest;
 use crate::store::{Note, ask, attempt};
 
+/// How often a client reads the note.
 const POLL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
 const LISTED: usize = 64;
@@ -27,6 +28,11 @@ type Changes = Vec<u32>;
 /// The note has the form of a companion, so that earlier releases do not take it for a job.
 fn all_jobs() -> Key {
     Key::new("*").expect("the name is valid")
+}
+
+/// The hash by which the note lists a job.
+fn listed_hash(job: &Key) -> u32 {
+    hash(job) as u32
 }
 
 /// Tells the job's schedulers to read its state. The change itself is stored already, so an error is only logged.
@@ -42,8 +48,12 @@ pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
     let mut stored = Companion::<Changes>::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
     let give_up_at = store.env.now() + LONGEST_WRITE;
     while store.env.now() < give_up_at {
-        let changes = [hash(key) as u32].into_iter().chain(stored.data.iter().copied()).take(LISTED).collect();
-        if stored.replace(client, &changes).await? {
+        let mut changes = stored.data.clone();
+        changes.insert(0, listed_hash(key));
+        changes.truncate(LISTED);
+        let is_written = stored.replace(client, &changes).await?;
+        if is_written {
+            // The schedulers of this client need not wait for its next read.
             store.note_watch.set(Some(stored.note()?));
             return Ok(());
         }
@@ -68,46 +78,66 @@ pub(super) struct Sleeper {
 impl Sleeper {
     /// Sleeps for that long, unless the job is changed or the client is closed.
     pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
-        let failure = Notify::new();
-        let (store, name) = (&client.client.store, Part::Changes.key(&all_jobs()));
+        let store = &client.client.store;
+        let name = Part::Changes.key(&all_jobs());
+        let read_failed = Notify::new();
         let read = || async {
             client.client.check_open()?;
-            let limit = client.options.op_timeout;
-            let peeked = ask::read_or_write(store, attempt::Purpose::Hint, &name, limit, |store, name| {
-                Box::pin(async move { notes_of(store)?.peek(name).await })
-            });
-            let note = peeked.await;
+            let note = peek(client, &name).await;
             if note.is_err() {
-                failure.notify_one();
+                read_failed.notify_one();
             }
             note
         };
+        // The poll passes each note that it reads to the subscribers of `note_watch`.
         let poll = async {
-            // A scheduler that reads its job soon would only drop the request.
+            // After a shorter sleep, the scheduler reads its job anyway, and would only drop the request for the note.
             if pause < POLL {
                 return std::future::pending().await;
             }
             store.note_watch.poll(&store.env, POLL, read).await
         };
         let mut latest = store.note_watch.subscribe();
+        let job_changed = async {
+            // `wait_for` calls `see` with the present note, and then with each new one.
+            let _ = latest.wait_for(|note| self.see(key, note.as_ref())).await;
+        };
         tokio::select! {
             biased;
-            () = async { drop(latest.wait_for(|note| self.concerns(key, note.as_ref())).await) } => {}
+            () = job_changed => {}
             () = rest(client, pause) => {}
-            () = failure.notified(), if on_failure == OnFailure::Wake => {}
+            () = read_failed.notified(), if on_failure == OnFailure::Wake => {}
             never = poll => match never {},
         }
     }
 
-    /// Whether the job may be among the changes that we have not seen.
-    fn concerns(&mut self, key: &Key, note: Option<&Note>) -> bool {
+    /// Remembers the note as seen. Returns whether the job may be among the changes that we had not seen before.
+    fn see(&mut self, key: &Key, note: Option<&Note>) -> bool {
         let Some(note) = note else {
             // A store that has lost the note counts its versions from 1 again.
             self.seen = None;
             return false;
         };
         let changes: Changes = data_of(note).unwrap_or_default();
-        let new = self.seen.replace(note.version).map_or(changes.len() as u128, |seen| note.version.wrapping_sub(seen));
-        new > changes.len() as u128 || changes[..new as usize].contains(&(hash(key) as u32))
+        let listed = changes.len() as u128;
+        // Each change raises the version by one. If the version has fallen, the difference wraps around to a huge number.
+        let unseen = match self.seen {
+            Some(seen) => note.version.wrapping_sub(seen),
+            None => listed,
+        };
+        self.seen = Some(note.version);
+        if unseen > listed {
+            // We cannot tell which jobs the other changes were about.
+            return true;
+        }
+        changes[..unseen as usize].contains(&listed_hash(key))
     }
+}
+
+async fn peek(client: &Client, name: &Key) -> Result<Option<Note>> {
+    let limit = client.options.op_timeout;
+    let request = ask::read_or_write(&client.client.store, attempt::Purpose::Hint, name, limit, |store, name| {
+        Box::pin(async move { notes_of(store)?.peek(name).await })
+    });
+    request.await
 }

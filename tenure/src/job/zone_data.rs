@@ -7,45 +7,67 @@ use super::plan::Plan;
 use super::state::{Record, State};
 use crate::record::Micros;
 
+/// The least that two versions of a zone can differ by: one second.
+const SMALLEST_SHIFT: Micros = 1_000_000;
 /// The most that two versions of a zone are taken to differ by: three hours.
 const LARGEST_SHIFT: Micros = 3 * 3_600_000_000;
 
 /// Our slot for a stored slot, if it is another time.
 fn shifted(plan: &Plan, stored: Micros) -> Option<Micros> {
-    plan.schedule.nearest(stored).ok().filter(|ours| (1_000_000..=LARGEST_SHIFT).contains(&ours.abs_diff(stored)))
+    let ours = plan.schedule.nearest(stored).ok()?;
+    let shift = ours.abs_diff(stored);
+    (SMALLEST_SHIFT..=LARGEST_SHIFT).contains(&shift).then_some(ours)
 }
 
 /// The slot of the latest attempt, if the schedule has stayed the same since.
 fn last_slot(state: &State) -> Option<Micros> {
-    state.run.as_ref().filter(|_| state.timetable.since == 0).map(Record::slot)
+    let has_schedule_run = state.timetable.since == 0;
+    if has_schedule_run { state.run.as_ref().map(Record::slot) } else { None }
 }
 
+/// Whether the state has our schedule, but a time that is none of our slots.
 fn differs(plan: &Plan, state: &State) -> bool {
-    let mut stored = last_slot(state).into_iter().chain([state.timetable.next]);
-    plan.schedule.has_zone() && plan.disagreement(state).is_none() && stored.any(|slot| shifted(plan, slot).is_some())
+    if !plan.schedule.has_zone() || !plan.agrees_with(state) {
+        return false;
+    }
+    let is_shifted = |slot: Micros| shifted(plan, slot).is_some();
+    last_slot(state).is_some_and(is_shifted) || is_shifted(state.timetable.next)
 }
 
 pub(super) fn warning(plan: &Plan, state: &State) -> Option<String> {
-    differs(plan, state).then(|| {
-        format!(
-            "the job {:?} has other times here than in the store, because the data of its time zone differs or was updated. \
-             Give all machines the same version of tzdata",
-            plan.key
-        )
-    })
+    if !differs(plan, state) {
+        return None;
+    }
+    Some(format!(
+        "the job {:?} has other times here than in the store, because the data of its time zone differs or was updated. \
+         Give all machines the same version of tzdata",
+        plan.key
+    ))
 }
 
 /// Whether the latest attempt was at our slot, although it has an earlier time.
 pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
-    let is_same = |last: Micros| {
-        shifted(plan, last) == Some(slot) || shifted(plan, state.timetable.next).is_some_and(|next| next > slot)
-    };
-    last_slot(state).is_some_and(|last| last.abs_diff(slot) <= LARGEST_SHIFT && differs(plan, state) && is_same(last))
+    let Some(last) = last_slot(state) else { return false };
+    if last.abs_diff(slot) > LARGEST_SHIFT || !differs(plan, state) {
+        return false;
+    }
+    if shifted(plan, last) == Some(slot) {
+        return true;
+    }
+    // The slot has also begun if the state already expects a later one.
+    shifted(plan, state.timetable.next).is_some_and(|expected| expected > slot)
 }
 
-/// Our last slot before a new schedule counts, if that is not the stored one.
+/// A new schedule begins with the first slot after the stored time `since`. This is our slot for that time, if it differs.
 pub(super) fn since(plan: &Plan, state: &State) -> Option<Micros> {
-    let timetable = Some(&state.timetable).filter(|timetable| timetable.since > 1 && plan.schedule.has_zone())?;
-    let before_next = shifted(plan, timetable.next).and_then(|next| Some(plan.schedule.around(next - 1).ok()?.0));
-    shifted(plan, timetable.since).max(before_next)
+    let timetable = &state.timetable;
+    // 0 says that a slot of the schedule has begun, and 1 only says that none has. Neither is a time.
+    let has_time = timetable.since > 1;
+    if !has_time || !plan.schedule.has_zone() {
+        return None;
+    }
+    // Both stored times may be shifted. The later result counts, and `None` is less than any time.
+    let by_next = shifted(plan, timetable.next).and_then(|next| plan.schedule.slot_before(next).ok());
+    let by_since = shifted(plan, timetable.since);
+    by_since.max(by_next)
 }

@@ -4,11 +4,22 @@
 
 use std::time::Duration;
 
-use super::fields::{self, EXPRESSION_MAX, FIVE, with_names};
+use super::fields::{self, EXPRESSION_MAX, FIVE_FIELDS, SUNDAY_IN_CRON, SUNDAY_IN_QUARTZ, with_names};
 use crate::base::duration;
 use crate::base::error::{Error, Result, invalid};
 
 const NAMES: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
+/// The second of an expression without that field.
+const ON_THE_MINUTE: &str = "0";
+/// The year of an expression without that field.
+const EACH_YEAR: &str = "*";
+
+/// The meaning of an expression.
+pub(in crate::job) struct Expression<'a> {
+    /// The zone that stands before the schedule, as in `CRON_TZ=UTC 0 9 * * *`.
+    pub(in crate::job) zone: Option<&'a str>,
+    pub(in crate::job) when: When,
+}
 
 pub(in crate::job) enum When {
     Period(Duration),
@@ -16,79 +27,155 @@ pub(in crate::job) enum When {
     Fields(String),
 }
 
-/// The zone that stands before the expression, as in `CRON_TZ=UTC 0 9 * * *`, and the meaning of the rest.
-pub(in crate::job) fn read(expression: &str) -> Result<(Option<&str>, When)> {
+/// Reads an expression in any of the dialects.
+pub(in crate::job) fn read(expression: &str) -> Result<Expression<'_>> {
     if expression.len() > EXPRESSION_MAX {
         return Err(invalid(format!("a cron expression of {} bytes: give at most {EXPRESSION_MAX}", expression.len())));
     }
-    let text = expression.trim();
-    let zoned = ["CRON_TZ=", "TZ="].iter().find_map(|name| text.strip_prefix(name)?.split_once(char::is_whitespace));
-    let (zone, text) = zoned.map_or((None, text), |(zone, rest)| (Some(zone), rest.trim_start()));
-    if text.starts_with('@') && text.split(|c: char| c.is_ascii_digit()).skip(1).any(|unit| unit.trim() == "M") {
+    let (zone, text) = split_zone(expression.trim());
+    // This must be checked before the text is put into lower case.
+    if text.starts_with('@') && has_capital_m_as_unit(text) {
         return Err(refusal(expression, "M may mean minutes or months. Write as in \"@every 1m\", or \"@monthly\""));
     }
-    Ok((zone, translate(&text.to_lowercase()).map_err(|why| refusal(expression, &why))?))
+    let when = translate(&text.to_lowercase()).map_err(|why| refusal(expression, &why))?;
+    Ok(Expression { zone, when })
+}
+
+/// The zone at the start of the text, if it has one, and the rest of the text.
+fn split_zone(text: &str) -> (Option<&str>, &str) {
+    for prefix in ["CRON_TZ=", "TZ="] {
+        if let Some(after_prefix) = text.strip_prefix(prefix)
+            && let Some((zone, rest)) = after_prefix.split_once(char::is_whitespace)
+        {
+            return (Some(zone), rest.trim_start());
+        }
+    }
+    (None, text)
+}
+
+fn has_capital_m_as_unit(text: &str) -> bool {
+    let mut after_digits = text.split(|c: char| c.is_ascii_digit()).skip(1);
+    after_digits.any(|unit| unit.trim() == "M")
 }
 
 pub(in crate::job) fn refusal(expression: &str, why: &str) -> Error {
     invalid(format!("cannot read the cron expression {expression:?}: {why}"))
 }
 
+/// The meaning of a text in lower case. The error says what to correct.
 fn translate(text: &str) -> Result<When, String> {
-    let call = |name: &str| text.strip_prefix(name)?.strip_prefix('(')?.strip_suffix(')');
-    let words: Vec<&str> = call("cron").unwrap_or(text).split_whitespace().collect();
-    let every = text.strip_prefix("@every").filter(|_| words[0] == "@every");
-    if let Some(period) = every.or_else(|| call("rate")) {
-        return read_period(period.trim()).map(When::Period).ok_or_else(|| {
-            "its period is invalid. Give a number and a unit from ms to d, as in \"@every 1h30m\"".to_owned()
-        });
+    // AWS writes `cron(…)` and `rate(…)`.
+    let in_cron_call = argument_of("cron", text);
+    let words: Vec<&str> = in_cron_call.unwrap_or(text).split_whitespace().collect();
+    let period = if words.first() == Some(&"@every") { text.strip_prefix("@every") } else { argument_of("rate", text) };
+    if let Some(period) = period {
+        return match read_period(period.trim()) {
+            Some(period) => Ok(When::Period(period)),
+            None => {
+                Err("its period is invalid. Give a number and a unit from ms to d, as in \"@every 1h30m\"".to_owned())
+            }
+        };
     }
-    match words[..] {
-        _ if text.contains(['"', '\'', '“', '”', '‘', '’']) => {
-            Err("it contains quotes. Leave them out".to_owned())
-        }
-        _ if text.contains(", ") || text.contains(" ,") => {
-            Err("a list has a space or an empty item. Write lists as in 1,15".to_owned())
-        }
-        [name] if NAMES.contains(&name) => Ok(When::Fields(name.to_owned())),
-        ["@reboot"] => Err("a machine's start is no time that machines share. Start the command as a service, or by \
-                            `tenure lead` if only one machine may run it"
-            .to_owned()),
-        ["@minutely" | "@every_minute" | "minutely"] => Err("that name is unknown. Write \"* * * * *\"".to_owned()),
-        [name] if NAMES.iter().any(|known| known[1..] == *name) => Err(format!("it lacks the @. Write \"@{name}\"")),
-        [name, ..] if name.starts_with('@') => Err(format!("the known names are {} and @every", NAMES.join(", "))),
-        [_, _, _, _, _] if call("cron").is_none() => Ok(When::Fields(words.join(" "))),
-        [minute, hour, day, month, weekday, year] if call("cron").is_some() => {
-            convert("0", [minute, hour, day, month, weekday], year, &[Dialect::Aws])
-        }
-        // A question mark can only be a day or a weekday, so its place shows whether the first field is the second.
-        [minute, hour, day, month, weekday, year] if day == "?" || weekday == "?" => {
-            convert("0", [minute, hour, day, month, weekday], year, &[Dialect::Aws, Dialect::Cron])
-        }
-        [second, minute, hour, day, month, weekday] if day == "?" || weekday == "?" => {
-            convert(second, [minute, hour, day, month, weekday], "*", &[Dialect::Quartz, Dialect::Spring])
-        }
-        [second, minute, hour, day, month, weekday, year] if fields::is_weekday_or_year(year) => {
-            convert(second, [minute, hour, day, month, weekday], year, &[Dialect::Quartz, Dialect::Cron])
-        }
-        [second, minute, hour, day, month, last] => {
-            let spring = Dialect::Spring.five([minute, hour, day, month, last]).filter(|it| fields::read(it).is_ok());
-            let cut = Some(words[..5].join(" ")).filter(|five| fields::read(five).is_ok());
-            let first = spring.map(|five| {
-                let fix = if is_zero(second) { format!("write {five:?}") } else { without_seconds(second, &five) };
-                format!(". If the first is the second, as in Spring, {fix}")
-            });
-            let last = cut.map(|five| format!(". If the last is the year or no part of it, write {five:?}"));
-            let fixes: String = first.into_iter().chain(last).collect();
-            Err(format!("it has 6 fields{}", if fixes.is_empty() { format!(". {FIVE}") } else { fixes }))
-        }
-        _ => Err(format!("it has {} field{}. {FIVE}", words.len(), if words.len() == 1 { "" } else { "s" })),
+    if text.contains(['"', '\'', '“', '”', '‘', '’']) {
+        return Err("it contains quotes. Leave them out".to_owned());
     }
+    if text.contains(", ") || text.contains(" ,") {
+        return Err("a list has a space or an empty item. Write lists as in 1,15".to_owned());
+    }
+    if let [name] = words[..]
+        && NAMES.contains(&name)
+    {
+        return Ok(When::Fields(name.to_owned()));
+    }
+    if let Some(why) = why_wrong_name(&words) {
+        return Err(why);
+    }
+    if in_cron_call.is_some() { translate_aws_fields(&words) } else { translate_fields(&words) }
+}
+
+/// The text between the parentheses, if the text is a call of that function.
+fn argument_of<'a>(function: &str, text: &'a str) -> Option<&'a str> {
+    text.strip_prefix(function)?.strip_prefix('(')?.strip_suffix(')')
 }
 
 fn read_period(text: &str) -> Option<Duration> {
     // In a schedule, 1,5 looks like a list and 10:30:00 like a time of day.
-    duration::parse(text).ok().filter(|_| !text.contains([',', ':']))
+    if text.contains([',', ':']) {
+        return None;
+    }
+    duration::parse(text).ok()
+}
+
+/// What to correct in words that are meant as a name, but are none of the known ones. `None` if they are not meant as a name.
+fn why_wrong_name(words: &[&str]) -> Option<String> {
+    let why = match *words {
+        ["@reboot"] => "a machine's start is no time that machines share. Start the command as a service, or by \
+                        `tenure lead` if only one machine may run it"
+            .to_owned(),
+        ["@minutely" | "@every_minute" | "minutely"] => "that name is unknown. Write \"* * * * *\"".to_owned(),
+        [name] if NAMES.contains(&format!("@{name}").as_str()) => format!("it lacks the @. Write \"@{name}\""),
+        [name, ..] if name.starts_with('@') => format!("the known names are {} and @every", NAMES.join(", ")),
+        _ => return None,
+    };
+    Some(why)
+}
+
+/// Translates the fields inside `cron(…)`.
+fn translate_aws_fields(words: &[&str]) -> Result<When, String> {
+    match *words {
+        [minute, hour, day, month, weekday, year] => {
+            convert(ON_THE_MINUTE, [minute, hour, day, month, weekday], year, &[Dialect::Aws])
+        }
+        _ if words.len() == 7 => translate_fields(words),
+        _ => Err(wrong_count(words)),
+    }
+}
+
+/// Translates five, six or seven fields.
+fn translate_fields(words: &[&str]) -> Result<When, String> {
+    match *words {
+        _ if words.len() == 5 => Ok(When::Fields(words.join(" "))),
+        // Six fields either end with the year or begin with the second. A question mark can only be a day or a weekday, so its
+        // position shows which of the two it is.
+        [minute, hour, day, month, weekday, year] if day == "?" || weekday == "?" => {
+            convert(ON_THE_MINUTE, [minute, hour, day, month, weekday], year, &[Dialect::Aws, Dialect::Cron])
+        }
+        [second, minute, hour, day, month, weekday] if day == "?" || weekday == "?" => {
+            convert(second, [minute, hour, day, month, weekday], EACH_YEAR, &[Dialect::Quartz, Dialect::Spring])
+        }
+        [second, minute, hour, day, month, weekday, year] if fields::is_weekday_or_year(year) => {
+            convert(second, [minute, hour, day, month, weekday], year, &[Dialect::Quartz, Dialect::Cron])
+        }
+        _ => match <[&str; 6]>::try_from(words) {
+            Ok(six) => Err(ambiguous_six(six)),
+            Err(_) => Err(wrong_count(words)),
+        },
+    }
+}
+
+/// The refusal of six fields without a question mark. It offers a translation for each meaning that is valid.
+fn ambiguous_six(words: [&str; 6]) -> String {
+    let mut fixes = String::new();
+
+    let [second, without_first @ ..] = words;
+    if let Some(five) = Dialect::Spring.to_ours(without_first)
+        && fields::read(&five).is_ok()
+    {
+        let fix = if is_zero(second) { format!("write {five:?}") } else { without_seconds(second, &five) };
+        fixes += &format!(". If the first is the second, as in Spring, {fix}");
+    }
+
+    let without_last = words[..5].join(" ");
+    if fields::read(&without_last).is_ok() {
+        fixes += &format!(". If the last is the year or no part of it, write {without_last:?}");
+    }
+
+    if fixes.is_empty() { wrong_count(&words) } else { format!("it has 6 fields{fixes}") }
+}
+
+fn wrong_count(words: &[&str]) -> String {
+    let noun = if words.len() == 1 { "field" } else { "fields" };
+    format!("it has {} {noun}. {FIVE_FIELDS}", words.len())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -101,28 +188,46 @@ enum Dialect {
 
 impl Dialect {
     /// Our five fields with the same meaning; `None` if the weekday does not exist in this dialect.
-    fn five(self, [minute, hour, day, month, weekday]: [&str; 5]) -> Option<String> {
-        let [day, weekday] = [day, weekday].map(|word| if word == "?" { "*" } else { word });
-        let weekday = weekday.split(',').map(|item| self.weekdays(item)).collect::<Option<Vec<_>>>()?.join(",");
-        // Spring needs both the day and the weekday to match.
-        let both = if self == Self::Spring && day != "*" && weekday != "*" { "+" } else { "" };
-        Some(format!("{minute} {hour} {day} {month} {both}{weekday}"))
+    fn to_ours(self, [minute, hour, day, month, weekday]: [&str; 5]) -> Option<String> {
+        let day = if day == "?" { "*" } else { day };
+        let weekday = if weekday == "?" { "*" } else { weekday };
+        let items: Option<Vec<String>> = weekday.split(',').map(|item| self.weekdays_to_ours(item)).collect();
+        let weekday = items?.join(",");
+        // Spring needs both the day and the weekday to match. In our form, a plus before the weekday says that.
+        let needs_both = self == Self::Spring && day != "*" && weekday != "*";
+        let plus = if needs_both { "+" } else { "" };
+        Some(format!("{minute} {hour} {day} {month} {plus}{weekday}"))
     }
 
     /// One item of a list of weekdays, in our form.
-    fn weekdays(self, item: &str) -> Option<String> {
-        let named = with_names(item, u16::from(matches!(self, Self::Aws | Self::Quartz)))?;
-        Some(match (named.split_once('/'), self) {
-            // Spring's week is from Monday to Sunday, but its 0 is the Sunday before that Monday.
-            (Some(("*", step)), Self::Spring) => format!("mon-sun/{step}"),
-            (Some(("sun", step)), Self::Spring) if item.starts_with("0/") && matches!(step.parse(), Ok(1..7_u8)) => {
-                format!("0-6/{step}")
+    fn weekdays_to_ours(self, item: &str) -> Option<String> {
+        let named = with_names(item, self.sunday())?;
+        let Some((from, step)) = named.split_once('/') else { return Some(named) };
+        // Spring's week is from Monday to Sunday, but its 0 is the Sunday before that Monday.
+        if self == Self::Spring {
+            if from == "*" {
+                return Some(format!("mon-sun/{step}"));
             }
-            (Some((from, step)), _) if from.len() == 3 && from.chars().all(char::is_alphabetic) => {
-                format!("{from}-{}/{step}", if self == Self::Spring { "sun" } else { "sat" })
+            let is_step_within_week = step.parse::<u8>().is_ok_and(|step| (1..7).contains(&step));
+            if item.starts_with("0/") && is_step_within_week {
+                return Some(format!("0-6/{step}"));
             }
-            _ => named,
-        })
+        }
+        // A step from a single day goes on to the end of the dialect's week.
+        let is_single_day = from.len() == 3 && from.chars().all(char::is_alphabetic);
+        if is_single_day {
+            let last_day = if self == Self::Spring { "sun" } else { "sat" };
+            return Some(format!("{from}-{last_day}/{step}"));
+        }
+        Some(named)
+    }
+
+    /// The number of Sunday.
+    fn sunday(self) -> u16 {
+        match self {
+            Self::Aws | Self::Quartz => SUNDAY_IN_QUARTZ,
+            Self::Spring | Self::Cron => SUNDAY_IN_CRON,
+        }
     }
 
     fn name(self) -> &'static str {
@@ -135,21 +240,35 @@ impl Dialect {
     }
 }
 
-/// Translates an expression that may come from any of these dialects.
+/// What an expression means in one dialect, as our five fields.
+struct Meaning {
+    dialect: Dialect,
+    text: String,
+}
+
+/// Translates an expression that may come from any of these dialects. It must mean the same in all in which it is valid.
 fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> Result<When, String> {
-    let readings: Vec<_> = dialects.iter().filter_map(|it| Some((it.name(), it.five(five)?))).collect();
-    let Some((_, text)) = readings.first() else {
-        return Err(format!("the weekday {:?} is out of range. Give sun to sat", five[4]));
+    let mut meanings = Vec::new();
+    for &dialect in dialects {
+        if let Some(text) = dialect.to_ours(five) {
+            meanings.push(Meaning { dialect, text });
+        }
+    }
+    let Some(Meaning { text, .. }) = meanings.first() else {
+        let [.., weekday] = five;
+        return Err(format!("the weekday {weekday:?} is out of range. Give sun to sat"));
     };
-    if readings.iter().any(|(_, other)| other != text) {
-        let fixes: Vec<_> = readings.iter().map(|(name, text)| format!("{text:?} for those of {name}")).collect();
+    if meanings.iter().any(|other| other.text != *text) {
+        let fix = |meaning: &Meaning| format!("{:?} for those of {}", meaning.text, meaning.dialect.name());
+        let fixes: Vec<String> = meanings.iter().map(fix).collect();
         return Err(format!("schedulers number the weekdays differently. Write {}", fixes.join(", or ")));
     }
+    // The advice below quotes the five fields, so we check them first.
     fields::read(text)?;
     if !is_zero(second) {
         return Err(format!("it has seconds: {}", without_seconds(second, text)));
     }
-    if year != "*" {
+    if year != EACH_YEAR {
         return Err(format!("a schedule cannot be limited to some years. For all years, write {text:?}"));
     }
     Ok(When::Fields(text.clone()))
@@ -161,9 +280,20 @@ fn is_zero(second: &str) -> bool {
 
 /// The advice for an expression with seconds other than 0.
 fn without_seconds(second: &str, five: &str) -> String {
-    let step = if second == "*" { Some("1") } else { second.strip_prefix("*/").or(second.strip_prefix("0/")) };
-    match step.and_then(|step| step.parse::<u8>().ok()) {
-        Some(step) if five == "* * * * *" && 60_u8.is_multiple_of(step) => format!("write \"@every {step}s\""),
-        _ => format!("write {five:?}, which runs once at the start of those minutes"),
+    if five == "* * * * *"
+        && let Some(step) = step_of_seconds(second)
+        && 60_u8.is_multiple_of(step)
+    {
+        return format!("write \"@every {step}s\"");
     }
+    format!("write {five:?}, which runs once at the start of those minutes")
+}
+
+/// The step of a field of seconds that begins with each minute: `*`, `*/15` or `0/15`.
+fn step_of_seconds(second: &str) -> Option<u8> {
+    if second == "*" {
+        return Some(1);
+    }
+    let step = second.strip_prefix("*/").or(second.strip_prefix("0/"))?;
+    step.parse().ok()
 }

@@ -6,9 +6,19 @@
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 
+use super::INCLUSIVE;
+
 /// The longest cron expression, in bytes. It has to fit into the job's note.
 pub(super) const EXPRESSION_MAX: usize = 256;
-pub(super) const FIVE: &str = "Give minute, hour, day, month and weekday, as in \"30 1 * * *\"";
+/// The advice for an expression whose fault we cannot name.
+pub(super) const FIVE_FIELDS: &str = "Give minute, hour, day, month and weekday, as in \"30 1 * * *\"";
+
+/// The number of Sunday here, and in Linux's cron and Spring.
+pub(super) const SUNDAY_IN_CRON: u16 = 0;
+/// The number of Sunday in Quartz and AWS.
+pub(super) const SUNDAY_IN_QUARTZ: u16 = 1;
+/// The second number of Sunday in cron, with which a range can end.
+const LATE_SUNDAY: u16 = 7;
 
 #[derive(PartialEq)]
 struct Field {
@@ -28,68 +38,120 @@ const MONTH: Field = Field {
     last: 12,
     names: "january february march april may june july august september october november december",
 };
-/// Sunday is also 7.
+/// Sunday is also [`LATE_SUNDAY`].
 const WEEKDAY: Field =
     Field { name: "weekday", first: 0, last: 6, names: "sunday monday tuesday wednesday thursday friday saturday" };
 const FIELDS: [Field; 5] = [MINUTE, HOUR, DAY, MONTH, WEEKDAY];
 
-/// Returns the text to store and its times. The error says what to correct.
-pub(in crate::job) fn read(written: &str) -> Result<(String, Cron), String> {
+/// A valid expression.
+pub(in crate::job) struct Parsed {
+    /// The text to store.
+    pub(in crate::job) text: String,
+    pub(in crate::job) cron: Cron,
+}
+
+impl Parsed {
+    pub(in crate::job) fn never_matches(&self) -> bool {
+        // The parser's search ends in the year 5000. We begin a century before, because a century has each date on each weekday.
+        let start = jiff::civil::date(4900, 1, 1).at(0, 0, 0, 0);
+        self.cron.find_next_occurrence(&start, INCLUSIVE).is_err()
+    }
+}
+
+/// Reads five fields, or a name such as `@daily`. The error says what to correct.
+pub(in crate::job) fn read(written: &str) -> Result<Parsed, String> {
     let mut words: Vec<String> = written.split_whitespace().map(str::to_owned).collect();
     for (word, field) in words.iter_mut().zip(&FIELDS) {
-        *word = word.split(',').map(|item| field.rewrite(item)).collect::<Vec<_>>().join(",");
+        let items: Vec<String> = word.split(',').map(|item| field.rewrite(item)).collect();
+        *word = items.join(",");
     }
     let text = words.join(" ");
     if text.len() > EXPRESSION_MAX {
         return Err(format!("it has more than {EXPRESSION_MAX} bytes when its ranges are written out. Shorten it"));
     }
     // As in Linux's cron, day and weekday must both match if one of them begins with a star. Otherwise either is enough.
-    let has_star = words.iter().skip(2).step_by(2).any(|days| days.starts_with('*'));
-    let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).dom_and_dow(has_star);
-    match parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(&text) {
-        Ok(cron) => Ok((text, cron)),
+    let needs_both = match &words[..] {
+        [_, _, day, _, weekday] => day.starts_with('*') || weekday.starts_with('*'),
+        _ => false,
+    };
+    let parser = CronParser::builder()
+        .seconds(Seconds::Disallowed)
+        .year(Year::Disallowed)
+        .dom_and_dow(needs_both)
+        .fixed_time_rule(FixedTimeRule::NoWildcard)
+        .build();
+    match parser.parse(&text) {
+        Ok(cron) => Ok(Parsed { text, cron }),
         Err(error) => {
-            let mut faults = words
-                .iter()
-                .zip(&FIELDS)
-                .flat_map(|(word, field)| word.split(',').filter_map(|item| field.fault(item)));
-            Err(faults.next().unwrap_or_else(|| format!("{}. {FIVE}", error.to_string().trim_end_matches('.'))))
+            let parsers_message = || format!("{}. {FIVE_FIELDS}", error.to_string().trim_end_matches('.'));
+            Err(first_fault(&words).unwrap_or_else(parsers_message))
         }
     }
 }
 
-pub(in crate::job) fn never_matches(cron: &Cron) -> bool {
-    // The search ends in the year 5000. A century has each date on each weekday.
-    cron.find_next_occurrence(&jiff::civil::date(4900, 1, 1).at(0, 0, 0, 0), true).is_err()
+/// The first fault that we can name in an expression which the parser has refused.
+fn first_fault(words: &[String]) -> Option<String> {
+    for (word, field) in words.iter().zip(&FIELDS) {
+        for item in word.split(',') {
+            if let Some(fault) = field.fault(item) {
+                return Some(fault);
+            }
+        }
+    }
+    None
 }
 
 /// Warnings for a valid expression that people or other schedulers read in another way.
 pub(in crate::job) fn warnings(text: &str) -> Vec<String> {
-    let [_, _, day, month, weekday] = text.split(' ').collect::<Vec<_>>()[..] else { return Vec::new() };
-    let steps = text.split(' ').zip(&FIELDS).filter_map(|(word, field)| field.step_warning(word));
-    let mut warnings: Vec<String> = steps.collect();
-    for (word, field) in [(month, MONTH), (weekday, WEEKDAY)] {
-        warnings.extend(word.split(',').filter_map(|item| field.named_step_warning(item)));
+    let words: Vec<&str> = text.split(' ').collect();
+    let [_, _, day, month, weekday] = words[..] else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for (word, field) in words.iter().zip(&FIELDS) {
+        warnings.extend(field.step_warning(word));
     }
-    let is_any = |word: &str| word.split(',').any(|item| ["*", "?", "*/1", "?/1"].contains(&item));
-    let needs_both = [day, weekday].iter().any(|word| word.starts_with('*') || word.split(',').next() == Some("?"));
-    if !weekday.starts_with('+') && needs_both != (is_any(day) || is_any(weekday)) {
-        let (here, there) =
-            if needs_both { ("both match", "either matches") } else { ("either matches", "both match") };
-        warnings.push(format!(
-            "of the day \"{day}\" and the weekday \"{weekday}\", Linux's cron and tenure run the job if {here}, but Kubernetes \
-             runs it if {there}. To be explicit, write ranges without `*` for either, or `+` before the weekday for both"
-        ));
-    }
-    if (day == "?" || weekday.contains(['#', 'l'])) && has_numbers(weekday) {
-        let (ours, theirs) = (with_names(weekday, 0), with_names(weekday, 1));
-        if let (Some(ours), Some(theirs)) = (ours, theirs) {
-            warnings.push(format!(
-                "the weekday \"{weekday}\" is \"{ours}\" here, but \"{theirs}\" in Quartz and AWS. Write the names"
-            ));
-        }
-    }
+    warnings.extend(month.split(',').filter_map(|item| MONTH.named_step_warning(item)));
+    warnings.extend(weekday.split(',').filter_map(|item| WEEKDAY.named_step_warning(item)));
+    warnings.extend(day_and_weekday_warning(day, weekday));
+    warnings.extend(weekday_number_warning(day, weekday));
     warnings
+}
+
+/// A warning if Kubernetes combines the day and the weekday in another way.
+fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
+    let is_explicit = weekday.starts_with('+');
+    if is_explicit {
+        return None;
+    }
+    // We only look at how a field begins. Kubernetes looks for an item that stands for every day.
+    let begins_with_wildcard = |word: &str| word.starts_with('*') || word.split(',').next() == Some("?");
+    let has_every_day = |word: &str| word.split(',').any(|item| ["*", "?", "*/1", "?/1"].contains(&item));
+    let we_need_both = begins_with_wildcard(day) || begins_with_wildcard(weekday);
+    let kubernetes_needs_both = has_every_day(day) || has_every_day(weekday);
+    if we_need_both == kubernetes_needs_both {
+        return None;
+    }
+    let condition = |needs_both: bool| if needs_both { "both match" } else { "either matches" };
+    let here = condition(we_need_both);
+    let there = condition(kubernetes_needs_both);
+    Some(format!(
+        "of the day \"{day}\" and the weekday \"{weekday}\", Linux's cron and tenure run the job if {here}, but Kubernetes \
+         runs it if {there}. To be explicit, write ranges without `*` for either, or `+` before the weekday for both"
+    ))
+}
+
+/// A warning for weekdays with numbers in an expression that looks like one of Quartz or AWS, which count the days differently.
+fn weekday_number_warning(day: &str, weekday: &str) -> Option<String> {
+    let looks_like_quartz = day == "?" || weekday.contains(['#', 'l']);
+    if !looks_like_quartz {
+        return None;
+    }
+    let ours = with_names(weekday, SUNDAY_IN_CRON)?;
+    let has_numbers = ours != weekday;
+    if !has_numbers {
+        return None;
+    }
+    let theirs = with_names(weekday, SUNDAY_IN_QUARTZ)?;
+    Some(format!("the weekday \"{weekday}\" is \"{ours}\" here, but \"{theirs}\" in Quartz and AWS. Write the names"))
 }
 
 /// Whether a word has the form of a weekday field or of a year.
@@ -101,110 +163,182 @@ pub(in crate::job) fn is_weekday_or_year(word: &str) -> bool {
     word.split([',', '-', '/', '#']).all(is_value)
 }
 
-/// Whether a weekday field names a day by its number.
-fn has_numbers(weekday: &str) -> bool {
-    with_names(weekday, 0).is_none_or(|named| named != weekday)
-}
-
 /// A weekday field with names instead of numbers, if Sunday has that number. `None` if a number is no weekday then.
 pub(super) fn with_names(weekday: &str, sunday: u16) -> Option<String> {
-    let name = |day: &str| {
-        let digits = day.strip_suffix('l').unwrap_or(day);
-        let Ok(number) = digits.parse::<u16>() else { return Some(day.to_owned()) };
-        let index = (sunday..=7).contains(&number).then(|| (number - sunday) % 7)?;
-        Some(format!("{}{}", WEEKDAY.short_name(index)?, &day[digits.len()..]))
+    let mut items = Vec::new();
+    for item in weekday.split(',') {
+        let (range, suffix) = split_suffix(item);
+        let ends: Option<Vec<String>> = range.split('-').map(|day| day_with_name(day, sunday)).collect();
+        let named = ends?.join("-");
+        // Both 0 and 7 are Sunday, but from 0 to 7 is the whole week.
+        let named = if range == "0-7" { "sun-sat" } else { &named };
+        items.push(format!("{named}{suffix}"));
+    }
+    Some(items.join(","))
+}
+
+/// The same for one day. An `l` after its number stays, which stands for the last such day of the month.
+fn day_with_name(day: &str, sunday: u16) -> Option<String> {
+    let (digits, last) = match day.strip_suffix('l') {
+        Some(digits) => (digits, "l"),
+        None => (day, ""),
     };
-    let item = |item: &str| {
-        let (range, rest) = item.split_at(item.find(['/', '#']).unwrap_or(item.len()));
-        let days = range.split('-').map(name).collect::<Option<Vec<_>>>()?.join("-");
-        // From 0 to 7 is the whole week.
-        Some(if days == "sun-sun" && range == "0-7" { format!("sun-sat{rest}") } else { days + rest })
-    };
-    Some(weekday.split(',').map(item).collect::<Option<Vec<_>>>()?.join(","))
+    let Ok(number) = digits.parse::<u16>() else { return Some(day.to_owned()) };
+    if !(sunday..=7).contains(&number) {
+        return None;
+    }
+    let days_after_sunday = (number - sunday) % 7;
+    Some(format!("{}{last}", WEEKDAY.short_name(days_after_sunday)?))
+}
+
+/// Splits an item into its range and its suffix, such as `1-5` and `/2`, or `fri` and `#3`. The suffix may be empty.
+fn split_suffix(item: &str) -> (&str, &str) {
+    item.split_at(item.find(['/', '#']).unwrap_or(item.len()))
+}
+
+/// The range from one value to another, or a single value if they are the same.
+fn range_text(from: u16, to: u16) -> String {
+    if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
 
 impl Field {
+    /// The first three letters of the value's name.
     fn short_name(&self, value: u16) -> Option<&'static str> {
-        self.names.split_whitespace().nth(usize::from(value.checked_sub(self.first)?)).map(|name| &name[..3])
+        let index = usize::from(value.checked_sub(self.first)?);
+        let name = self.names.split_whitespace().nth(index)?;
+        Some(&name[..3])
     }
 
     /// The value of a name, which has three letters or more.
-    fn named(&self, word: &str) -> Option<u16> {
-        let mut names = self.names.split_whitespace().zip(self.first..);
-        names.find(|(name, _)| word.len() >= 3 && name.starts_with(word)).map(|(_, value)| value)
+    fn value_of_name(&self, word: &str) -> Option<u16> {
+        if word.len() < 3 {
+            return None;
+        }
+        let index = self.names.split_whitespace().position(|name| name.starts_with(word))?;
+        Some(self.first + index as u16)
     }
 
+    /// The value of a number or a name. It may be out of range.
     fn value(&self, word: &str) -> Option<u16> {
-        word.parse().ok().filter(|_| !word.starts_with('+')).or_else(|| self.named(word))
+        match word.parse() {
+            // Rust reads `+1` as a number, but in an expression a plus is no sign.
+            Ok(number) if !word.starts_with('+') => Some(number),
+            _ => self.value_of_name(word),
+        }
     }
 
     fn has(&self, value: u16) -> bool {
-        (self.first..=self.last).contains(&value) || (*self == WEEKDAY && value == 7)
+        (self.first..=self.last).contains(&value) || (*self == WEEKDAY && value == LATE_SUNDAY)
+    }
+
+    fn is_minute_or_hour(&self) -> bool {
+        *self == MINUTE || *self == HOUR
+    }
+
+    /// A name with only its first three letters. Any other word stays as it is.
+    fn abbreviate<'a>(&self, word: &'a str) -> &'a str {
+        self.value_of_name(word).and_then(|value| self.short_name(value)).unwrap_or(word)
     }
 
     /// One item of a list, in a form that the parser knows. An item that has no such form stays as it is.
     fn rewrite(&self, item: &str) -> String {
-        let (range, rest) = item.split_at(item.find(['/', '#']).unwrap_or(item.len()));
-        let short = |word| self.named(word).and_then(|value| self.short_name(value)).unwrap_or(word);
-        let ends: Vec<&str> = range.split('-').map(short).collect();
-        let values: Option<Vec<u16>> = ends.iter().map(|end| self.value(end).filter(|it| self.has(*it))).collect();
-        let step = rest.strip_prefix('/').and_then(|step| step.parse::<usize>().ok()).filter(|step| *step > 0);
-        let Self { first, last, .. } = *self;
-        match (values.as_deref(), step) {
-            // Schedulers do not agree on whether a week ends with Saturday or with Sunday.
-            (Some([_]), Some(_)) if *self == WEEKDAY => {}
-            // A star in the day would change how it combines with the weekday.
-            (Some(&[from]), Some(_)) if from == first && *self != DAY => return format!("*{rest}"),
-            (Some(&[from]), Some(_)) => return format!("{from}-{last}{rest}"),
-            (Some(&[from, to]), _) if from > to && ends[1] != "sun" => {
-                let span = |from: u16, to: u16| if from == to { from.to_string() } else { format!("{from}-{to}") };
-                match step {
-                    None if rest.is_empty() && from > last => return span(first, to),
-                    None if rest.is_empty() => return format!("{},{}", span(from, last), span(first, to)),
-                    // Months differ in length, so a step cannot go on into the next one.
-                    Some(step) if *self != DAY => {
-                        let values = (from..=last).chain(first..=to).step_by(step);
-                        return values.map(|value| value.to_string()).collect::<Vec<_>>().join(",");
-                    }
-                    _ => {}
-                }
-            }
-            (_, Some(_)) if range.is_empty() && [MINUTE, HOUR].contains(self) => return format!("*{rest}"),
-            _ => {}
+        let (range, suffix) = split_suffix(item);
+        let ends: Vec<&str> = range.split('-').map(|end| self.abbreviate(end)).collect();
+        let valid_value = |end: &&str| self.value(end).filter(|value| self.has(*value));
+        let values: Option<Vec<u16>> = ends.iter().map(valid_value).collect();
+        let step = suffix.strip_prefix('/').and_then(|step| step.parse::<usize>().ok()).filter(|step| *step > 0);
+        // The parser knows a range such as `fri-sun`, although Sunday has the lowest value.
+        let ends_with_sunday = ends.last() == Some(&"sun");
+        let rewritten = match values.as_deref() {
+            Some(&[from]) if step.is_some() => self.rewrite_step_from(from, suffix),
+            Some(&[from, to]) if from > to && !ends_with_sunday => self.rewrite_wrapping_range(from, to, suffix, step),
+            // `/15` means `*/15`.
+            _ if range.is_empty() && step.is_some() && self.is_minute_or_hour() => Some(format!("*{suffix}")),
+            _ => None,
+        };
+        rewritten.unwrap_or_else(|| ends.join("-") + suffix)
+    }
+
+    /// Rewrites a step from a single value, such as `5/15`, which goes on to the end of the field.
+    fn rewrite_step_from(&self, from: u16, suffix: &str) -> Option<String> {
+        // Schedulers do not agree on whether a week ends with Saturday or with Sunday.
+        if *self == WEEKDAY {
+            return None;
         }
-        ends.join("-") + rest
+        // A star in the day would change how it combines with the weekday.
+        if from == self.first && *self != DAY {
+            return Some(format!("*{suffix}"));
+        }
+        Some(format!("{from}-{}{suffix}", self.last))
+    }
+
+    /// Rewrites a range that goes past the end of the field and begins again, such as the hours `22-2`.
+    fn rewrite_wrapping_range(&self, from: u16, to: u16, suffix: &str, step: Option<usize>) -> Option<String> {
+        if suffix.is_empty() {
+            let after_wrap = range_text(self.first, to);
+            // Only Sunday as 7 is after the last value, and it is the same day as the first value.
+            if from > self.last {
+                return Some(after_wrap);
+            }
+            return Some(format!("{},{after_wrap}", range_text(from, self.last)));
+        }
+        // Months differ in length, so a step cannot go on into the next one.
+        if *self == DAY {
+            return None;
+        }
+        let all_values = (from..=self.last).chain(self.first..=to);
+        let values: Vec<String> = all_values.step_by(step?).map(|value| value.to_string()).collect();
+        Some(values.join(","))
     }
 
     /// A warning for a step that looks like an interval, but is none.
     fn step_warning(&self, word: &str) -> Option<String> {
         let Self { name, first, last, .. } = *self;
-        let (range, step) = word.split_once('/')?;
-        let step: u16 = step.split(',').next()?.parse().ok()?;
-        let (size, advice) = (last - first + 1, |unit| format!("For equal intervals, write \"@every {step}{unit}\""));
-        if range == "*" && [MINUTE, HOUR].contains(self) && step > size / 2 && step != size {
-            let (whole, unit) = if *self == MINUTE { ("hour", 'm') } else { ("day", 'h') };
-            let and = if step <= last { format!(" and {step}") } else { String::new() };
-            Some(format!("\"{word}\" means {name} 0{and} of each {whole}. {}", advice(unit)))
-        } else if step > size {
-            Some(format!(
-                "the step of \"{word}\" is longer than its field, so it only means the first {name}. For equal intervals, use @every"
-            ))
-        } else if range == "*" && *self == DAY && step.is_multiple_of(7) {
-            Some(format!("\"{word}\" begins again on the 1st of each month. {}", advice('d')))
-        } else {
-            None
+        let (range, after_slash) = word.split_once('/')?;
+        // Further items may follow the step, as in `*/40,50`.
+        let step: u16 = after_slash.split(',').next()?.parse().ok()?;
+        let size = last - first + 1;
+        let advice = |unit: char| format!("For equal intervals, write \"@every {step}{unit}\"");
+
+        // The step begins again with each hour or day. So the minutes `*/45` are 45 and then 15 minutes apart.
+        let is_long_and_uneven = step > size / 2 && step != size;
+        if range == "*" && self.is_minute_or_hour() && is_long_and_uneven {
+            let cycle = if *self == MINUTE { "hour" } else { "day" };
+            let unit = if *self == MINUTE { 'm' } else { 'h' };
+            let values = if step <= last { format!("0 and {step}") } else { "0".to_owned() };
+            return Some(format!("\"{word}\" means {name} {values} of each {cycle}. {}", advice(unit)));
         }
+        if step > size {
+            return Some(format!(
+                "the step of \"{word}\" is longer than its field, so it only means the first {name}. For equal intervals, use @every"
+            ));
+        }
+        let looks_like_weeks = range == "*" && *self == DAY && step.is_multiple_of(7);
+        if looks_like_weeks {
+            return Some(format!("\"{word}\" begins again on the 1st of each month. {}", advice('d')));
+        }
+        None
     }
 
-    /// A warning for a step after a range of names.
+    /// A warning for a step after a range of names, such as `mon-fri/2`.
     fn named_step_warning(&self, item: &str) -> Option<String> {
         let (range, step) = item.split_once('/')?;
-        let (from, to) = range.split_once('-').filter(|(from, to)| from != to)?;
-        let (from, to, step) = (self.named(from)?, self.named(to)?, step.parse().ok().filter(|step| *step > 1)?);
-        // Only a range that ends with Sunday still wraps around here.
-        let values = (from..=if to < from { 7 } else { to }).step_by(step);
-        let names: Vec<&str> = values.filter_map(|value| self.short_name(value % (self.last + 1))).collect();
-        let (name, names) = (self.name, names.join(","));
+        let (first_name, last_name) = range.split_once('-')?;
+        let step: usize = step.parse().ok()?;
+        if first_name == last_name || step <= 1 {
+            return None;
+        }
+        let from = self.value_of_name(first_name)?;
+        let mut to = self.value_of_name(last_name)?;
+        // `rewrite` has written out all ranges that wrap around, except those that end with Sunday.
+        if to < from {
+            to = LATE_SUNDAY;
+        }
+        // The remainder turns that Sunday into 0 again, and changes no other value.
+        let values = (from..=to).step_by(step).map(|value| value % (self.last + 1));
+        let names: Vec<&str> = values.filter_map(|value| self.short_name(value)).collect();
+        let names = names.join(",");
+        let name = self.name;
         Some(format!(
             "the {name} \"{item}\" is \"{names}\" here, but Quartz ignores a step after names. Write \"{names}\" or \"{range}\""
         ))
@@ -212,46 +346,87 @@ impl Field {
 
     /// Says why the parser has refused an item of a list, and what to write. `None` if we cannot tell.
     fn fault(&self, item: &str) -> Option<String> {
-        let Self { name, first, last, .. } = *self;
-        let (range, step) = item.split_once('/').map_or((item, None), |(range, step)| (range, Some(step)));
+        let name = self.name;
+        let (range, step) = match item.split_once('/') {
+            Some((range, step)) => (range, Some(step)),
+            None => (item, None),
+        };
+        // A plus before the weekday only says that the day must match too.
         let range = range.trim_start_matches('+');
-        let values: Vec<Option<u16>> = range.split('-').map(|end| self.value(end)).collect();
-        let all = match self.short_name(first).zip(self.short_name(last)) {
-            Some((from, to)) => format!("{first} to {last}, or {from} to {to}"),
-            None => format!("{first} to {last}"),
-        };
-        let fix = match (range, &values[..], step) {
-            ("", _, None) => {
-                return Some(format!("the {name} has an empty item. Write lists without spaces, as in 1,15"));
+        if range.is_empty() && step.is_none() {
+            return Some(format!("the {name} has an empty item. Write lists without spaces, as in 1,15"));
+        }
+        let why = self.foreign_form(range).or_else(|| self.wrong_value(range, step))?;
+        Some(format!("the {name} {item:?} {why}"))
+    }
+
+    /// The fault of a range that only other schedulers accept.
+    fn foreign_form(&self, range: &str) -> Option<String> {
+        let is_random = range == "h" || range.starts_with("h(") || range.contains('~');
+        if is_random {
+            let all = self.all_values();
+            return Some(format!("is chosen by chance, but all machines must agree on it. Choose a number from {all}"));
+        }
+        if range == "?" && *self != DAY && *self != WEEKDAY {
+            return Some(format!("has no fixed meaning. Write * for each {}", self.name));
+        }
+        if range == "l" && *self == WEEKDAY {
+            return Some("is Saturday in Quartz. Write sat, or satL for the month's last one".to_owned());
+        }
+        if range.starts_with("l-") && *self == DAY {
+            let why = "counts back from the end of the month, which is not supported. Write L for the last day";
+            return Some(why.to_owned());
+        }
+        None
+    }
+
+    /// The fault in the values of a range, or in its step.
+    fn wrong_value(&self, range: &str, step: Option<&str>) -> Option<String> {
+        let is_valid_step = |step: &str| step.parse::<u16>().is_ok_and(|step| step > 0);
+        if step.is_some_and(|step| !is_valid_step(step)) {
+            return Some("has an invalid step. Give a whole number from 1".to_owned());
+        }
+        // An end of the range is `None` if it is neither a number nor a name.
+        let ends: Vec<Option<u16>> = range.split('-').map(|end| self.value(end)).collect();
+        if ends.iter().flatten().any(|value| !self.has(*value)) {
+            return Some(format!("is out of range. Give {}", self.all_values()));
+        }
+        if let Some(step) = step {
+            match ends[..] {
+                // `rewrite` only leaves a step from a single value in the weekday.
+                [Some(from)] => {
+                    let days = self.weekdays_from(from, step.parse().ok()?);
+                    return Some(format!(
+                        "means different days in different schedulers. Name the days, such as {days}"
+                    ));
+                }
+                [Some(from), Some(to)] if from > to && *self == DAY => {
+                    let fix = format!("Write two ranges, such as {from}-31/{step},1-{to}/{step}");
+                    return Some(format!("steps into the next month. {fix}"));
+                }
+                _ => {}
             }
-            _ if range == "h" || range.starts_with("h(") || range.contains('~') => {
-                format!("is chosen by chance, but all machines must agree on it. Choose a number from {all}")
-            }
-            ("?", ..) if ![DAY, WEEKDAY].contains(self) => format!("has no fixed meaning. Write * for each {name}"),
-            ("l", ..) if *self == WEEKDAY => {
-                "is Saturday in Quartz. Write sat, or satL for the month's last one".into()
-            }
-            _ if range.starts_with("l-") && *self == DAY => {
-                "counts back from the end of the month, which is not supported. Write L for the last day".to_owned()
-            }
-            (.., Some(step)) if !step.parse::<u16>().is_ok_and(|step| step > 0) => {
-                "has an invalid step. Give a whole number from 1".to_owned()
-            }
-            _ if values.iter().flatten().any(|value| !self.has(*value)) => format!("is out of range. Give {all}"),
-            (_, &[Some(from)], Some(step)) => {
-                let days =
-                    (from..=last.max(from)).step_by(step.parse().ok()?).filter_map(|day| self.short_name(day % 7));
-                let days = days.collect::<Vec<_>>().join(",");
-                format!("means different days in different schedulers. Name the days, such as {days}")
-            }
-            (_, &[Some(from), Some(to)], Some(step)) if from > to && *self == DAY => {
-                format!("steps into the next month. Write two ranges, such as {from}-31/{step},1-{to}/{step}")
-            }
-            _ if values.contains(&None) && !range.contains(['*', '?', '#', 'l', 'w']) => {
-                format!("is unknown. Give {all}, and write ranges with a plain hyphen")
-            }
-            _ => return None,
-        };
-        Some(format!("the {name} {item:?} {fix}"))
+        }
+        let has_special_character = range.contains(['*', '?', '#', 'l', 'w']);
+        if ends.contains(&None) && !has_special_character {
+            return Some(format!("is unknown. Give {}, and write ranges with a plain hyphen", self.all_values()));
+        }
+        None
+    }
+
+    /// The names of the days from that one to Saturday, with that step. From Sunday as 7, that is only Sunday.
+    fn weekdays_from(&self, from: u16, step: usize) -> String {
+        let days = (from..=self.last.max(from)).step_by(step);
+        let names: Vec<&str> = days.filter_map(|day| self.short_name(day % 7)).collect();
+        names.join(",")
+    }
+
+    /// The valid values in words, such as `1 to 12, or jan to dec`.
+    fn all_values(&self) -> String {
+        let Self { first, last, .. } = *self;
+        match (self.short_name(first), self.short_name(last)) {
+            (Some(first_name), Some(last_name)) => format!("{first} to {last}, or {first_name} to {last_name}"),
+            _ => format!("{first} to {last}"),
+        }
     }
 }

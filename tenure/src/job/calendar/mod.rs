@@ -14,7 +14,13 @@ use jiff::tz::TimeZone;
 use crate::base::error::Result;
 use crate::record::Micros;
 
+/// In seconds.
 const DAY: i64 = 86_400;
+
+/// A search for an occurrence of a cron expression may find the time at which it begins.
+const INCLUSIVE: bool = true;
+/// The search leaves out the time at which it begins.
+const EXCLUSIVE: bool = false;
 
 #[derive(Clone, Debug)]
 pub(super) struct Calendar {
@@ -49,24 +55,35 @@ impl Calendar {
         // The zone's file may have been updated. jiff keeps it in a cache for five minutes.
         let zone = zone::find(self.zone()).unwrap_or_else(|_| self.zone.clone());
         let (slot, next) = match &self.rule {
-            Rule::Days(days) => {
-                let start = |day: i64| {
-                    let midnight = TimeZone::UTC.to_datetime(Timestamp::from_second(day * DAY).ok()?);
-                    zone.to_timestamp(midnight).ok()
-                };
-                // No zone is two days ahead of UTC.
-                let mut day = (time.as_second() / DAY + 2) / days * days;
-                while start(day)? > time {
-                    day -= days;
-                }
-                (start(day)?, start(day + days)?)
-            }
-            Rule::Cron(cron) => {
-                let time = time.to_zoned_datetime(zone);
-                let slot = cron.find_previous_occurrence(&time, true).ok()?;
-                (slot.timestamp(), cron.find_next_occurrence(&time, false).ok()?.timestamp())
-            }
+            Rule::Days(days) => days_around(*days, time, &zone)?,
+            Rule::Cron(cron) => cron_around(cron, time, zone)?,
         };
-        Some((slot.as_microsecond().try_into().ok()?, next.as_microsecond().try_into().ok()?))
+        let micros = |time: Timestamp| Micros::try_from(time.as_microsecond()).ok();
+        Some((micros(slot)?, micros(next)?))
     }
+}
+
+/// The two slots around `time`, for a period of so many days.
+fn days_around(period: i64, time: Timestamp, zone: &TimeZone) -> Option<(Timestamp, Timestamp)> {
+    // No zone is two days ahead of UTC. So we begin with a day that cannot be too early, and go back from there.
+    let latest_day = time.as_second() / DAY + 2;
+    let mut day = latest_day - latest_day % period;
+    while start_of_day(day, zone)? > time {
+        day -= period;
+    }
+    Some((start_of_day(day, zone)?, start_of_day(day + period, zone)?))
+}
+
+/// The time at which a day begins in the zone. The days are counted from 1970.
+fn start_of_day(day: i64, zone: &TimeZone) -> Option<Timestamp> {
+    let midnight = TimeZone::UTC.to_datetime(Timestamp::from_second(day * DAY).ok()?);
+    zone.to_timestamp(midnight).ok()
+}
+
+/// The two slots around `time`, for a cron expression.
+fn cron_around(cron: &Cron, time: Timestamp, zone: TimeZone) -> Option<(Timestamp, Timestamp)> {
+    let time = time.to_zoned_datetime(zone);
+    let slot = cron.find_previous_occurrence(&time, INCLUSIVE).ok()?;
+    let next = cron.find_next_occurrence(&time, EXCLUSIVE).ok()?;
+    Some((slot.timestamp(), next.timestamp()))
 }

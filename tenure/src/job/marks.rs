@@ -1,0 +1,286 @@
+//! The note that says which [alerts](super::alert) have been reported, and when the others get their next try.
+//!
+//! A *try* is one call of a hook for one alert. Nothing here reads the store or a clock.
+
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::alert::{Alert, Id, Kind, Position};
+use super::clock::micros;
+use super::info::{RunInfo, RunResult};
+use crate::record::Micros;
+
+/// The pauses after each try but the last, if the hook fails.
+pub const RETRIES: [Duration; 4] =
+    [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(180), Duration::from_secs(900)];
+const MAX_TRIES: usize = RETRIES.len() + 1;
+/// A hook may run for a minute. If a try has no result after this time, the hook has died with its machine.
+const LONGEST_TRY: Micros = 75_000_000;
+/// For this time, a failure is left to its own machine, whose hook may want to read local files.
+const HEAD_START: Micros = 15_000_000;
+/// For this time, a machine whose hook has failed leaves a further try to the others, whose hooks may work.
+const OTHERS_FIRST: Micros = 15_000_000;
+/// The most open alerts that fit into a note. Further ones wait in the history.
+const MAX_OPEN: usize = 16;
+
+/// Which entries of the history have been reported: all that a machine has seen, unless they are still open.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Marks {
+    seen: Seen,
+    open: Vec<Open>,
+}
+
+impl Marks {
+    /// The attempts before that fence and the slots up to that time count as reported.
+    pub(super) fn new(fence: u64, slot: Micros) -> Self {
+        let seen =
+            Seen { attempt: Position::before_fence(fence), gap: Position::of_slot(slot), blocked: Position::default() };
+        Self { seen, open: Vec::new() }
+    }
+
+    /// Whether this attempt or an earlier one may still need a report.
+    pub(super) fn may_lack_report(&self, run: &RunInfo) -> bool {
+        self.is_new(run) || self.open.iter().any(|open| open.is_of_kind(Kind::Attempt))
+    }
+
+    /// Whether the alert is about an attempt without an end, and no machine has seen it yet.
+    pub(super) fn is_new_interruption(&self, alert: &Alert) -> bool {
+        alert.run.as_ref().is_some_and(|run| run.result == RunResult::Interrupted && self.is_new(run))
+    }
+
+    fn is_new(&self, run: &RunInfo) -> bool {
+        Position::of_run(run) > self.seen.attempt
+    }
+
+    /// Moves the mark of the gaps back to `slot` if it is after `horizon`. A machine with a wrong clock has set such a mark, and
+    /// the mark would hide all gaps before it.
+    pub(super) fn reset_future_gap(&mut self, horizon: Micros, slot: Micros) {
+        if self.seen.gap.fence_or_slot > horizon {
+            self.seen.gap.fence_or_slot = slot;
+        }
+    }
+
+    /// Drops the open alerts that the history no longer has. `alerts` are those of the history, and `before` are the marks from
+    /// before the history was read. An alert that another machine has opened or tried since then stays.
+    pub(super) fn drop_vanished(&mut self, alerts: &[Alert], before: &Self) {
+        let has_vanished = |open: &Open| before.open.contains(open) && open.find_in(alerts).is_none();
+        self.open.retain(|open| !has_vanished(open));
+    }
+
+    /// Opens the alerts that no machine has seen yet.
+    pub(super) fn open_new(&mut self, alerts: &[Alert]) {
+        for alert in alerts {
+            let Id { kind, position } = alert.id;
+            let seen = self.seen.of_kind(kind);
+            if position <= *seen {
+                continue;
+            }
+            if self.open.len() >= MAX_OPEN {
+                // An alert that has had a try makes room. If there is none, the new alerts wait in the history.
+                let Some(tried) = self.open.iter().position(|open| open.tries_begun > 0) else { return };
+                self.open.remove(tried);
+            }
+            *seen = position;
+            self.open.push(Open { kind: kind as usize, position, tries_begun: 0, next_try_at: 0 });
+        }
+    }
+
+    /// Begins a try. Of the open alerts that are due, it chooses the one that has had the fewest tries.
+    ///
+    /// `alerts` are those of the history. `salt` is a random number of microseconds, so that two machines never write the same note.
+    pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, salt: Micros) -> Claim {
+        // An alert stays open while it has tries left, or while its last try may still run.
+        self.open.retain(|open| open.tries_begun < MAX_TRIES || open.next_try_at > now);
+
+        let due_at = |open: &Open| match open.find_in(alerts) {
+            Some(alert) => reporter.may_try_at(open, alert),
+            // The history that we have read lacks this alert, so we look again later.
+            None => now + LONGEST_TRY,
+        };
+        let Some(soonest) = self.open.iter().map(due_at).min() else { return Claim::Nothing };
+        let chosen = self.open.iter_mut().filter(|open| due_at(open) <= now).min_by_key(|open| open.tries_begun);
+        if let Some(open) = chosen
+            && let Some(alert) = open.find_in(alerts)
+        {
+            open.tries_begun += 1;
+            open.next_try_at = now + LONGEST_TRY + salt;
+            return Claim::Due(Box::new(alert.clone()));
+        }
+        Claim::DueIn(Duration::from_micros(soonest.saturating_sub(now)))
+    }
+
+    /// Ends a try. The alert stays open only if the try has failed, and was not the last one.
+    pub(super) fn settle(&mut self, alert: &Alert, end: TryEnd) {
+        let Some(index) = self.open.iter().position(|open| open.is_about(alert)) else { return };
+        let open = &mut self.open[index];
+        let earlier_tries = open.tries_begun.saturating_sub(1);
+        if let TryEnd::FailedAt(failed_at) = end
+            && let Some(pause) = RETRIES.get(earlier_tries)
+        {
+            open.next_try_at = failed_at + pause.as_micros() as Micros;
+        } else {
+            self.open.remove(index);
+        }
+    }
+}
+
+/// For each [`Kind`], the position of the latest entry that a machine has seen.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "StoredSeen", into = "StoredSeen")]
+struct Seen {
+    attempt: Position,
+    gap: Position,
+    blocked: Position,
+}
+
+impl Seen {
+    fn of_kind(&mut self, kind: Kind) -> &mut Position {
+        match kind {
+            Kind::Attempt => &mut self.attempt,
+            Kind::Gap => &mut self.gap,
+            Kind::Blocked => &mut self.blocked,
+        }
+    }
+}
+
+type StoredSeen = [Position; 3];
+
+impl From<StoredSeen> for Seen {
+    fn from([attempt, gap, blocked]: StoredSeen) -> Self {
+        Self { attempt, gap, blocked }
+    }
+}
+
+impl From<Seen> for StoredSeen {
+    fn from(seen: Seen) -> Self {
+        [seen.attempt, seen.gap, seen.blocked]
+    }
+}
+
+/// An alert that no hook has reported yet.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(from = "StoredOpen", into = "StoredOpen")]
+struct Open {
+    /// The number of its [`Kind`]. It stays a number, so that an unknown kind does not make the note unreadable.
+    kind: usize,
+    position: Position,
+    tries_begun: usize,
+    next_try_at: Micros,
+}
+
+impl Open {
+    fn is_of_kind(&self, kind: Kind) -> bool {
+        self.kind == kind as usize
+    }
+
+    fn is_about(&self, alert: &Alert) -> bool {
+        self.is_of_kind(alert.id.kind) && self.position == alert.id.position
+    }
+
+    fn find_in<'a>(&self, alerts: &'a [Alert]) -> Option<&'a Alert> {
+        alerts.iter().find(|alert| self.is_about(alert))
+    }
+}
+
+type StoredOpen = ((usize, Position), usize, Micros);
+
+impl From<StoredOpen> for Open {
+    fn from(((kind, position), tries_begun, next_try_at): StoredOpen) -> Self {
+        Self { kind, position, tries_begun, next_try_at }
+    }
+}
+
+impl From<Open> for StoredOpen {
+    fn from(open: Open) -> Self {
+        ((open.kind, open.position), open.tries_begun, open.next_try_at)
+    }
+}
+
+/// A machine that asks for an alert.
+pub(super) struct Reporter {
+    pub(super) host: String,
+    /// Whether its latest try has failed.
+    pub(super) has_failed: bool,
+}
+
+impl Reporter {
+    /// The time from which it may begin the next try.
+    fn may_try_at(&self, open: &Open, alert: &Alert) -> Micros {
+        let mut time = open.next_try_at;
+        if self.has_failed && open.tries_begun > 0 {
+            time = time.saturating_add(OTHERS_FIRST);
+        }
+        if let Some(run) = &alert.run
+            && run.host != self.host
+            && let Some(duration) = run.duration
+        {
+            let ended = micros(run.started + duration);
+            time = time.max(ended + HEAD_START);
+        }
+        time
+    }
+}
+
+/// The answer to a machine that asks for an alert.
+pub(super) enum Claim {
+    /// The machine is to report this alert.
+    Due(Box<Alert>),
+    /// The machine is to ask again after this time.
+    DueIn(Duration),
+    /// No alert is open.
+    Nothing,
+}
+
+/// How a try has ended.
+#[derive(Clone, Copy)]
+pub(super) enum TryEnd {
+    Succeeded,
+    FailedAt(Micros),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::key::Key;
+    use crate::client::info::time;
+    use crate::job::gaps::{Gap, GapReason};
+    use crate::job::history::History;
+    use crate::job::state::Record;
+
+    /// An alert of each kind: an interrupted attempt, a gap at the slot 20, and a run in the future.
+    fn alerts() -> Vec<Alert> {
+        let interrupted = RunInfo::of_past(Record { fence: 10, attempt: 2, attempts: 3, ..Record::default() });
+        let ahead = RunInfo::of_past(Record { fence: 30, attempt: 4, attempts: 5, ..Record::default() });
+        let gap = Gap { first: time(20), last: time(20), slots: Some(1), reason: GapReason::Busy, detail: None };
+        let history = History { runs: vec![interrupted], last_failure: None, gaps: vec![gap] };
+        Alert::all(&Key::new("x").unwrap(), 1, &history, Some(&ahead))
+    }
+
+    #[test]
+    fn marks_keep_their_stored_form() {
+        let mut marks = Marks::new(7, 8);
+        assert_eq!(serde_json::to_string(&marks).unwrap(), r#"{"seen":[[7,0],[8,0],[0,0]],"open":[]}"#);
+
+        let reporter = Reporter { host: String::new(), has_failed: false };
+        let now = 1_000;
+        let salt = 9;
+        marks.open_new(&alerts());
+        marks.claim(&alerts(), &reporter, now, salt);
+        let stored = concat!(
+            r#"{"seen":[[10,2],[20,0],[30,4]],"#,
+            r#""open":[[[0,[10,2]],1,75001009],[[1,[20,0]],0,0],[[2,[30,4]],0,0]]}"#
+        );
+        assert_eq!(serde_json::to_string(&marks).unwrap(), stored);
+        assert_eq!(serde_json::from_str::<Marks>(stored).unwrap(), marks);
+    }
+
+    #[test]
+    fn marks_with_an_unknown_kind_of_alert_can_be_read() {
+        let stored = r#"{"seen":[[1,2],[3,0],[4,5]],"open":[[[9,[6,7]],1,8]]}"#;
+        let marks: Marks = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&marks).unwrap(), stored);
+    }
+}

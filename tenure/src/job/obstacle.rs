@@ -1,0 +1,81 @@
+//! What keeps this machine from starting a job. It is the evidence for the cause of a [gap](super::gaps).
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::clock::Clock;
+use super::gaps::{Entry, GapReason};
+use super::holder::lock_info;
+use super::plan::Plan;
+use super::state::Record;
+use crate::base::env::Moment;
+use crate::base::error::Result;
+use crate::record::{Micros, RequestId};
+
+/// A machine tries again within this time, unless it is frozen. So an obstacle explains nothing after that.
+const NEXT_TRY: Duration = Duration::from_secs(70);
+
+/// A run releases its lock within this time after its end, unless the store fails.
+const LONGEST_RELEASE: Duration = Duration::from_secs(2);
+
+/// Something that keeps this machine from starting the job.
+#[derive(Clone, Debug)]
+pub(super) struct Obstacle {
+    /// The time for which it explains why the job does not start.
+    pub(super) time: Range<Moment>,
+    pub(super) reason: GapReason,
+    pub(super) detail: Option<String>,
+    holder: Option<SeenHolder>,
+}
+
+/// The request that holds the job's lock, and when we saw it.
+#[derive(Clone, Copy, Debug)]
+struct SeenHolder {
+    request: RequestId,
+    seen_at: Moment,
+}
+
+impl Obstacle {
+    /// An obstacle that began at `since`, and is still there.
+    pub(super) fn new(plan: &Plan, since: Moment, reason: GapReason, detail: Option<String>) -> Self {
+        let until = plan.env().now() + NEXT_TRY;
+        Self { time: since..until, reason, detail, holder: None }
+    }
+
+    /// Reads the job's lock, and returns its holder as an obstacle that began at `since`. `None` if the lock is free.
+    pub(super) async fn read_holder(plan: &Plan, since: Moment) -> Result<Option<Self>> {
+        let asked_at = plan.env().now();
+        let mut holders = lock_info(&plan.client, &plan.key).await?.holders;
+        let Some(holder) = holders.pop() else { return Ok(None) };
+        let seen = SeenHolder { request: holder.id.without_attempt(), seen_at: asked_at };
+        let detail = match (holder.pid, holder.host) {
+            (Some(pid), Some(host)) => Some(format!("the process {pid} on {host:?}")),
+            _ => None,
+        };
+        Ok(Some(Self { holder: Some(seen), ..Self::new(plan, since, GapReason::Busy, detail) }))
+    }
+
+    /// Whether it has the same reason as an earlier obstacle, and began before that one ended.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        self.reason == earlier.reason && self.time.start <= earlier.time.end
+    }
+
+    /// Its cause for the slots of that time. `run` is the latest attempt.
+    pub(super) fn cause(&self, time: Range<Micros>, run: Option<&Record>, clock: &Clock) -> Entry {
+        if let Some(run) = run
+            && self.is_unreleased_lock_of(run, clock)
+        {
+            let detail = format!("{} has ended, but could not release the job's lock", run.describe());
+            return Entry::cause(time, GapReason::StoreFailed, Some(&detail));
+        }
+        Entry::cause(time, self.reason, self.detail.as_deref())
+    }
+
+    /// Whether it is the lock of that run, which should have been released by the time that we saw it.
+    fn is_unreleased_lock_of(&self, run: &Record, clock: &Clock) -> bool {
+        let Some(holder) = self.holder else { return false };
+        let Some(ended) = run.ended else { return false };
+        let released_by = ended.saturating_add(LONGEST_RELEASE.as_micros() as Micros);
+        run.holder() == Some(holder.request) && clock.time_of(holder.seen_at) > released_by
+    }
+}
