@@ -65,8 +65,8 @@ use crate::client::client::Client;
 use crate::client::guard::Guard;
 use crate::client::info::time;
 use crate::client::lock::Lock;
+use crate::leader::panics::{BoxedWork, catch_panics};
 pub use crate::leader::started::Started;
-use crate::leader::started::{BoxedWork, catch_panics};
 pub use crate::leader::work::{IntoWorkError, WorkError};
 use crate::leader::work::{exclusive, log_end};
 

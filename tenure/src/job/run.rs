@@ -14,7 +14,7 @@ use crate::base::duration::text;
 use crate::base::error::{Error, Result};
 use crate::base::loss::Loss;
 use crate::client::guard::Guard;
-use crate::leader::started::panicked;
+use crate::leader::panics::panicked;
 use crate::leader::work::{WorkError, with_causes};
 
 /// Makes the slot's next attempt, records its end unless `give_up` completes first, and releases the lock.

@@ -489,7 +489,7 @@ impl<'a> Scheduler<'a> {
         {
             return true;
         }
-        self.denials.may_pass(&self.plan.client, error)
+        self.denials.tolerate(&self.plan.client, error)
     }
 }
 

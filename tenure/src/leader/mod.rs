@@ -5,6 +5,7 @@
 
 mod campaign;
 mod observe;
+pub(crate) mod panics;
 pub(crate) mod started;
 pub(crate) mod work;
 
@@ -20,8 +21,8 @@ use tokio::sync::{Notify, watch};
 
 use self::campaign::{Campaign, TermEnd};
 pub use self::observe::{Changes, Leader, Leadership};
+use self::panics::{BoxedWork, catch_panics};
 pub use self::started::Started;
-use self::started::{BoxedWork, catch_panics};
 use self::work::log_end;
 pub use self::work::{IntoWorkError, WorkError};
 use crate::base::duration::within;
@@ -136,15 +137,18 @@ impl Election {
     }
 
     fn start_boxed(&self, mut work: BoxedWork<Term>) -> Result<Started> {
+        // The caller gets the error for a wrong option. The task builds the campaign again for itself.
         self.build()?;
-        let (election, (latest, term)) = (self.clone(), watch::channel(None));
-        let work = move |term: Term| {
-            latest.send_replace(Some(term.clone()));
+        let election = self.clone();
+        // The handle learns of each term, so that it can say whether this candidate leads.
+        let (term_sender, latest_term) = watch::channel(None);
+        let announce_and_work = move |term: Term| {
+            term_sender.send_replace(Some(term.clone()));
             work(term)
         };
-        let campaign = move |stop| async move { election.campaign(stop, work).await };
+        let campaign = move |stop| async move { election.campaign(stop, announce_and_work).await };
         let mut started = Started::spawn(&self.client, "candidate", &self.name, campaign)?;
-        started.term = Some(term);
+        started.term = Some(latest_term);
         Ok(started)
     }
 
@@ -186,35 +190,42 @@ impl Election {
         F: Future<Output = Result<(), WorkError>>,
     {
         let result = self.campaign(shutdown, work).await;
-        result.inspect_err(|error| log_end(&self.client, "candidate", &self.name, error))
+        if let Err(error) = &result {
+            log_end(&self.client, "candidate", &self.name, error);
+        }
+        result
     }
 
     /// Checks the options, and returns the candidate and its grace.
     fn build(&self) -> Result<(Campaign<'_>, Duration)> {
-        let campaign = Campaign::new(self, &[])?;
+        let no_details = [];
+        let campaign = Campaign::new(self, &no_details)?;
         let grace = self.grace.unwrap_or(self.ttl / 5);
         within("grace", grace, (Duration::ZERO, self.ttl / 2))?;
         Ok((campaign, grace))
     }
 
+    /// Wins the lock, leads, and releases the lock, again and again until the shutdown or a lasting error.
     async fn campaign<F>(&self, shutdown: impl Future, mut work: impl FnMut(Term) -> F) -> Result<()>
     where
         F: Future<Output = Result<(), WorkError>>,
     {
         let (mut campaign, grace) = self.build()?;
         let mut shutdown = pin!(shutdown.map(drop).fuse());
-        let (closing, op_timeout) = (&self.client.client.closing, self.client.options.op_timeout);
-        let _campaign = closing.wait_for(op_timeout);
+        let op_timeout = self.client.options.op_timeout;
+        // `Client::close` waits until such a value is dropped, but for no longer than the given time.
+        let closing = &self.client.client.closing;
+        let _delays_close = closing.wait_for(op_timeout);
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 guard = campaign.win() => Arc::new(guard?),
             };
-            let _term = closing.wait_for(grace + op_timeout);
+            let _term_delays_close = closing.wait_for(grace + op_timeout);
             let end = self.lead(&guard, grace, shutdown.as_mut(), &mut work).await;
             campaign.end_term(end, guard.held_for());
-            // If another thread is just looking at the guard, or the store fails, the release goes on in the background.
+            // If another thread is just using the guard, or the store fails, the release goes on in the background.
             if let Some(guard) = Arc::into_inner(guard) {
                 let _ = guard.release().await;
             }
@@ -222,7 +233,7 @@ impl Election {
         Ok(())
     }
 
-    /// Runs the work of one term. It is gone when this returns.
+    /// Runs the work of one term. The work has ended or was dropped when this returns.
     async fn lead<F>(
         &self,
         guard: &Arc<Guard>,
@@ -233,36 +244,50 @@ impl Election {
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let (env, name) = (&self.client.client.store.env, &*self.name);
-        let (signal, ending) = watch::channel(());
+        let env = &self.client.client.store.env;
+        // The work learns that it has to end when the sender is dropped.
+        let (ending_sender, ending) = watch::channel(());
         let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
-        let mut work = pin!(guard.protect(async { work(term).await }));
+        let mut running = pin!(guard.protect(async { work(term).await }));
         let expires_soon = async {
             while guard.remaining() > grace {
                 env.sleep(guard.remaining().saturating_sub(grace)).await;
             }
         };
-        let early = tokio::select! {
+        let ended_by_itself = tokio::select! {
             biased;
             () = shutdown => None,
             () = self.step_down.notified() => None,
             () = self.client.client.closed() => None,
             () = expires_soon => None,
-            result = &mut work => Some(result),
+            result = &mut running => Some(result),
         };
-        drop(signal);
-        let end = if early.is_some() { TermEnd::Returned } else { TermEnd::Stopped };
-        match if early.is_some() { early } else { env.timeout(grace, work).await } {
-            Some(Ok(Ok(()))) => end,
-            Some(Ok(Err(error))) => {
-                tracing::warn!(lock = name, %error, "the leader's work failed, so it steps down");
-                TermEnd::Failed
-            }
-            // The client reports the loss.
-            Some(Err(_)) => TermEnd::Stopped,
+        drop(ending_sender);
+        if let Some(result) = ended_by_itself {
+            return self.end_of_work(result, TermEnd::Returned);
+        }
+        match env.timeout(grace, running).await {
+            Some(result) => self.end_of_work(result, TermEnd::Stopped),
             None => {
+                let name: &str = &self.name;
                 tracing::warn!(lock = name, "the leader's work did not end within {grace:?}, so it was dropped");
                 TermEnd::Stopped
+            }
+        }
+    }
+
+    /// Why a term has ended, by the result of [`Guard::protect`] for its work. It logs an error of the work.
+    fn end_of_work(&self, protected: Result<Result<(), WorkError>>, after_success: TermEnd) -> TermEnd {
+        let Ok(result_of_work) = protected else {
+            // The lock was lost. The client reports that.
+            return TermEnd::Stopped;
+        };
+        match result_of_work {
+            Ok(()) => after_success,
+            Err(error) => {
+                let name: &str = &self.name;
+                tracing::warn!(lock = name, %error, "the leader's work failed, so it steps down");
+                TermEnd::Failed
             }
         }
     }

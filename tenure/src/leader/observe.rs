@@ -22,6 +22,7 @@ const ADDRESS_MAX: usize = 256;
 struct Candidate {
     #[serde(flatten)]
     process: Meta,
+    /// Always `true`. It tells a candidate from other holders of the lock.
     leader: bool,
     address: Option<String>,
 }
@@ -41,8 +42,10 @@ pub(super) fn metadata(
     address: Option<String>,
     details: &[(&str, String)],
 ) -> Result<Vec<u8>> {
-    if let Some(n) = address.as_ref().map(String::len).filter(|n| *n > ADDRESS_MAX) {
-        return Err(invalid(format!("an address of {n} bytes: give at most {ADDRESS_MAX}")));
+    if let Some(address) = &address
+        && address.len() > ADDRESS_MAX
+    {
+        return Err(invalid(format!("an address of {} bytes: give at most {ADDRESS_MAX}", address.len())));
     }
     let candidate = Candidate { process: Meta::here(purpose), leader: true, address };
     let details = details.iter().cloned().collect();
@@ -67,8 +70,12 @@ impl Leader {
     /// The leader that holds this lock; `None` if the lock is free, or its holder is no candidate.
     pub fn of(lock: &LockInfo) -> Option<Self> {
         let holder = lock.holders.first()?;
-        let Candidate { process: Meta { host, pid, .. }, leader, address } = holder.meta_as(&Json).ok()?;
-        leader.then_some(Self { fence: holder.fence?, address, host, pid })
+        let candidate: Candidate = holder.meta_as(&Json).ok()?;
+        if !candidate.leader {
+            return None;
+        }
+        let Meta { host, pid, .. } = candidate.process;
+        Some(Self { fence: holder.fence?, address: candidate.address, host, pid })
     }
 }
 
@@ -84,25 +91,63 @@ pub enum Leadership {
     Unknown(Error),
 }
 
+/// A [`Leadership`] without its error, so that one outage is one change, whatever its errors are.
+#[derive(PartialEq)]
+enum Seen {
+    Leader(Leader),
+    Nobody,
+    Outage,
+}
+
+impl Seen {
+    fn of(leadership: &Leadership) -> Self {
+        match leadership {
+            Leadership::Leader(leader) => Self::Leader(leader.clone()),
+            Leadership::Nobody => Self::Nobody,
+            Leadership::Unknown(_) => Self::Outage,
+        }
+    }
+}
+
+/// Polls an election for its changes.
+struct Observer {
+    election: Election,
+    /// The latest change; `None` before the first read.
+    last: Option<Seen>,
+}
+
+impl Observer {
+    async fn next_change(&mut self) -> Leadership {
+        let env = &self.election.client.client.store.env;
+        loop {
+            // The first read comes at once.
+            if self.last.is_some() {
+                env.sleep(self.election.poll_interval).await;
+            }
+            let leadership = match self.election.current().await {
+                Ok(Some(leader)) => Leadership::Leader(leader),
+                Ok(None) => Leadership::Nobody,
+                Err(error) => Leadership::Unknown(error),
+            };
+            let seen = Some(Seen::of(&leadership));
+            if seen != self.last {
+                self.last = seen;
+                return leadership;
+            }
+        }
+    }
+}
+
 /// The stream of [`Election::changes`]. It never ends.
 #[must_use = "nothing is read before it is polled"]
 pub struct Changes(BoxStream<'static, Leadership>);
 
 impl Changes {
     pub(super) fn new(election: Election) -> Self {
-        let changes = stream::unfold((election, None), |(election, last)| async move {
-            loop {
-                if last.is_some() {
-                    election.client.client.store.env.sleep(election.poll_interval).await;
-                }
-                let read = election.current().await;
-                // One outage is one change, whatever its errors are.
-                let seen = Some(read.clone().ok());
-                if seen != last {
-                    let known = |leader: Option<Leader>| leader.map_or(Leadership::Nobody, Leadership::Leader);
-                    return Some((read.map_or_else(Leadership::Unknown, known), (election, seen)));
-                }
-            }
+        let observer = Observer { election, last: None };
+        let changes = stream::unfold(observer, |mut observer| async move {
+            let change = observer.next_change().await;
+            Some((change, observer))
         });
         Self(changes.boxed())
     }

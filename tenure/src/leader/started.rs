@@ -1,15 +1,15 @@
-//! Runs a job's schedule or a candidate as a background task, and keeps the panics of its work from ending that task.
+//! Runs a job's schedule or a candidate as a background task.
 
-use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, ready};
+use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 
 use super::Term;
-use super::work::{WorkError, is_from_close, log_end, with_causes};
+use super::panics::panicked;
+use super::work::{is_from_close, log_end};
 use crate::base::env::{block_on, runtime_id, spawn};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::client::Client;
@@ -22,6 +22,7 @@ use crate::client::client::Client;
 #[derive(Clone, Debug)]
 pub struct Started {
     stop: Arc<Notify>,
+    /// `None` while the task runs.
     result: watch::Receiver<Option<Result<()>>>,
     /// The latest term of a candidate.
     pub(super) term: Option<watch::Receiver<Option<Term>>>,
@@ -39,19 +40,24 @@ impl Started {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         client.client.check_open()?;
-        let (stop, (sender, result)) = (Arc::new(Notify::new()), watch::channel(None));
+        let stop = Arc::new(Notify::new());
+        let (sender, result) = watch::channel(None);
         let started = Self { stop: stop.clone(), result, term: None };
         let report = Report { client: client.clone(), role, name: name.clone(), sender };
-        let running = run_until(async move { stop.notified().await }.boxed());
+        let shutdown = async move { stop.notified().await }.boxed();
+        let running = run_until(shutdown);
         let task = async move {
             // The work's panics do not get here. But tokio panics in a runtime without timers.
             let result = AssertUnwindSafe(running).catch_unwind().await.unwrap_or_else(|panic| {
-                Err(Error::new(ErrorKind::Unsupported, panicked(&format!("the {role} {:?}", report.name), &*panic)))
+                let subject = format!("the {role} {:?}", report.name);
+                Err(Error::new(ErrorKind::Unsupported, panicked(&subject, panic.as_ref())))
             });
             report.send(result);
         };
+        // The task goes on when its join handle is dropped.
         match runtime_id() {
             Some(_) => drop(spawn(task)),
+            // The caller has no tokio runtime, so the task runs in the runtime of `block_on`.
             None => block_on(async { drop(spawn(task)) }),
         }
         Ok(started)
@@ -60,7 +66,9 @@ impl Started {
     /// Whether this candidate leads now, as [`Term::is_leader`] says. It does not ask the store. For a job, it is always `false`.
     #[doc(alias("is_leading", "leads"))]
     pub fn is_leader(&self) -> bool {
-        self.term.as_ref().and_then(|term| term.borrow().clone()).is_some_and(|term| term.is_leader())
+        let Some(terms) = &self.term else { return false };
+        let latest_term = terms.borrow().clone();
+        latest_term.is_some_and(|term| term.is_leader())
     }
 
     /// Stops the job or the candidate in this process, and waits until it has ended.
@@ -92,8 +100,11 @@ impl Started {
     ///
     /// It changes nothing, so it can be a branch of `select!`.
     pub async fn wait(&self) -> Result<()> {
-        let mut result = self.result.clone();
-        let result = result.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        let mut receiver = self.result.clone();
+        let result = match receiver.wait_for(Option::is_some).await {
+            Ok(sent) => sent.clone(),
+            Err(_) => None,
+        };
         result.expect("a report is sent before it is dropped")
     }
 }
@@ -110,9 +121,12 @@ impl Report {
     fn send(&self, result: Result<()>) {
         let result = match result {
             Err(error) if is_from_close(&self.client, &error) => Ok(()),
-            // The log comes first, because the process may end as soon as a handle has the result.
-            result => result.inspect_err(|error| log_end(&self.client, self.role, &self.name, error)),
+            other => other,
         };
+        // The log comes first, because the process may end as soon as a handle has the result.
+        if let Err(error) = &result {
+            log_end(&self.client, self.role, &self.name, error);
+        }
         self.sender.send_replace(Some(result));
     }
 }
@@ -127,56 +141,5 @@ impl Drop for Report {
             );
             self.send(Err(Error::new(ErrorKind::Closed, message)));
         }
-    }
-}
-
-type WorkFuture = BoxFuture<'static, Result<(), WorkError>>;
-
-/// Work that never panics. It is boxed, so that the loop around it is compiled once, and not for each closure of a program.
-pub(crate) type BoxedWork<A> = Box<dyn FnMut(A) -> WorkFuture + Send>;
-
-/// Calls a clone of `work` each time, and turns its panics into errors.
-pub(crate) fn catch_panics<A, W, F, E>(work: W) -> BoxedWork<A>
-where
-    A: Send + 'static,
-    W: FnOnce(A) -> F + Clone + Send + 'static,
-    F: Future<Output = Result<(), E>> + Send,
-    E: Into<WorkError>,
-{
-    Box::new(move |argument| match catch_unwind(AssertUnwindSafe(|| work.clone())) {
-        // The error becomes text here, because its `Display` may panic too.
-        Ok(work) => {
-            Call(Box::pin(async move { work(argument).await.map_err(|error| with_causes(&*error.into()).into()) }))
-                .catch()
-        }
-        Err(panic) => ready(Err(panicked("the work", &*panic).into())).boxed(),
-    })
-}
-
-/// One call of the work. It is dropped halfway if the lock is lost or the grace ends, and its destructors may panic then.
-struct Call(WorkFuture);
-
-impl Call {
-    fn catch(mut self) -> WorkFuture {
-        Box::pin(async move {
-            let end = AssertUnwindSafe(&mut self.0).catch_unwind().await;
-            end.unwrap_or_else(|panic| Err(panicked("the work", &*panic).into()))
-        })
-    }
-}
-
-impl Drop for Call {
-    fn drop(&mut self) {
-        let call = std::mem::replace(&mut self.0, std::future::pending().boxed());
-        // The panic hook has printed the message, and the caller reports why it dropped the work.
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(call)));
-    }
-}
-
-/// The message for a panic: `the work panicked: index out of bounds`.
-pub(crate) fn panicked(subject: &str, panic: &(dyn Any + Send)) -> String {
-    match panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied()) {
-        Some(message) => format!("{subject} panicked: {message}"),
-        None => format!("{subject} panicked"),
     }
 }

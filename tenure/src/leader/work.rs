@@ -11,6 +11,12 @@ use crate::client::client::Client;
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::Options;
 
+/// The most sources of an error that its message names. There must be a limit, because an error may be its own source.
+const MAX_CAUSES: usize = 16;
+
+/// The longest pause after failures.
+pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
 /// The error of your work. `?` converts any error that is `Send + Sync` to it, and `.into()` any text.
 pub type WorkError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -35,22 +41,29 @@ impl IntoWorkError<Self> for WorkError {
 
 impl IntoWorkError<Self> for Box<dyn std::error::Error + Send> {
     fn into_work_error(self) -> WorkError {
-        with_causes(&*self).into()
+        WorkError::from(with_causes(self.as_ref()))
     }
 }
 
 impl<E: Into<Box<dyn std::error::Error>>> IntoWorkError<()> for E {
     fn into_work_error(self) -> WorkError {
-        with_causes(&*self.into()).into()
+        let error: Box<dyn std::error::Error> = self.into();
+        WorkError::from(with_causes(error.as_ref()))
     }
 }
 
 /// The message of an error and of its sources: `db error: connection refused`. Many errors quote their source, which is then not
 /// repeated.
 pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
-    // An error may be its own source.
-    let causes = successors(error.source(), |error| (*error).source()).take(16).map(ToString::to_string);
-    causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+    let mut text = error.to_string();
+    let sources = successors(error.source(), |&source| source.source());
+    for source in sources.take(MAX_CAUSES) {
+        let cause = source.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }
 
 /// Logs the error that ends a job's schedule or a campaign, because the program might never read the result of a spawned task.
@@ -84,7 +97,8 @@ pub(crate) fn exclusive(client: &Client, name: &Arc<str>, ttl: Duration, max_hol
 
 /// The pause after so many failures in a row: it doubles from a second to a minute.
 pub(crate) fn pause_after(failures: u32) -> Duration {
-    Backoff::new(Duration::from_secs(1), Duration::from_secs(60)).after(failures.saturating_sub(1)).next_delay()
+    let earlier_failures = failures.saturating_sub(1);
+    Backoff::new(Duration::from_secs(1), LONGEST_PAUSE).after(earlier_failures).next_delay()
 }
 
 /// Sleeps, unless the client is closed.
@@ -100,25 +114,43 @@ pub(crate) async fn rest(client: &Client, pause: Duration) {
 /// certificate first, and a file may be missing for a moment.
 const ROTATION: Duration = Duration::from_secs(60);
 
-/// The first and the last time of a series of [denials](Error::is_denial).
+/// The present series of [denials](Error::is_denial), if there is one.
 #[derive(Debug, Default)]
-pub(crate) struct Denials(Option<(Moment, Moment)>);
+pub(crate) struct Denials {
+    series: Option<Series>,
+}
+
+/// The times of the first and the last denial in a row.
+#[derive(Clone, Copy, Debug)]
+struct Series {
+    first: Moment,
+    last: Moment,
+}
 
 impl Denials {
     /// Ends the series, because the store has served us.
     pub(crate) fn end(&mut self) {
-        self.0 = None;
+        self.series = None;
     }
 
-    /// Whether the error is a denial that is still worth waiting through.
-    pub(crate) fn may_pass(&mut self, client: &Client, error: &Error) -> bool {
-        let (store, now) = (&client.client.store, client.client.store.env.now());
-        if !error.is_denial() || store.health.usual().is_none() {
+    /// Adds the error to the series if it is a denial. Returns whether it is a denial that is still worth waiting through.
+    pub(crate) fn tolerate(&mut self, client: &Client, error: &Error) -> bool {
+        let store = &client.client.store;
+        let now = store.env.now();
+        if !error.is_denial() {
             return false;
         }
-        // No pause between two tries is as long.
-        let first = self.0.filter(|(_, last)| now - *last < 2 * ROTATION).map_or(now, |(first, _)| first);
-        self.0 = Some((first, now));
+        // The store has no usual round-trip time until it has answered this client once.
+        let was_ever_accepted = store.health.usual().is_some();
+        if !was_ever_accepted {
+            return false;
+        }
+        // No pause between two tries is as long as two rotations. So a denial after such a time begins a new series.
+        let first = match self.series {
+            Some(series) if now - series.last < 2 * ROTATION => series.first,
+            _ => now,
+        };
+        self.series = Some(Series { first, last: now });
         now - first < ROTATION
     }
 }

@@ -1,0 +1,79 @@
+//! Keeps the panics of a program's work from ending the [background task](super::started) that runs it.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+
+use super::work::{WorkError, with_causes};
+
+type WorkFuture = BoxFuture<'static, Result<(), WorkError>>;
+
+/// Work that never panics. It is boxed, so that the loop around it is compiled once, and not for each closure of a program.
+pub(crate) type BoxedWork<A> = Box<dyn FnMut(A) -> WorkFuture + Send>;
+
+/// Calls a clone of `work` each time, and turns its panics into errors.
+pub(crate) fn catch_panics<A, W, F, E>(work: W) -> BoxedWork<A>
+where
+    A: Send + 'static,
+    W: FnOnce(A) -> F + Clone + Send + 'static,
+    F: Future<Output = Result<(), E>> + Send,
+    E: Into<WorkError>,
+{
+    Box::new(move |argument| {
+        // Cloning runs code of the program too.
+        let work = match catch_unwind(AssertUnwindSafe(|| work.clone())) {
+            Ok(clone) => clone,
+            Err(panic) => return ready(Err(as_error(panic.as_ref()))).boxed(),
+        };
+        // The error becomes text inside the call, because its `Display` may panic too.
+        let future = Box::pin(async move { work(argument).await.map_err(as_text) });
+        Call { future }.catch()
+    })
+}
+
+/// An error that only has the message of this one and of its sources.
+fn as_text(error: impl Into<WorkError>) -> WorkError {
+    let error: WorkError = error.into();
+    WorkError::from(with_causes(error.as_ref()))
+}
+
+fn as_error(panic: &(dyn Any + Send)) -> WorkError {
+    WorkError::from(panicked("the work", panic))
+}
+
+/// One call of the work. It is dropped halfway if the lock is lost or the grace ends, and its destructors may panic then.
+struct Call {
+    future: WorkFuture,
+}
+
+impl Call {
+    fn catch(mut self) -> WorkFuture {
+        Box::pin(async move {
+            match AssertUnwindSafe(&mut self.future).catch_unwind().await {
+                Ok(result) => result,
+                Err(panic) => Err(as_error(panic.as_ref())),
+            }
+        })
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let future = std::mem::replace(&mut self.future, std::future::pending().boxed());
+        // The panic hook has printed the message, and the caller reports why it dropped the work.
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(future)));
+    }
+}
+
+/// The message for a panic: `the work panicked: index out of bounds`.
+pub(crate) fn panicked(subject: &str, panic: &(dyn Any + Send)) -> String {
+    if let Some(message) = panic.downcast_ref::<String>() {
+        format!("{subject} panicked: {message}")
+    } else if let Some(message) = panic.downcast_ref::<&str>() {
+        format!("{subject} panicked: {message}")
+    } else {
+        format!("{subject} panicked")
+    }
+}
