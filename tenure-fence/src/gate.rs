@@ -38,12 +38,20 @@ pub struct FenceGate {
     capacity: usize,
 }
 
-/// `turns` has the resources in the order of their last writes.
 struct State {
+    /// A fence for an unknown resource has to be at least this new.
     floor: Fence,
-    newest: HashMap<Arc<str>, (Fence, u64)>,
-    turns: BTreeMap<u64, Arc<str>>,
-    next: u64,
+    known: HashMap<Arc<str>, Known>,
+    /// The known resources by their last turns, so the one that was unused for the longest time comes first.
+    by_turn: BTreeMap<u64, Arc<str>>,
+    /// Each use of a resource gets a rising number, its *turn*.
+    next_turn: u64,
+}
+
+/// What the gate remembers of a resource.
+struct Known {
+    newest: Fence,
+    last_turn: u64,
 }
 
 const RESOURCE_MAX: usize = 1024;
@@ -51,7 +59,7 @@ const RESOURCE_MAX: usize = 1024;
 impl FenceGate {
     /// An empty gate that remembers up to `capacity` resources, at least one. Each takes about 150 bytes and its name.
     pub fn new(capacity: usize) -> Self {
-        let state = State { floor: Fence::NONE, newest: HashMap::new(), turns: BTreeMap::new(), next: 0 };
+        let state = State { floor: Fence::NONE, known: HashMap::new(), by_turn: BTreeMap::new(), next_turn: 0 };
         Self { state: Mutex::new(state), capacity: capacity.max(1) }
     }
 
@@ -74,22 +82,27 @@ impl FenceGate {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let mut state = self.state();
-        let known = state.newest.get(resource).map(|(newest, _)| *newest);
-        if let Some(newest) = known.filter(|newest| fence < *newest) {
-            let message =
-                format!("{resource:?} has accepted fence {newest}, so {fence} is too old: take the lock again");
-            return Err(Error::new(ErrorKind::Stale, message));
-        }
+        let newest = state.known.get(resource).map(|known| known.newest);
         let floor = state.floor;
-        if known.is_none() && fence < floor {
-            let message = format!(
-                "{resource:?} is unknown or forgotten, and fence {fence} is older than the newest forgotten one, {floor}: take \
-                 the lock again. If this happens often, give the gate a larger capacity"
-            );
-            return Err(Error::new(ErrorKind::Stale, message));
+        match newest {
+            Some(newest) if fence < newest => {
+                let message =
+                    format!("{resource:?} has accepted fence {newest}, so {fence} is too old: take the lock again");
+                return Err(Error::new(ErrorKind::Stale, message));
+            }
+            None if fence < floor => {
+                let message = format!(
+                    "{resource:?} is unknown or forgotten, and fence {fence} is older than the newest forgotten one, {floor}: take \
+                     the lock again. If this happens often, give the gate a larger capacity"
+                );
+                return Err(Error::new(ErrorKind::Stale, message));
+            }
+            _ => {}
         }
-        state.note(resource, fence, self.capacity);
-        Ok(write(known != Some(fence)))
+        state.remember(resource, fence, self.capacity);
+        let is_new_fence = newest != Some(fence);
+        // `state` is still locked, so nobody else passes the gate during the write.
+        Ok(write(is_new_fence))
     }
 
     /// Checks and registers a fence without a write: before a read that a write depends on. Returns what `write` gets
@@ -105,9 +118,9 @@ impl FenceGate {
     /// Registers a fence that was accepted elsewhere or before. Older ones are refused from now on.
     pub fn learn(&self, resource: &str, fence: Fence) {
         let mut state = self.state();
-        // For an unknown resource, an older fence than the floor says nothing new.
-        if state.newest.contains_key(resource) || fence >= state.floor {
-            state.note(resource, fence, self.capacity);
+        // An unknown resource is protected by the floor. Remembering an older fence for it would let the gate accept more.
+        if state.known.contains_key(resource) || fence >= state.floor {
+            state.remember(resource, fence, self.capacity);
         }
     }
 
@@ -116,34 +129,40 @@ impl FenceGate {
         self.state().raise_floor(floor);
     }
 
-    /// After a write that panicked, its fence counts as accepted, which is safe.
+    /// Locks the state, even if a write has panicked. The fence of that write then counts as accepted, which is safe.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
-    /// Moves the resource to the end of the turns, never lowers its fence, and forgets the first resources if there are
-    /// too many.
-    fn note(&mut self, resource: &str, fence: Fence, capacity: usize) {
-        let turn = self.next;
-        self.next += 1;
-        let resource = match self.newest.get_mut(resource) {
+    /// Marks the resource as the one that was used last, and stores `fence` for it if that is newer.
+    fn remember(&mut self, resource: &str, fence: Fence, capacity: usize) {
+        let turn = self.next_turn;
+        self.next_turn += 1;
+        let name = match self.known.get_mut(resource) {
             Some(known) => {
-                let before = std::mem::replace(known, (fence.max(known.0), turn)).1;
-                self.turns.remove(&before).expect("each known resource has a turn")
+                let previous_turn = known.last_turn;
+                known.newest = known.newest.max(fence);
+                known.last_turn = turn;
+                self.by_turn.remove(&previous_turn).expect("each known resource has a turn")
             }
             None => {
-                let resource: Arc<str> = resource.into();
-                self.newest.insert(resource.clone(), (fence, turn));
-                resource
+                let name: Arc<str> = Arc::from(resource);
+                self.known.insert(name.clone(), Known { newest: fence, last_turn: turn });
+                name
             }
         };
-        self.turns.insert(turn, resource);
-        while self.turns.len() > capacity {
-            let (_, resource) = self.turns.pop_first().expect("there are more than `capacity`");
-            let (fence, _) = self.newest.remove(&resource).expect("each turn has a known resource");
-            self.raise_floor(fence);
+        self.by_turn.insert(turn, name);
+        self.shrink_to(capacity);
+    }
+
+    /// Forgets the resources that were unused for the longest time. The floor rises to their fences, so older ones stay refused.
+    fn shrink_to(&mut self, capacity: usize) {
+        while self.by_turn.len() > capacity {
+            let (_, resource) = self.by_turn.pop_first().expect("there are more than `capacity`");
+            let forgotten = self.known.remove(&resource).expect("each turn has a known resource");
+            self.raise_floor(forgotten.newest);
         }
     }
 
@@ -161,7 +180,7 @@ impl fmt::Debug for FenceGate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state();
         let mut debug = f.debug_struct("FenceGate");
-        debug.field("resources", &state.turns.len()).field("capacity", &self.capacity).field("floor", &state.floor);
+        debug.field("resources", &state.by_turn.len()).field("capacity", &self.capacity).field("floor", &state.floor);
         debug.finish()
     }
 }

@@ -87,8 +87,8 @@ CREATE TABLE IF NOT EXISTS tenure_fence (
 ) WITHOUT ROWID;
 ";
 
-/// The condition stands in the statement itself. In a sub-select it would see the row as it was before the wait for the
-/// first transaction.
+/// The fences are compared in the `WHERE` of the update, which sees the row after any wait for another transaction. A sub-select
+/// would see the row as it was before that wait.
 const POSTGRES_CHECK: &str = "\
 INSERT INTO tenure_fence AS newest (resource, fence, changed) VALUES ($1, $2, clock_timestamp()) \
 ON CONFLICT (resource) DO UPDATE SET fence = excluded.fence, changed = excluded.changed \
@@ -100,7 +100,7 @@ ON CONFLICT (resource) DO UPDATE SET fence = excluded.fence, changed = excluded.
 WHERE excluded.fence >= newest.fence";
 
 /// The name in the statements above.
-const DEFAULT: &str = "tenure_fence";
+const DEFAULT_NAME: &str = "tenure_fence";
 
 /// Postgres truncates longer names.
 const NAME_MAX: usize = 63;
@@ -108,7 +108,7 @@ const NAME_MAX: usize = 63;
 impl Default for FenceTable {
     /// The table `tenure_fence`, in the schema where Postgres looks first.
     fn default() -> Self {
-        Self { quoted: DEFAULT.to_owned() }
+        Self { quoted: DEFAULT_NAME.to_owned() }
     }
 }
 
@@ -120,49 +120,56 @@ impl FenceTable {
     ///
     /// [`ErrorKind::Invalid`] for any other name.
     pub fn named(name: &str) -> Result<Self> {
-        let is_word = |word: &str| {
-            let rest = word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-            (1..=NAME_MAX).contains(&word.len()) && rest && !word.as_bytes()[0].is_ascii_digit()
-        };
-        let words: Vec<&str> = name.split('.').collect();
-        if words.len() > 2 || !words.iter().all(|word| is_word(word)) {
+        let parts: Vec<&str> = name.split('.').collect();
+        let is_valid = parts.len() <= 2 && parts.iter().all(|part| is_identifier(part));
+        if !is_valid {
             let message = format!(
                 "invalid table name {name:?}: expected \"name\" or \"schema.name\", each of up to {NAME_MAX} letters, digits and \
                  underscores, not starting with a digit"
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let quoted: Vec<String> = words.iter().map(|word| format!("\"{word}\"")).collect();
+        let quoted: Vec<String> = parts.iter().map(|part| format!("\"{part}\"")).collect();
         Ok(Self { quoted: quoted.join(".") })
     }
 
     /// The SQL that creates the table in Postgres 12 or later, if it does not exist.
     pub fn postgres_migration(&self) -> String {
-        self.fill(POSTGRES_MIGRATION)
+        self.with_table_name(POSTGRES_MIGRATION)
     }
 
     /// The SQL that creates the table in SQLite 3.24 or later, if it does not exist.
     pub fn sqlite_migration(&self) -> String {
-        self.fill(SQLITE_MIGRATION)
+        self.with_table_name(SQLITE_MIGRATION)
     }
 
     /// The check as a statement for any Postgres client. Run it first in a transaction: `$1` is the resource, as
     /// `text`, and `$2` the fence, as `bigint`. It affects one row if the fence is accepted. If it affects none, roll
     /// the transaction back.
     pub fn postgres_statement(&self) -> String {
-        self.fill(POSTGRES_CHECK)
+        self.with_table_name(POSTGRES_CHECK)
     }
 
     /// The same for any SQLite client, with `?1` and `?2`.
     pub fn sqlite_statement(&self) -> String {
-        self.fill(SQLITE_CHECK)
+        self.with_table_name(SQLITE_CHECK)
     }
 
-    fn fill(&self, statement: &str) -> String {
-        statement.replacen(DEFAULT, &self.quoted, 1)
+    /// Puts this table's name into one of the statements above.
+    fn with_table_name(&self, statement: &str) -> String {
+        statement.replacen(DEFAULT_NAME, &self.quoted, 1)
     }
 }
 
+/// Whether the text can be the name of a table or a schema.
+fn is_identifier(text: &str) -> bool {
+    let has_valid_length = (1..=NAME_MAX).contains(&text.len());
+    let has_valid_characters = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let starts_with_digit = text.starts_with(|first: char| first.is_ascii_digit());
+    has_valid_length && has_valid_characters && !starts_with_digit
+}
+
+/// What the checks of all databases have in common.
 #[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
 mod shared {
     use crate::gate::no_fence;
@@ -170,12 +177,14 @@ mod shared {
 
     const RESOURCE_MAX: usize = 1024;
 
-    /// The fence as a number of the database, if the resource's name is valid.
-    pub(super) fn number(resource: &str, fence: Fence) -> Result<i64> {
+    /// Checks the resource's name and the fence. Returns the fence as the number that the database stores.
+    pub(super) fn validate(resource: &str, fence: Fence) -> Result<i64> {
         if resource.is_empty() || resource.len() > RESOURCE_MAX || resource.contains('\0') {
-            let (start, n): (String, _) = (resource.chars().take(24).collect(), resource.len());
+            // The name may be very long, so the message shows only its start.
+            let start: String = resource.chars().take(24).collect();
+            let length = resource.len();
             let message = format!(
-                "invalid resource name {start:?} of {n} bytes: expected 1 to {RESOURCE_MAX}, without a zero byte"
+                "invalid resource name {start:?} of {length} bytes: expected 1 to {RESOURCE_MAX}, without a zero byte"
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
@@ -187,10 +196,14 @@ mod shared {
         })
     }
 
+    /// The error for a fence that is too old. `newest` is the accepted fence, if it could be read.
     pub(super) fn stale(resource: &str, fence: Fence, newest: Option<i64>) -> Error {
-        let newest = newest.map_or_else(|| "a newer fence".to_owned(), |newest| format!("fence {newest}"));
+        let accepted = match newest {
+            Some(number) => format!("fence {number}"),
+            None => "a newer fence".to_owned(),
+        };
         let message = format!(
-            "{resource:?} has accepted {newest}, so {fence} is too old: somebody else had the lock since. Roll back, and take the \
+            "{resource:?} has accepted {accepted}, so {fence} is too old: somebody else had the lock since. Roll back, and take the \
              lock again"
         );
         Error::new(ErrorKind::Stale, message)

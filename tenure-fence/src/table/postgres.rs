@@ -1,37 +1,43 @@
 use super::FenceTable;
-use super::shared::{number, stale};
+use super::shared::{stale, validate};
 use crate::{Error, ErrorKind, Fence, Result};
 
 /// Runs after a refused check. It fails on purpose: from then on the transaction can only be rolled back, even by a
 /// caller who ignored the check's result.
-const POISON: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = 'TF409', \
+const FAIL_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = 'TF409', \
     MESSAGE = 'tenure: a fencing token was too old, so this transaction cannot be committed'; END $$";
 
-/// The check for each version of sqlx. `$sql` makes a statement of a `&str`.
+/// The check for each version of sqlx. `$core` is that version's core crate, and `$sql` is the function that turns a `&str`
+/// into what its `query` accepts.
 #[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
 macro_rules! check_sqlx {
     ($core:ident, $sql:path, $table:ident, $tx:ident, $resource:ident, $fence:ident) => {{
         use $core::{connection::Connection, executor::Executor, query::query, row::Row};
-        let number = number($resource, $fence)?;
+        let fence_number = validate($resource, $fence)?;
         if !$tx.is_in_transaction() {
             let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let explain = |error: $core::error::Error| {
-            let state = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
-            $table.explain_postgres(state.as_deref(), error)
+            let sqlstate = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
+            $table.explain_postgres(sqlstate.as_deref(), error)
         };
         let statement = $table.postgres_statement();
-        // Behind a pooler, a statement with a name would stay on a connection that others use.
-        let check = query($sql(statement.as_str())).persistent(false).bind($resource).bind(number);
-        // With the methods of the query instead, the compiler cannot prove that this future is `Send`.
-        if $tx.execute(check).await.map_err(explain)?.rows_affected() == 1 {
+        // `persistent(false)` gives the statement no name. Behind a pooler, a named one would stay on a connection that others use.
+        let check = query($sql(statement.as_str())).persistent(false).bind($resource).bind(fence_number);
+        // This calls `execute` on the connection. With `check.execute(…)`, the compiler cannot prove that this future is `Send`.
+        let changed_rows = $tx.execute(check).await.map_err(explain)?.rows_affected();
+        if changed_rows == 1 {
             return Ok(());
         }
-        let newest = $table.newest_statement();
-        let newest = $tx.fetch_optional(query($sql(newest.as_str())).persistent(false).bind($resource)).await;
-        let newest = newest.ok().flatten().and_then(|row| row.try_get(0).ok());
-        let _ = $tx.execute(POISON).await;
+        // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
+        let newest_statement = $table.newest_statement();
+        let select_newest = query($sql(newest_statement.as_str())).persistent(false).bind($resource);
+        let newest = match $tx.fetch_optional(select_newest).await {
+            Ok(Some(row)) => row.try_get(0).ok(),
+            Ok(None) | Err(_) => None,
+        };
+        let _ = $tx.execute(FAIL_TRANSACTION).await;
         Err(stale($resource, $fence, newest))
     }};
 }
@@ -75,18 +81,21 @@ impl FenceTable {
         fence: Fence,
     ) -> Result<()> {
         use tokio_postgres::types::{ToSql, Type};
-        let number = number(resource, fence)?;
+        let fence_number = validate(resource, fence)?;
         let explain = |error: tokio_postgres::Error| {
-            self.explain_postgres(error.code().map(|code| code.code().to_owned()).as_deref(), error)
+            let sqlstate = error.code().map(|state| state.code().to_owned());
+            self.explain_postgres(sqlstate.as_deref(), error)
         };
         // With their types given, the statement needs no round trip to be prepared.
-        let parameters: [(&(dyn ToSql + Sync), Type); 2] = [(&resource, Type::TEXT), (&number, Type::INT8)];
-        if tx.execute_typed(&self.postgres_statement(), &parameters).await.map_err(explain)? == 1 {
+        let parameters: [(&(dyn ToSql + Sync), Type); 2] = [(&resource, Type::TEXT), (&fence_number, Type::INT8)];
+        let changed_rows = tx.execute_typed(&self.postgres_statement(), &parameters).await.map_err(explain)?;
+        if changed_rows == 1 {
             return Ok(());
         }
-        let newest = tx.query_typed(&self.newest_statement(), &[(&resource, Type::TEXT)]).await;
-        let newest = newest.ok().and_then(|rows| rows.first()?.try_get(0).ok());
-        let _ = tx.batch_execute(POISON).await;
+        // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
+        let rows = tx.query_typed(&self.newest_statement(), &[(&resource, Type::TEXT)]).await.unwrap_or_default();
+        let newest = rows.first().and_then(|row| row.try_get(0).ok());
+        let _ = tx.batch_execute(FAIL_TRANSACTION).await;
         Err(stale(resource, fence, newest))
     }
 
@@ -148,7 +157,8 @@ impl FenceTable {
     /// Explains a failed check by its SQLSTATE, if the server has answered. The fence was not accepted in any case,
     /// because nobody commits after an error.
     fn explain_postgres(&self, state: Option<&str>, error: impl std::error::Error + Send + Sync + 'static) -> Error {
-        let (table, state) = (&self.quoted, state.unwrap_or("no answer"));
+        let table = &self.quoted;
+        let state = state.unwrap_or("no answer");
         let again = "roll back and run the whole transaction again";
         let (kind, message) = match state {
             "40001" => (
@@ -156,14 +166,17 @@ impl FenceTable {
                 format!("another transaction's fence was accepted since this one began (SQLSTATE 40001): {again}"),
             ),
             "40P01" => (ErrorKind::Retry, format!("a deadlock with another transaction (SQLSTATE 40P01): {again}")),
+            // The time limit for a lock or for the statement has passed.
             "55P03" | "57014" => (
                 ErrorKind::Retry,
                 format!("the wait for another transaction on the same resource timed out (SQLSTATE {state}): {again}"),
             ),
+            // The table or its schema does not exist.
             "42P01" | "3F000" => (
                 ErrorKind::Invalid,
                 format!("there is no table {table}: create it with FenceTable::postgres_migration"),
             ),
+            // A column or the primary key is missing, a column has another type, or the name is not that of a table.
             "42703" | "42P10" | "42804" | "42809" => (
                 ErrorKind::Invalid,
                 format!("{table} is not the table of FenceTable::postgres_migration (SQLSTATE {state})"),
@@ -173,9 +186,11 @@ impl FenceTable {
             }
             "25006" => (
                 ErrorKind::Invalid,
-                "the transaction is read-only, as all are on a replica: begin a writable one on the primary".into(),
+                "the transaction is read-only, as all are on a replica: begin a writable one on the primary".to_owned(),
             ),
-            "25P02" => (ErrorKind::Invalid, "the transaction had already failed, so the fence was not checked".into()),
+            "25P02" => {
+                (ErrorKind::Invalid, "the transaction had already failed, so the fence was not checked".to_owned())
+            }
             _ => (ErrorKind::Retry, format!("the fence could not be checked ({error}; {state}): {again}")),
         };
         Error::with_source(kind, message, error)

@@ -1,7 +1,7 @@
-use rusqlite::{Connection, ErrorCode, OptionalExtension, params};
+use rusqlite::{Connection, ErrorCode, params};
 
 use super::FenceTable;
-use super::shared::{number, stale};
+use super::shared::{stale, validate};
 use crate::{Error, ErrorKind, Fence, Result};
 
 impl FenceTable {
@@ -41,19 +41,22 @@ impl FenceTable {
     ///
     /// After any error, do not commit the transaction.
     pub fn check_rusqlite(&self, tx: &Connection, resource: &str, fence: Fence) -> Result<()> {
-        let number = number(resource, fence)?;
+        let fence_number = validate(resource, fence)?;
         if tx.is_autocommit() {
             let message = "the fence was not checked, because the connection is not in a transaction: begin one";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let checked =
-            tx.prepare_cached(&self.sqlite_statement()).and_then(|mut s| s.execute(params![resource, number]));
-        if checked.map_err(|error| self.explain_sqlite(error))? == 1 {
+        let explain = |error| self.explain_sqlite(error);
+        let check = self.sqlite_statement();
+        let changed_rows =
+            tx.prepare_cached(&check).map_err(explain)?.execute(params![resource, fence_number]).map_err(explain)?;
+        if changed_rows == 1 {
             return Ok(());
         }
-        let newest = format!("SELECT fence FROM {} WHERE resource = ?1", self.quoted);
-        let newest = tx.query_row(&newest, [resource], |row| row.get(0)).optional();
-        Err(stale(resource, fence, newest.ok().flatten()))
+        // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
+        let select_newest = format!("SELECT fence FROM {} WHERE resource = ?1", self.quoted);
+        let newest = tx.query_row(&select_newest, [resource], |row| row.get(0)).ok();
+        Err(stale(resource, fence, newest))
     }
 
     fn explain_sqlite(&self, error: rusqlite::Error) -> Error {
@@ -71,6 +74,7 @@ impl FenceTable {
             _ if error.to_string().contains("no such table") => {
                 (ErrorKind::Invalid, format!("there is no table {table}: create it with FenceTable::sqlite_migration"))
             }
+            // `Unknown` is SQLite's general error, as for a missing column. `None` is an error of rusqlite itself.
             Some(ErrorCode::Unknown) | None => {
                 (ErrorKind::Invalid, format!("{table} is not the table of FenceTable::sqlite_migration: {error}"))
             }
