@@ -51,9 +51,10 @@ use tenure::internals::Env;
 use tenure::{Guard, Result};
 
 pub use self::outcome::{Recovered, TransactionOutcome};
+use self::record::Records;
 pub use self::record::{Decision, TransactionRecord};
 pub use self::transaction::TwoPhase;
-use crate::journal::{Entry, Journal};
+use crate::journal::Journal;
 use crate::participant::Participant;
 use crate::{TransactionId, invalid};
 
@@ -85,11 +86,18 @@ use crate::{TransactionId, invalid};
 pub struct Coordinator {
     journal: Arc<dyn Journal>,
     participants: Vec<Arc<dyn Participant>>,
-    /// Names and earlier locations of participants.
-    moved: Vec<(String, String)>,
+    moves: Vec<Move>,
     env: Env,
     timeout: Duration,
     retention: Duration,
+}
+
+/// A participant that has [moved](Coordinator::moved).
+#[derive(Clone)]
+struct Move {
+    participant: String,
+    /// Its earlier location.
+    from: String,
 }
 
 impl Coordinator {
@@ -108,7 +116,7 @@ impl Coordinator {
         Ok(Self {
             journal,
             participants: Vec::new(),
-            moved: Vec::new(),
+            moves: Vec::new(),
             env: Env::system(),
             timeout: Duration::from_secs(10),
             retention: Duration::from_secs(7 * 24 * 3600),
@@ -121,7 +129,7 @@ impl Coordinator {
     ///
     /// [`ErrorKind::Invalid`](tenure::ErrorKind::Invalid) if there is already one with this name.
     pub fn participant(mut self, participant: impl Participant) -> Result<Self> {
-        if self.named(participant.name()).is_some() {
+        if self.participant_named(participant.name()).is_some() {
             return Err(invalid(format!("there are two participants named {:?}: rename one", participant.name())));
         }
         self.participants.push(Arc::new(participant));
@@ -134,7 +142,7 @@ impl Coordinator {
     /// service's participant with the same name.
     #[must_use]
     pub fn moved(mut self, participant: &str, from: &str) -> Self {
-        self.moved.push((participant.to_owned(), from.to_owned()));
+        self.moves.push(Move { participant: participant.to_owned(), from: from.to_owned() });
         self
     }
 
@@ -182,27 +190,17 @@ impl Coordinator {
     ///
     /// It only reads.
     pub async fn list(&self) -> Result<Vec<TransactionRecord>> {
-        Ok(records(&self.journal.list().await?).0)
+        let entries = self.journal.list().await?;
+        Ok(Records::read(&entries).readable)
     }
 
-    fn named(&self, name: &str) -> Option<&Arc<dyn Participant>> {
+    fn participant_named(&self, name: &str) -> Option<&Arc<dyn Participant>> {
         self.participants.iter().find(|participant| participant.name() == name)
     }
-}
 
-/// The transactions among a journal's entries, the oldest first; and those that cannot be read.
-fn records(entries: &[Entry]) -> (Vec<TransactionRecord>, Vec<(&Entry, tenure::Error)>) {
-    let (mut records, mut unreadable) = (Vec::new(), Vec::new());
-    for entry in entries {
-        match TransactionRecord::read(entry) {
-            Ok(record) => records.extend(record),
-            Err(error) if entry.id.parse::<TransactionId>().is_ok() => unreadable.push((entry, error)),
-            // The name belongs to a saga, or to somebody else.
-            Err(_) => {}
-        }
+    fn has_moved(&self, participant: &str, from: &str) -> bool {
+        self.moves.iter().any(|moved| moved.participant == participant && moved.from == from)
     }
-    records.sort_by_key(|record| (record.since, record.branch.id));
-    (records, unreadable)
 }
 
 impl fmt::Debug for Coordinator {

@@ -7,38 +7,52 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
-use tenure::internals::Mutex;
-use tenure::internals::client_address;
+use tenure::internals::{Mutex, client_address};
 use tenure::{Error, ErrorKind, Fence, Guard, Result};
 use tokio::sync::OwnedMutexGuard;
 
 use super::{Coordinator, TransactionOutcome};
 use crate::TransactionId;
-use crate::participant::{Branch, Participant, Share, ShareState};
+use crate::participant::{Branch, Participant, ShareState};
 use crate::retry::retry;
 
-/// The address of a client, a lock, a fence, and the name of a participant.
-type Place = (usize, String, Fence, String);
-
-/// The participants at which this process is running a transaction.
-static RUNNING: Mutex<BTreeMap<Place, Weak<tokio::sync::Mutex<()>>>> = Mutex::new(BTreeMap::new());
-
-/// Waits for the hold's other transactions at those participants. Later ones wait until the result is dropped.
-pub(super) async fn turn(guard: &Guard, participants: BTreeSet<&str>) -> Vec<OwnedMutexGuard<()>> {
-    let mut turns = Vec::new();
-    // The names are sorted, so two transactions never wait for each other.
-    for name in participants {
-        let place = (client_address(guard), guard.name().to_owned(), guard.fence(), name.to_owned());
-        turns.push(mutex_of(place).lock_owned().await);
-    }
-    turns
+/// One participant, as it is used by one hold.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The address of the client that has the hold.
+    client: usize,
+    lock: String,
+    fence: Fence,
+    participant: String,
 }
 
-fn mutex_of(place: Place) -> Arc<tokio::sync::Mutex<()>> {
-    let mut running = RUNNING.lock();
-    running.retain(|_, mutex| mutex.strong_count() > 0);
-    let mutex = running.get(&place).and_then(Weak::upgrade).unwrap_or_default();
-    running.insert(place, Arc::downgrade(&mutex));
+/// A running transaction holds one of these mutexes for each of its participants.
+static MUTEXES: Mutex<BTreeMap<Key, Weak<tokio::sync::Mutex<()>>>> = Mutex::new(BTreeMap::new());
+
+/// Waits for the hold's other transactions at those participants. Later ones wait until the result is dropped.
+pub(super) async fn lock_participants(guard: &Guard, participants: BTreeSet<&str>) -> Vec<OwnedMutexGuard<()>> {
+    let mut locked = Vec::new();
+    // The names are sorted, so two transactions never wait for each other.
+    for name in participants {
+        let key = Key {
+            client: client_address(guard),
+            lock: guard.name().to_owned(),
+            fence: guard.fence(),
+            participant: name.to_owned(),
+        };
+        locked.push(mutex_of(key).lock_owned().await);
+    }
+    locked
+}
+
+/// The mutex that other transactions use for this key, or else a new one.
+fn mutex_of(key: Key) -> Arc<tokio::sync::Mutex<()>> {
+    let mut mutexes = MUTEXES.lock();
+    // Forget the mutexes that no transaction holds or waits for.
+    mutexes.retain(|_, mutex| mutex.strong_count() > 0);
+    let in_use = mutexes.get(&key).and_then(Weak::upgrade);
+    let mutex = in_use.unwrap_or_default();
+    mutexes.insert(key, Arc::downgrade(&mutex));
     mutex
 }
 
@@ -51,15 +65,18 @@ impl Coordinator {
         guard: &Guard,
     ) -> Result<()> {
         let name = participant.name();
-        for id in self.staged_beside(participant, branch).await? {
-            let cause = match self.settle(id, Some(guard)).await {
-                Ok(TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. }) => {
-                    pending.into_iter().find(|(other, _)| other == name).map(|(_, error)| error)
-                }
-                Ok(TransactionOutcome::Unknown { error, .. }) | Err(error) => Some(error),
+        for id in self.others_staged(participant, branch).await? {
+            let failure = match self.settle(id, Some(guard)).await {
+                Ok(outcome) => failure_at(name, outcome),
+                Err(error) => Some(error),
             };
-            if self.staged_beside(participant, branch).await?.contains(&id) {
-                let cause = cause.map(|error| format!(": {error}")).unwrap_or_default();
+            // Only the participant's list decides whether the transaction is settled there. The failure just explains it.
+            let still_staged = self.others_staged(participant, branch).await?;
+            if still_staged.contains(&id) {
+                let cause = match failure {
+                    Some(error) => format!(": {error}"),
+                    None => String::new(),
+                };
                 let message = format!(
                     "the earlier transaction {id} of this hold is not settled there{cause}. Recover, and begin again"
                 );
@@ -69,14 +86,33 @@ impl Coordinator {
         Ok(())
     }
 
-    async fn staged_beside(&self, participant: &dyn Participant, branch: &Branch) -> Result<Vec<TransactionId>> {
-        if !retry(&self.env, self.timeout, || participant.may_have_staged(&branch.lock)).boxed().await? {
+    /// The transactions other than `branch` that the same hold has staged at the participant.
+    async fn others_staged(&self, participant: &dyn Participant, branch: &Branch) -> Result<Vec<TransactionId>> {
+        let ask = || participant.may_have_staged(&branch.lock);
+        let may_have_staged = retry(&self.env, self.timeout, ask).boxed().await?;
+        if !may_have_staged {
             return Ok(Vec::new());
         }
-        let shares = retry(&self.env, self.timeout, || participant.list(Some(&branch.lock))).boxed().await?;
-        let is_beside = |share: &Share| {
-            share.state == ShareState::Staged && share.branch.fence == branch.fence && share.branch.id != branch.id
-        };
-        Ok(shares.into_iter().filter(is_beside).map(|share| share.branch.id).collect())
+        let list = || participant.list(Some(&branch.lock));
+        let shares = retry(&self.env, self.timeout, list).boxed().await?;
+        let mut others = Vec::new();
+        for share in shares {
+            let is_of_same_hold = share.branch.fence == branch.fence;
+            if share.state == ShareState::Staged && is_of_same_hold && share.branch.id != branch.id {
+                others.push(share.branch.id);
+            }
+        }
+        Ok(others)
+    }
+}
+
+/// The error that kept the decision from reaching this participant, if there was one.
+fn failure_at(participant: &str, outcome: TransactionOutcome) -> Option<Error> {
+    match outcome {
+        TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
+            let (_, error) = pending.into_iter().find(|(name, _)| name == participant)?;
+            Some(error)
+        }
+        TransactionOutcome::Unknown { error, .. } => Some(error),
     }
 }

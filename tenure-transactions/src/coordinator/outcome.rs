@@ -64,19 +64,29 @@ impl TransactionOutcome {
         }
     }
 
-    /// Reports it as an event, whose message begins with `how`.
-    pub(super) fn report(&self, guard: Option<&Guard>, how: &str) {
-        let (what, pending) = match self {
-            Self::Committed { pending, .. } => ("committed".to_owned(), pending.as_slice()),
-            Self::RolledBack { reason, pending, .. } => (format!("rolled back: {reason}"), pending.as_slice()),
-            Self::Unknown { error, .. } => (format!("the decision may or may not have been written: {error}"), &[][..]),
+    /// Reports it as an event, whose message begins with `prefix`.
+    pub(super) fn report(&self, guard: Option<&Guard>, prefix: &str) {
+        let summary = match self {
+            Self::Committed { .. } => "committed".to_owned(),
+            Self::RolledBack { reason, .. } => format!("rolled back: {reason}"),
+            Self::Unknown { error, .. } => format!("the decision may or may not have been written: {error}"),
         };
-        let names: Vec<&str> = pending.iter().map(|(name, _)| name.as_str()).collect();
-        let rest = match names.is_empty() {
-            true => String::new(),
-            false => format!("; not yet acknowledged by {}", names.join(", ")),
-        };
-        report(guard, &self.id().to_string(), self.state(), format!("{how}{what}{rest}"));
+        let mut message = format!("{prefix}{summary}");
+        let pending = self.pending_names();
+        if !pending.is_empty() {
+            message += &format!("; not yet acknowledged by {}", pending.join(", "));
+        }
+        report(guard, &self.id().to_string(), self.state(), message);
+    }
+
+    /// The names of the participants that have not acknowledged the decision, if the decision is known.
+    fn pending_names(&self) -> Vec<&str> {
+        match self {
+            Self::Committed { pending, .. } | Self::RolledBack { pending, .. } => {
+                pending.iter().map(|(name, _)| name.as_str()).collect()
+            }
+            Self::Unknown { .. } => Vec::new(),
+        }
     }
 }
 
@@ -101,13 +111,13 @@ pub struct Recovered {
 impl Recovered {
     /// Whether everything is settled at every participant.
     pub fn is_complete(&self) -> bool {
-        let settled = |outcome: &TransactionOutcome| match outcome {
+        let is_settled = |outcome: &TransactionOutcome| match outcome {
             TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
                 pending.is_empty()
             }
             TransactionOutcome::Unknown { .. } => false,
         };
         let Self { outcomes, orphans, away, unreadable } = self;
-        orphans.is_empty() && away.is_empty() && unreadable.is_empty() && outcomes.iter().all(settled)
+        orphans.is_empty() && away.is_empty() && unreadable.is_empty() && outcomes.iter().all(is_settled)
     }
 }

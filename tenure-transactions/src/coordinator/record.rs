@@ -1,8 +1,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tenure::Result;
+use tenure::{Error, Result};
 
+use crate::TransactionId;
 use crate::journal::{Entry, Head};
 use crate::participant::{Branch, HeuristicAction};
 
@@ -44,8 +45,16 @@ pub enum Decision {
 
 impl TransactionRecord {
     pub(super) fn new(branch: Branch, since: u64, participants: BTreeMap<String, String>) -> Self {
-        let (head, heuristics) = (Head::new(KIND), BTreeMap::new());
-        Self { head, branch, since, decision: None, done: false, reason: None, participants, heuristics }
+        Self {
+            head: Head::new(KIND),
+            branch,
+            since,
+            decision: None,
+            done: false,
+            reason: None,
+            participants,
+            heuristics: BTreeMap::new(),
+        }
     }
 
     /// The record in a journal's entry; `None` if the entry is of another kind.
@@ -60,5 +69,30 @@ impl TransactionRecord {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("names and numbers can be written as JSON")
+    }
+}
+
+/// The transactions among a journal's entries.
+pub(super) struct Records<'a> {
+    /// The oldest comes first.
+    pub(super) readable: Vec<TransactionRecord>,
+    /// The entries that have the id of a transaction but cannot be read, each with its error.
+    pub(super) unreadable: Vec<(&'a Entry, Error)>,
+}
+
+impl<'a> Records<'a> {
+    pub(super) fn read(entries: &'a [Entry]) -> Self {
+        let mut readable = Vec::new();
+        let mut unreadable = Vec::new();
+        for entry in entries {
+            match TransactionRecord::read(entry) {
+                Ok(Some(record)) => readable.push(record),
+                Err(error) if entry.id.parse::<TransactionId>().is_ok() => unreadable.push((entry, error)),
+                // The entry belongs to a saga, or to another program.
+                Ok(None) | Err(_) => {}
+            }
+        }
+        readable.sort_by_key(|record| (record.since, record.branch.id));
+        Self { readable, unreadable }
     }
 }

@@ -1,12 +1,14 @@
+//! Recovery: settling the transactions that other coordinators have left unfinished.
+
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use tenure::{Error, ErrorKind, Guard, Result};
 
-use super::record::TransactionRecord;
+use super::record::{Records, TransactionRecord};
 use super::settle::Snapshot;
-use super::{Coordinator, Recovered, TransactionOutcome, records};
+use super::{Coordinator, Recovered, TransactionOutcome};
 use crate::journal::Entry;
 use crate::participant::{Branch, Participant, Share, ShareState};
 use crate::report::report;
@@ -14,8 +16,49 @@ use crate::retry::{limited, retry};
 use crate::running::Running;
 use crate::{TransactionId, invalid, micros};
 
-/// Whether a recovery concerns a transaction. Its record may be missing.
-type Concerns<'a> = &'a (dyn Fn(&Branch, Option<&TransactionRecord>) -> bool + Sync);
+/// The transactions that a recovery settles.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    /// Those that were left unfinished under the lock that this guard holds.
+    LockOf(&'a Guard),
+    /// Those of any lock that began at this time or earlier, in microseconds since the Unix epoch.
+    BegunBy(u64),
+}
+
+impl<'a> Scope<'a> {
+    fn guard(self) -> Option<&'a Guard> {
+        match self {
+            Self::LockOf(guard) => Some(guard),
+            Self::BegunBy(_) => None,
+        }
+    }
+
+    /// Whether the recovery concerns this transaction, whose record may be missing.
+    fn includes(self, branch: &Branch, record: Option<&TransactionRecord>) -> bool {
+        match self {
+            Self::LockOf(guard) => {
+                if branch.lock != guard.name() {
+                    return false;
+                }
+                // A process that takes over a hold, as the same owner or by a ticket, has the fence of the process before it. So a
+                // transaction with our own fence is included too, unless this process is still running it.
+                if branch.fence == guard.fence() {
+                    return !Running::includes(guard, branch.id.to_string());
+                }
+                branch.fence < guard.fence()
+            }
+            Self::BegunBy(time) => record.is_none_or(|record| record.since <= time),
+        }
+    }
+
+    /// Whether the recovery may concern the transaction in an entry that cannot be read. Only another lock rules that out.
+    fn may_include_unreadable(self, entry: &Entry) -> bool {
+        match (self.guard(), entry.lock()) {
+            (Some(guard), Some(lock_of_entry)) => guard.name() == lock_of_entry,
+            _ => true,
+        }
+    }
+}
 
 impl Coordinator {
     /// Settles what earlier holders of this lock left unfinished, and has the participants refuse their transactions from now
@@ -29,13 +72,7 @@ impl Coordinator {
     ///
     /// Some transactions may be settled. Call it again for the rest.
     pub async fn recover(&self, guard: &Guard) -> Result<Recovered> {
-        let (lock, fence) = (guard.name(), guard.fence());
-        // A process that takes over a hold, as the same owner or by a ticket, has the fence of the process before it.
-        // With the same fence, only what this process still runs itself is left alone.
-        let is_left = |branch: &Branch| {
-            branch.fence < fence || branch.fence == fence && !Running::includes(guard, branch.id.to_string())
-        };
-        self.recover_if(Some(guard), &|branch, _| branch.lock == lock && is_left(branch)).await
+        self.recover_in(Scope::LockOf(guard)).await
     }
 
     /// Settles everything that began more than `age` ago, under any lock: for operators. It also rolls back a
@@ -49,14 +86,56 @@ impl Coordinator {
     ///
     /// As [`recover`](Self::recover).
     pub async fn recover_older(&self, age: Duration) -> Result<Recovered> {
-        let before = self.env.wall().saturating_sub(micros(age));
-        self.recover_if(None, &|_, record| record.is_none_or(|record| record.since <= before)).await
+        let time = self.env.wall().saturating_sub(micros(age));
+        self.recover_in(Scope::BegunBy(time)).await
     }
 
-    async fn recover_if(&self, guard: Option<&Guard>, concerns: Concerns<'_>) -> Result<Recovered> {
-        let (mut recovered, lock) = (Recovered::default(), guard.map(Guard::name));
-        // The participants first, then the journal: a record is always older than what is staged for it.
-        let mut lists: Vec<BoxFuture<'_, _>> = Vec::new();
+    async fn recover_in(&self, scope: Scope<'_>) -> Result<Recovered> {
+        let mut recovered = Recovered::default();
+        // A coordinator writes the record before it stages work. So the participants are read before the journal: then the journal
+        // has the record of everything that they list.
+        let shares_of_each = self.list_shares(scope.guard()).await;
+        let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
+        let records = Records::read(&entries);
+
+        for (entry, error) in records.unreadable {
+            if scope.may_include_unreadable(entry) {
+                recovered.unreadable.push((entry.id.clone(), error));
+            }
+        }
+        for record in &records.readable {
+            if record.done || !scope.includes(&record.branch, Some(record)) {
+                continue;
+            }
+            match self.settle(record.branch.id, scope.guard()).await {
+                Ok(outcome) => recovered.outcomes.push(outcome),
+                // Somebody else has settled it meanwhile.
+                Err(error) if error.kind() == ErrorKind::Missing => {}
+                Err(error) => return Err(error),
+            }
+        }
+        for (participant, listed) in self.participants.iter().zip(shares_of_each) {
+            match listed {
+                Ok(shares) => {
+                    for share in shares {
+                        self.recover_share(participant.as_ref(), share, scope, &mut recovered).await?;
+                    }
+                }
+                Err(error) => recovered.away.push((participant.name().to_owned(), error)),
+            }
+        }
+        for (id, error) in &recovered.unreadable {
+            report(scope.guard(), id, "unreadable", format!("the journal record cannot be read: {error}"));
+        }
+        Ok(recovered)
+    }
+
+    /// Asks all participants at once for their shares, and returns the answers in the order of the participants.
+    ///
+    /// With a guard, each participant first learns its fence, and lists only the shares of its lock.
+    async fn list_shares(&self, guard: Option<&Guard>) -> Vec<Result<Vec<Share>>> {
+        let lock = guard.map(Guard::name);
+        let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for participant in &self.participants {
             let list = move || async move {
                 if let Some(guard) = guard {
@@ -64,81 +143,62 @@ impl Coordinator {
                 }
                 participant.list(lock).await
             };
-            lists.push(Box::pin(retry(&self.env, self.timeout, list)));
+            calls.push(Box::pin(retry(&self.env, self.timeout, list)));
         }
-        let shares = join_all(lists).await;
-
-        let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
-        let (records, unreadable) = records(&entries);
-        let may_concern = |entry: &Entry| lock.zip(entry.lock()).is_none_or(|(lock, theirs)| lock == theirs);
-        let unreadable = unreadable.into_iter().filter(|(entry, _)| may_concern(entry));
-        recovered.unreadable.extend(unreadable.map(|(entry, error)| (entry.id.clone(), error)));
-        for record in &records {
-            if record.done || !concerns(&record.branch, Some(record)) {
-                continue;
-            }
-            match self.settle(record.branch.id, guard).await {
-                // Somebody else has settled it meanwhile.
-                Err(error) if error.kind() == ErrorKind::Missing => {}
-                outcome => recovered.outcomes.push(outcome?),
-            }
-        }
-
-        for (participant, shares) in self.participants.iter().zip(shares) {
-            match shares {
-                Ok(shares) => {
-                    for share in shares {
-                        self.recover_share(&**participant, share, concerns, &mut recovered).await?;
-                    }
-                }
-                Err(error) => recovered.away.push((participant.name().to_owned(), error)),
-            }
-        }
-        for (id, error) in &recovered.unreadable {
-            report(guard, id, "unreadable", format!("the journal record cannot be read: {error}"));
-        }
-        Ok(recovered)
+        join_all(calls).await
     }
 
-    /// Compares what a participant has with the journal, whose unfinished records are settled already.
+    /// Compares a participant's share of a transaction with the journal, whose unfinished records are settled already.
     async fn recover_share(
         &self,
         participant: &dyn Participant,
         Share { branch, state }: Share,
-        concerns: Concerns<'_>,
+        scope: Scope<'_>,
         recovered: &mut Recovered,
     ) -> Result<()> {
         let find = || self.find(branch.id).boxed();
         let record = match retry(&self.env, self.timeout, find).await {
+            Ok(found) => found.map(|snapshot| snapshot.record),
+            // The record is damaged, or a later version has written it.
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported) => {
                 let id = branch.id.to_string();
-                if concerns(&branch, None) && !recovered.unreadable.iter().any(|(known, _)| *known == id) {
+                let is_listed = recovered.unreadable.iter().any(|(listed, _)| *listed == id);
+                let no_record = None;
+                if scope.includes(&branch, no_record) && !is_listed {
                     recovered.unreadable.push((id, error));
                 }
                 return Ok(());
             }
-            found => found?.map(|found| found.record),
+            Err(error) => return Err(error),
         };
-        if !concerns(&branch, record.as_ref()) {
+        if !scope.includes(&branch, record.as_ref()) {
             return Ok(());
         }
         let name = participant.name();
-        match (state, record) {
-            (ShareState::Staged, None) => recovered.orphans.push((name.to_owned(), branch)),
-            // Still staged although the transaction is done: its data was restored from a backup, for example.
-            (ShareState::Staged, Some(record)) if record.done => {
-                if let Some((location, decision)) = record.participants.get(name).zip(record.decision)
-                    && let Err(error) = self.tell(name, location, &branch, decision).await
-                {
+        // A share without a record stays as it is. It may belong to another journal, whose recovery will ask for it.
+        let Some(record) = record else {
+            if state == ShareState::Staged {
+                recovered.orphans.push((name.to_owned(), branch));
+            }
+            return Ok(());
+        };
+        if !record.done {
+            return Ok(());
+        }
+        match state {
+            // The work is staged although the transaction is done. The participant was restored from a backup, for example.
+            ShareState::Staged => {
+                let Some(location) = record.participants.get(name) else { return Ok(()) };
+                let Some(decision) = record.decision else { return Ok(()) };
+                let told = self.tell(name, location, &branch, decision).await;
+                if let Err(error) = told {
                     recovered.away.push((name.to_owned(), error));
                 }
             }
-            // A coordinator died before it could tell the participant to forget. A share without a record stays: it may
-            // belong to another journal, whose recovery will ask for it.
-            (ShareState::Committed | ShareState::RolledBack, Some(record)) if record.done => {
+            // A coordinator died before it could tell the participant to forget. If this call fails, the next recovery repeats it.
+            ShareState::Committed | ShareState::RolledBack => {
                 let _ = limited(&self.env, participant.forget(&branch)).await;
             }
-            _ => {}
         }
         Ok(())
     }
@@ -155,13 +215,15 @@ impl Coordinator {
     ///
     /// The transaction may be settled or not. Call it again.
     pub async fn resolve(&self, id: TransactionId) -> Result<TransactionOutcome> {
-        match self.settle(id, None).await? {
+        let no_guard = None;
+        match self.settle(id, no_guard).await? {
             TransactionOutcome::Unknown { error, .. } => Err(error),
             outcome => Ok(outcome),
         }
     }
 
-    /// Settles a transaction. The event goes to the guard's client if the guard has the same lock.
+    /// Settles a transaction, and reports its outcome: as an event of the guard's client if the guard has the transaction's lock,
+    /// otherwise in the log.
     pub(super) async fn settle(&self, id: TransactionId, guard: Option<&Guard>) -> Result<TransactionOutcome> {
         let missing = || {
             let journal = self.journal.location();
@@ -169,22 +231,24 @@ impl Coordinator {
             Error::new(ErrorKind::Missing, message)
         };
         let find = || self.find(id).boxed();
-        let seen = retry(&self.env, self.timeout, find).await?.ok_or_else(missing)?;
-        let guard = guard.filter(|guard| guard.name() == seen.record.branch.lock);
-        let outcome = match self.decided(seen).await {
-            Ok(decided) => self.drive(decided.ok_or_else(missing)?).await,
+        let snapshot = retry(&self.env, self.timeout, find).await?.ok_or_else(missing)?;
+        let guard_of_its_lock = guard.filter(|guard| guard.name() == snapshot.record.branch.lock);
+        let outcome = match self.roll_back_if_undecided(snapshot).await {
+            Ok(Some(decided)) => self.carry_out(decided).await,
+            Ok(None) => return Err(missing()),
             Err(error) => TransactionOutcome::Unknown { id, error },
         };
-        outcome.report(guard, "recovered: ");
+        outcome.report(guard_of_its_lock, "recovered: ");
         Ok(outcome)
     }
 
-    /// The decision on a transaction: to roll back, if there was none.
-    async fn decided(&self, seen: Snapshot) -> Result<Option<Snapshot>> {
-        if seen.record.decision.is_some() {
-            return Ok(Some(seen));
+    /// Decides to roll a transaction back, unless it is decided. Returns the decided record, or `None` if the record is gone.
+    async fn roll_back_if_undecided(&self, snapshot: Snapshot) -> Result<Option<Snapshot>> {
+        if snapshot.record.decision.is_some() {
+            return Ok(Some(snapshot));
         }
-        self.decide(seen, || Some(Error::new(ErrorKind::RolledBack, "recovered before it was decided"))).await
+        let reason_to_roll_back = || Some(Error::new(ErrorKind::RolledBack, "recovered before it was decided"));
+        self.decide(snapshot, reason_to_roll_back).await
     }
 
     /// Deletes the record of a finished transaction before its time, for example after somebody has looked at its
@@ -199,15 +263,16 @@ impl Coordinator {
     ///
     /// It may be deleted or not. Call it again.
     pub async fn remove(&self, id: TransactionId) -> Result<()> {
-        match limited(&self.env, self.find(id)).await? {
-            None => Err(Error::new(ErrorKind::Missing, format!("there is no record of the transaction {id}"))),
-            Some(seen) if !seen.record.done => {
-                Err(invalid(format!("the transaction {id} is not finished at every participant: recover it first")))
-            }
-            Some(seen) => {
-                let id = id.to_string();
-                limited(&self.env, self.journal.forget(&id, seen.version)).await.map(drop)
-            }
+        let Some(snapshot) = limited(&self.env, self.find(id)).await? else {
+            return Err(Error::new(ErrorKind::Missing, format!("there is no record of the transaction {id}")));
+        };
+        if !snapshot.record.done {
+            return Err(invalid(format!(
+                "the transaction {id} is not finished at every participant: recover it first"
+            )));
         }
+        let entry_id = id.to_string();
+        limited(&self.env, self.journal.forget(&entry_id, snapshot.version)).await?;
+        Ok(())
     }
 }

@@ -20,6 +20,9 @@ pub(super) struct Snapshot {
     pub(super) version: u64,
 }
 
+/// The version of a journal's entry after its first write.
+const FIRST_VERSION: u64 = 1;
+
 impl Coordinator {
     /// Writes the first record of a transaction.
     ///
@@ -27,72 +30,90 @@ impl Coordinator {
     ///
     /// When the journal failed. The record may exist, or appear later.
     pub(super) async fn write_first(&self, record: TransactionRecord) -> Result<Snapshot> {
-        let (id, value) = (record.branch.id.to_string(), record.encode());
-        let write = || self.journal.write(&id, None, &value, Keep::UntilForgotten);
+        let id = record.branch.id.to_string();
+        let value = record.encode();
+        let no_entry_yet = None;
+        let write = || self.journal.write(&id, no_entry_yet, &value, Keep::UntilForgotten);
         match retry(&self.env, self.timeout, write).await? {
             Written::Done(version) => Ok(Snapshot { record, version }),
-            // An earlier attempt, whose reply was lost. If somebody has recovered since, the version has changed, and
-            // the decision will fail.
-            Written::Conflict => Ok(Snapshot { record, version: 1 }),
+            // An earlier attempt has written the record, but its reply was lost. If somebody has recovered the transaction since,
+            // the record has a later version, and our write of a decision will conflict.
+            Written::Conflict => Ok(Snapshot { record, version: FIRST_VERSION }),
         }
     }
 
-    /// Writes the decision: to roll back if `why_not` gives a reason, otherwise to commit. If there is already another
-    /// decision, returns that. Returns `None` if the record is gone and no write of ours is in doubt: somebody has rolled
-    /// the transaction back some time ago.
+    /// Writes the decision: to roll back if `reason_to_roll_back` gives a reason, otherwise to commit. Returns the decided record,
+    /// which may have somebody else's decision. Returns `None` if the record is gone and all our writes were answered: somebody
+    /// has rolled the transaction back some time ago.
     ///
     /// # Errors
     ///
     /// When the journal failed. The error is ambiguous exactly if the decision may have been written, or may yet be.
     pub(super) async fn decide(
         &self,
-        mut seen: Snapshot,
-        why_not: impl Fn() -> Option<Error>,
+        mut snapshot: Snapshot,
+        reason_to_roll_back: impl Fn() -> Option<Error>,
     ) -> Result<Option<Snapshot>> {
-        let (id, deadline) = (seen.record.branch.id, self.env.now() + self.timeout);
+        let id = snapshot.record.branch.id;
+        let deadline = self.env.now() + self.timeout;
         let mut backoff = PAUSE;
-        let mut doubt = None;
+        // The error of our last write that got no reply. The journal may have carried that write out, or may yet do so.
+        let mut unanswered_write = None;
         loop {
-            let mut decided = seen.record.clone();
-            decided.reason = why_not().map(|reason| reason.to_string());
-            decided.decision = Some(if decided.reason.is_none() { Decision::Commit } else { Decision::RollBack });
-            let failure = match self.replace(&seen, &decided, Keep::UntilForgotten).await {
-                Ok(Written::Done(version)) => return Ok(Some(Snapshot { record: decided, version })),
-                Ok(Written::Conflict) => None,
-                Err(error) => Some(error),
-            };
-            if let Some(error) = failure.as_ref().filter(|error| error.is_ambiguous()) {
-                doubt = Some(error.clone());
-            }
-            let failure = match (failure, &doubt) {
-                (Some(error), None) => error,
-                // Read what is there now.
-                _ => match limited(&self.env, self.find(id)).await {
-                    Ok(Some(found)) if found.record.decision.is_some() => return Ok(Some(found)),
-                    // It may be our decision that was carried out and deleted since.
-                    Ok(None) => return doubt.map_or(Ok(None), Err),
-                    Ok(Some(found)) => {
-                        seen = found;
-                        doubt.clone().unwrap_or_else(|| {
-                            let message = format!("somebody keeps changing the record of {id} without a decision");
-                            Error::new(ErrorKind::Unavailable, message)
-                        })
-                    }
-                    Err(error) => error,
+            let proposal = with_decision(&snapshot.record, reason_to_roll_back());
+            let failure = match self.try_to_decide(id, &mut snapshot, proposal, &mut unanswered_write).await {
+                Ok(Some(decided)) => return Ok(Some(decided)),
+                // The record is gone. If a write of ours is unanswered, the transaction may have ended with our decision.
+                Ok(None) => match unanswered_write {
+                    Some(error) => return Err(error),
+                    None => return Ok(None),
                 },
+                Err(error) => error,
             };
-            let wait = backoff.failed(&self.env);
-            if !failure.is_transient() || self.env.now() + wait >= deadline {
-                return Err(doubt.unwrap_or(failure));
+            let pause = backoff.failed(&self.env);
+            let may_retry = failure.is_transient() && self.env.now() + pause < deadline;
+            if !may_retry {
+                // An unanswered write takes precedence, because the caller must learn that a decision may have been written.
+                return Err(unanswered_write.unwrap_or(failure));
             }
-            self.env.sleep(wait).await;
+            self.env.sleep(pause).await;
         }
     }
 
+    /// One attempt of [`decide`](Self::decide). Returns the decided record, or `None` if the record is gone. For the next attempt,
+    /// it updates `snapshot` and `unanswered_write`.
+    async fn try_to_decide(
+        &self,
+        id: TransactionId,
+        snapshot: &mut Snapshot,
+        proposal: TransactionRecord,
+        unanswered_write: &mut Option<Error>,
+    ) -> Result<Option<Snapshot>> {
+        match self.replace(snapshot, &proposal, Keep::UntilForgotten).await {
+            Ok(Written::Done(version)) => return Ok(Some(Snapshot { record: proposal, version })),
+            Ok(Written::Conflict) => {}
+            Err(error) if error.is_ambiguous() => *unanswered_write = Some(error),
+            // This write has certainly failed, but an earlier one may have succeeded.
+            Err(_) if unanswered_write.is_some() => {}
+            Err(error) => return Err(error),
+        }
+        // The journal may have a decision by now, ours or somebody else's.
+        let Some(found) = limited(&self.env, self.find(id)).await? else { return Ok(None) };
+        if found.record.decision.is_some() {
+            return Ok(Some(found));
+        }
+        *snapshot = found;
+        if let Some(error) = unanswered_write {
+            return Err(error.clone());
+        }
+        let message = format!("somebody keeps changing the record of {id} without a decision");
+        Err(Error::new(ErrorKind::Unavailable, message))
+    }
+
     /// Tells the decision to all participants, and closes the record when all have acknowledged it.
-    pub(super) async fn drive(&self, seen: Snapshot) -> TransactionOutcome {
+    pub(super) async fn carry_out(&self, decided: Snapshot) -> TransactionOutcome {
         let TransactionRecord { branch, participants, mut heuristics, reason, decision, done, .. } =
-            seen.record.clone();
+            decided.record.clone();
         let decision = decision.expect("only decided transactions are driven");
         let mut pending = Vec::new();
         if !done {
@@ -100,21 +121,27 @@ impl Coordinator {
             for (name, location) in &participants {
                 calls.push(Box::pin(self.tell(name, location, &branch, decision)));
             }
-            for (name, answer) in participants.keys().zip(join_all(calls).await) {
+            let answers = join_all(calls).await;
+            for (name, answer) in participants.keys().zip(answers) {
                 match answer {
                     Ok(Ack::Done) => {}
-                    Ok(Ack::Heuristic(did)) => _ = heuristics.insert(name.clone(), did),
+                    // The participant has done something else than what was decided.
+                    Ok(Ack::Heuristic(action)) => {
+                        heuristics.insert(name.clone(), action);
+                    }
                     Err(error) => {
                         tracing::warn!(id = %branch.id, ?decision, participant = name, %error, "left to recovery");
                         pending.push((name.clone(), error));
                     }
                 }
             }
-            match self.close(seen, &heuristics, pending.is_empty()).await {
+            let all_acknowledged = pending.is_empty();
+            match self.close(decided, &heuristics, all_acknowledged).await {
                 Ok(record) => {
+                    // The record also has the heuristics that other coordinators have found.
                     heuristics = record.heuristics;
                     if record.done {
-                        self.forget(&participants, &branch).await;
+                        self.let_participants_forget(&participants, &branch).await;
                     }
                 }
                 // Recovery will find the record, and do all this again.
@@ -123,22 +150,26 @@ impl Coordinator {
                 }
             }
         }
-        let (id, reason) = (branch.id, Error::new(ErrorKind::RolledBack, reason.unwrap_or_default()));
+        let id = branch.id;
         match decision {
             Decision::Commit => TransactionOutcome::Committed { id, pending, heuristics },
-            Decision::RollBack => TransactionOutcome::RolledBack { id, reason, pending, heuristics },
+            Decision::RollBack => {
+                let reason = Error::new(ErrorKind::RolledBack, reason.unwrap_or_default());
+                TransactionOutcome::RolledBack { id, reason, pending, heuristics }
+            }
         }
     }
 
-    /// Tells the decision to one participant, until it acknowledges.
+    /// Tells the decision to one participant, until it acknowledges. `location` is where the transaction's record says it is.
     pub(super) async fn tell(&self, name: &str, location: &str, branch: &Branch, decision: Decision) -> Result<Ack> {
-        let Some(participant) = self.named(name) else {
+        let Some(participant) = self.participant_named(name) else {
             let message =
                 format!("this coordinator has no participant {name:?} ({location}): recover where there is one");
             return Err(Error::new(ErrorKind::Missing, message));
         };
         let here = participant.location();
-        if here != location && !self.moved.iter().any(|(moved, from)| (&**moved, &**from) == (name, location)) {
+        let is_same_participant = here == location || self.has_moved(name, location);
+        if !is_same_participant {
             let message = format!(
                 "the participant {name:?} of this transaction is at {location}, but this coordinator's is at {here}: recover with \
                  the right one, or declare that it has moved"
@@ -156,62 +187,82 @@ impl Coordinator {
     /// the record as it is then.
     async fn close(
         &self,
-        mut seen: Snapshot,
+        mut snapshot: Snapshot,
         heuristics: &BTreeMap<String, HeuristicAction>,
         all_acknowledged: bool,
     ) -> Result<TransactionRecord> {
-        while !seen.record.done {
-            let mut next = seen.record.clone();
+        while !snapshot.record.done {
+            let mut next = snapshot.record.clone();
             next.heuristics.extend(heuristics.clone());
             next.done = all_acknowledged;
-            if next == seen.record {
+            if next == snapshot.record {
                 break;
             }
             // Somebody has to look at heuristics, so their record does not expire.
-            let keep = match next.done && next.heuristics.is_empty() {
-                true => Keep::For(self.retention),
-                false => Keep::UntilForgotten,
-            };
-            let replace = || self.replace(&seen, &next, keep).boxed();
+            let may_expire = next.done && next.heuristics.is_empty();
+            let keep = if may_expire { Keep::For(self.retention) } else { Keep::UntilForgotten };
+            let replace = || self.replace(&snapshot, &next, keep).boxed();
             let written = retry(&self.env, self.timeout, replace).await?;
             if let Written::Done(_) = written {
-                let new = next.heuristics.iter().filter(|(name, _)| !seen.record.heuristics.contains_key(*name));
-                for (participant, did) in new {
-                    let (id, decision) = (next.branch.id, next.decision);
-                    tracing::error!(%id, participant, ?decision, %did, "a participant did not follow the decision");
-                }
+                log_new_heuristics(&snapshot.record, &next);
                 return Ok(next);
             }
-            // Somebody else drives it too, or an earlier attempt has succeeded.
-            match retry(&self.env, self.timeout, || self.find(next.branch.id).boxed()).await? {
-                Some(found) => seen = found,
+            // The write has conflicted: another coordinator carries the decision out too, or an earlier attempt has succeeded.
+            let find = || self.find(next.branch.id).boxed();
+            match retry(&self.env, self.timeout, find).await? {
+                Some(found) => snapshot = found,
+                // The record is gone. It is returned as not done, so that the caller does not tell the participants to forget.
                 None => {
                     next.done = false;
                     return Ok(next);
                 }
             }
         }
-        Ok(seen.record)
+        Ok(snapshot.record)
     }
 
     /// Tells the participants that nobody will ask about the transaction any more. The next recovery repeats what fails here.
-    async fn forget(&self, participants: &BTreeMap<String, String>, branch: &Branch) {
+    async fn let_participants_forget(&self, participants: &BTreeMap<String, String>, branch: &Branch) {
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
-        for participant in participants.keys().filter_map(|name| self.named(name)) {
+        for participant in participants.keys().filter_map(|name| self.participant_named(name)) {
             calls.push(Box::pin(limited(&self.env, participant.forget(branch))));
         }
         join_all(calls).await;
     }
 
-    async fn replace(&self, seen: &Snapshot, next: &TransactionRecord, keep: Keep) -> Result<Written> {
-        let (id, value) = (next.branch.id.to_string(), next.encode());
-        let write = self.journal.write(&id, Some(seen.version), &value, keep);
+    /// Writes `next` if the journal still has the version of `snapshot`.
+    async fn replace(&self, snapshot: &Snapshot, next: &TransactionRecord, keep: Keep) -> Result<Written> {
+        let id = next.branch.id.to_string();
+        let value = next.encode();
+        let write = self.journal.write(&id, Some(snapshot.version), &value, keep);
         limited(&self.env, write).await
     }
 
+    /// Reads the record of a transaction from the journal.
     pub(super) async fn find(&self, id: TransactionId) -> Result<Option<Snapshot>> {
         let Some(entry) = self.journal.load(&id.to_string()).await? else { return Ok(None) };
         let record = TransactionRecord::read(&entry)?;
         Ok(record.map(|record| Snapshot { record, version: entry.version }))
+    }
+}
+
+/// A copy of the record with a decision: to roll back if there is a reason, otherwise to commit.
+fn with_decision(record: &TransactionRecord, reason_to_roll_back: Option<Error>) -> TransactionRecord {
+    let mut decided = record.clone();
+    decided.decision = match reason_to_roll_back {
+        Some(_) => Some(Decision::RollBack),
+        None => Some(Decision::Commit),
+    };
+    decided.reason = reason_to_roll_back.map(|reason| reason.to_string());
+    decided
+}
+
+fn log_new_heuristics(before: &TransactionRecord, after: &TransactionRecord) {
+    let id = after.branch.id;
+    let decision = after.decision;
+    for (participant, did) in &after.heuristics {
+        if !before.heuristics.contains_key(participant) {
+            tracing::error!(%id, participant, ?decision, %did, "a participant did not follow the decision");
+        }
     }
 }

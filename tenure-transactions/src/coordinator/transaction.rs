@@ -5,6 +5,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tenure::{Error, ErrorKind, Guard, Result};
 
 use super::record::TransactionRecord;
+use super::settle::Snapshot;
 use super::{Coordinator, TransactionOutcome, order};
 use crate::participant::{Branch, Vote};
 use crate::retry::retry;
@@ -17,6 +18,7 @@ pub struct TwoPhase<'a> {
     coordinator: &'a Coordinator,
     guard: &'a Guard,
     id: TransactionId,
+    /// The name of each participant, with its work.
     work: Vec<(String, Vec<u8>)>,
 }
 
@@ -55,24 +57,31 @@ impl<'a> TwoPhase<'a> {
     /// [Resolve](Coordinator::resolve) it by its [id](Self::id), or leave it to recovery.
     pub async fn commit(self) -> Result<TransactionOutcome> {
         self.check()?;
-        let (guard, span) = (self.guard, report::transaction_span(self.id, self.guard, self.work.len()));
+        let guard = self.guard;
+        let span = report::transaction_span(self.id, guard, self.work.len());
         let outcome = span.clone().around(self.run()).await;
-        let error = matches!(outcome, TransactionOutcome::Unknown { .. }).then_some("unknown");
-        report::end(&span, outcome.state(), error);
-        span.in_scope(|| outcome.report(Some(guard), ""));
+        let error_type = match outcome {
+            TransactionOutcome::Unknown { .. } => Some("unknown"),
+            _ => None,
+        };
+        report::end(&span, outcome.state(), error_type);
+        let no_prefix = "";
+        span.in_scope(|| outcome.report(Some(guard), no_prefix));
         Ok(outcome)
     }
 
+    /// Checks that the work names each participant once, that the coordinator has them all, and that the hold has a fence.
     fn check(&self) -> Result<()> {
         if self.work.is_empty() {
             return Err(invalid("the transaction has no work for any participant: add some"));
         }
         let mut seen = BTreeSet::new();
         for (name, _) in &self.work {
-            if self.coordinator.named(name).is_none() {
+            if self.coordinator.participant_named(name).is_none() {
                 return Err(invalid(format!("{name:?} is not a participant of this coordinator")));
             }
-            if !seen.insert(name) {
+            let is_new = seen.insert(name);
+            if !is_new {
                 return Err(invalid(format!("the participant {name:?} has work twice: add all its work at once")));
             }
         }
@@ -85,85 +94,127 @@ impl<'a> TwoPhase<'a> {
         Ok(())
     }
 
+    /// Writes the record, prepares the participants, decides, and tells them the decision.
     async fn run(self) -> TransactionOutcome {
         let Self { coordinator, guard, id, .. } = self;
-        let rolled_back =
-            |reason| TransactionOutcome::RolledBack { id, reason, pending: Vec::new(), heuristics: BTreeMap::new() };
-        let lost = || Error::new(ErrorKind::Lost, "the lock may have been lost");
-        let journal = |error: Error| Error::with_source(error.kind(), format!("the journal failed: {error}"), error);
+        // The hold's other transactions at these participants wait until this function returns.
         let names = self.work.iter().map(|(name, _)| name.as_str()).collect();
-        let _turn = tokio::select! {
+        let _locked_participants = tokio::select! {
             biased;
-            turn = order::turn(guard, names) => turn,
-            _ = guard.lost() => return rolled_back(lost()),
+            locked = order::lock_participants(guard, names) => locked,
+            _ = guard.lost() => return self.rolled_back(lock_lost()),
         };
         if !guard.is_held() {
-            return rolled_back(lost());
+            return self.rolled_back(lock_lost());
         }
         let branch = Branch { id, lock: guard.name().to_owned(), fence: guard.fence() };
+        // A recovery under this hold leaves the transaction alone until this function returns.
         let _running = Running::new(guard, id.to_string());
-        let location = |(name, _): &(String, _)| {
-            (name.clone(), coordinator.named(name).map(|participant| participant.location()).unwrap_or_default())
-        };
-        let participants = self.work.iter().map(location).collect();
-        let record = TransactionRecord::new(branch.clone(), coordinator.env.wall(), participants);
-        let seen = match coordinator.write_first(record).await {
-            Ok(seen) => seen,
+
+        let locations = self.locations();
+        let record = TransactionRecord::new(branch.clone(), coordinator.env.wall(), locations);
+        let snapshot = match coordinator.write_first(record).await {
+            Ok(snapshot) => snapshot,
             // Nobody has prepared. If the record arrives late, recovery aborts it.
-            Err(error) => return rolled_back(journal(error)),
+            Err(error) => return self.rolled_back(journal_failed(error)),
         };
-        // Participants refuse a prepare that arrives after the decision.
-        let refused = tokio::select! {
+        // A loss of the lock may cancel prepares that were already sent. That is safe, because participants refuse a prepare
+        // that arrives after the decision.
+        let prepared = tokio::select! {
             biased;
-            _ = guard.lost() => Some(lost()),
-            refused = self.prepare(&branch) => refused,
+            _ = guard.lost() => Err(lock_lost()),
+            prepared = self.prepare_all(&branch) => prepared,
         };
-        let why_not = || refused.clone().or_else(|| (!guard.is_held()).then(lost));
-        match coordinator.decide(seen, why_not).await {
-            Ok(Some(decided)) => {
-                let mut outcome = coordinator.drive(decided).await;
-                if let TransactionOutcome::RolledBack { reason, .. } = &mut outcome {
-                    let ours = refused.clone().unwrap_or_else(lost);
-                    // The record has only the text. If that is ours, this coordinator decided, and knows the kind.
-                    if ours.to_string() == reason.to_string() {
-                        *reason = ours;
-                    }
-                }
-                outcome
-            }
-            Ok(None) => rolled_back(Error::new(ErrorKind::RolledBack, "recovered by somebody else some time ago")),
-            Err(error) if error.is_ambiguous() => TransactionOutcome::Unknown { id, error },
-            // The decision was certainly not written, so recovery rolls it back.
-            Err(error) => rolled_back(journal(error)),
-        }
+        self.decide_and_tell(snapshot, prepared).await
     }
 
-    /// Prepares all participants at once. Returns the first failure.
-    async fn prepare(&self, branch: &Branch) -> Option<Error> {
-        let mut all: Vec<BoxFuture<'_, _>> = Vec::new();
+    /// The location of each participant that has work, by its name.
+    fn locations(&self) -> BTreeMap<String, String> {
+        let mut locations = BTreeMap::new();
+        for (name, _) in &self.work {
+            let location = self.coordinator.participant_named(name).map(|participant| participant.location());
+            locations.insert(name.clone(), location.unwrap_or_default());
+        }
+        locations
+    }
+
+    /// Prepares all participants at once, and waits for all of them. Returns the first failure in the order of the work.
+    async fn prepare_all(&self, branch: &Branch) -> Result<()> {
+        let mut prepares: Vec<BoxFuture<'_, _>> = Vec::new();
         for (name, work) in &self.work {
-            all.push(Box::pin(self.prepare_one(name, branch, work)));
+            prepares.push(Box::pin(self.prepare_one(name, branch, work)));
         }
-        join_all(all).await.into_iter().find_map(|one| one.err())
+        for prepared in join_all(prepares).await {
+            prepared?;
+        }
+        Ok(())
     }
 
+    /// Prepares one participant. A refusal is an error too.
     async fn prepare_one(&self, name: &str, branch: &Branch, work: &[u8]) -> Result<()> {
         let Coordinator { env, timeout, .. } = self.coordinator;
-        let participant = self.coordinator.named(name).expect("`check` has found it");
+        let participant = self.coordinator.participant_named(name).expect("`check` has found it");
         let failed = |error: Error| Error::with_source(error.kind(), format!("{name} failed: {error}"), error);
-        self.coordinator.settle_earlier(&**participant, branch, self.guard).await.map_err(failed)?;
+        self.coordinator.settle_earlier(participant.as_ref(), branch, self.guard).await.map_err(failed)?;
         let refusal = match retry(env, *timeout, || participant.prepare(branch, work)).await {
             Ok(Vote::Prepared) => return Ok(()),
             Ok(refusal) => refusal,
             Err(error) => return Err(failed(error)),
         };
         if let Vote::InDoubt { id } = refusal {
-            // The next transaction can begin. This one cannot go on, because it may depend on data that changes now.
+            // An earlier hold has left the transaction `id` staged. Settling it lets the caller's next transaction succeed. The
+            // present one still fails, because the caller may have read data that the settling changes.
             let settled = self.coordinator.settle(id, Some(self.guard)).await;
             tracing::info!(%id, ?settled, participant = name, "settled a transaction of an earlier hold");
         }
         Err(Error::new(ErrorKind::RolledBack, format!("{name} refused: {refusal}")))
     }
+
+    /// Decides to commit if all participants have prepared and the lock is still held, otherwise to roll back. Then it tells the
+    /// participants the decision in the journal, which a recovery may have written first.
+    async fn decide_and_tell(&self, snapshot: Snapshot, prepared: Result<()>) -> TransactionOutcome {
+        let reason_to_roll_back = || match &prepared {
+            Err(error) => Some(error.clone()),
+            Ok(()) if self.guard.is_held() => None,
+            Ok(()) => Some(lock_lost()),
+        };
+        let decided = match self.coordinator.decide(snapshot, reason_to_roll_back).await {
+            Ok(Some(decided)) => decided,
+            // The record is gone.
+            Ok(None) => {
+                return self.rolled_back(Error::new(ErrorKind::RolledBack, "recovered by somebody else some time ago"));
+            }
+            Err(error) if error.is_ambiguous() => return TransactionOutcome::Unknown { id: self.id, error },
+            // The decision was certainly not written, so recovery rolls the transaction back.
+            Err(error) => return self.rolled_back(journal_failed(error)),
+        };
+        let mut outcome = self.coordinator.carry_out(decided).await;
+        if let TransactionOutcome::RolledBack { reason, .. } = &mut outcome {
+            // `reason` comes from the record, which stores the text of an error but not its kind. If the text is that of our own
+            // reason, this function has decided, and the caller gets the original error with its kind.
+            let own_reason = match prepared {
+                Err(error) => error,
+                Ok(()) => lock_lost(),
+            };
+            if own_reason.to_string() == reason.to_string() {
+                *reason = own_reason;
+            }
+        }
+        outcome
+    }
+
+    /// The outcome if the transaction is rolled back, and this coordinator has not told any participant.
+    fn rolled_back(&self, reason: Error) -> TransactionOutcome {
+        TransactionOutcome::RolledBack { id: self.id, reason, pending: Vec::new(), heuristics: BTreeMap::new() }
+    }
+}
+
+fn lock_lost() -> Error {
+    Error::new(ErrorKind::Lost, "the lock may have been lost")
+}
+
+fn journal_failed(error: Error) -> Error {
+    Error::with_source(error.kind(), format!("the journal failed: {error}"), error)
 }
 
 /// Omits the work: it belongs to the user.
