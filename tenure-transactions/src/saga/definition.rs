@@ -1,3 +1,5 @@
+//! The definition of a saga: its steps, how often they are retried, and its builder.
+
 use std::error::Error as StdError;
 use std::fmt;
 use std::future::Future;
@@ -6,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tenure::internals::Env;
-use tenure::{Error, ErrorKind, Fence, Result};
+use tenure::{Error, ErrorKind, Guard, Result};
 
 use super::Saga;
-use super::status::{SagaStatus, StepState, typed};
+use super::call::{Call, Failure};
+use super::status::{Next, SagaStatus};
 use crate::invalid;
 use crate::journal::Journal;
 
@@ -23,8 +25,15 @@ pub(super) const ID_MAX: usize = 64;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-type Boxed<T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send>>;
-type Function<C, T> = Box<dyn Fn(Call<C>) -> Boxed<T> + Send + Sync>;
+/// The first of the default delays.
+const FIRST_DELAY: Duration = Duration::from_millis(100);
+/// The default delays double at most this often.
+const MAX_DOUBLINGS: u32 = 20;
+/// If its process dies each time, a step is attempted at least this often, even if it has fewer retries.
+const MIN_ATTEMPTS_IF_INTERRUPTED: u32 = 3;
+
+type StepFuture<T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send>>;
+type StepFunction<C, T> = Box<dyn Fn(Call<C>) -> StepFuture<T> + Send + Sync>;
 
 /// The steps of a saga and its options.
 pub(super) struct Definition<C> {
@@ -33,39 +42,43 @@ pub(super) struct Definition<C> {
     pub(super) steps: Vec<Step<C>>,
     pub(super) action_delays: Delays,
     pub(super) compensation_delays: Delays,
-    fatal: Vec<fn(&(dyn StdError + 'static)) -> bool>,
+    /// One test for each type of error that [`SagaBuilder::fatal_on`] was given.
+    fatal_error_tests: Vec<fn(&(dyn StdError + 'static)) -> bool>,
     pub(super) keep: Duration,
 }
 
 pub(super) struct Step<C> {
     pub(super) name: String,
-    pub(super) action: Function<C, Value>,
-    pub(super) compensation: Function<C, ()>,
+    pub(super) action: StepFunction<C, Value>,
+    pub(super) compensation: StepFunction<C, ()>,
 }
 
 /// The delays before further attempts.
 pub(super) enum Delays {
-    /// So many, with jitter. The first one is 100 ms, each further one twice as long, up to `longest`.
+    /// As many delays as `retries`, with jitter. Each is twice as long as the one before, up to `longest`.
     Doubling { retries: u32, longest: Duration },
-    /// Those of the user's iterator.
+    /// The delays of the user's iterator. The function returns the one at an index.
     Given(Box<dyn Fn(usize) -> Option<Duration> + Send + Sync>),
 }
 
 impl Delays {
     fn given<I: IntoIterator<Item = Duration>>(delays: impl Fn() -> I + Send + Sync + 'static) -> Self {
-        Self::Given(Box::new(move |n| delays().into_iter().nth(n)))
+        Self::Given(Box::new(move |index| delays().into_iter().nth(index)))
     }
 
     /// The delay after failed attempt number `attempt`, from 1; `None` if it was the last one.
     pub(super) fn after(&self, attempt: u32, env: &Env) -> Option<Duration> {
-        let n = attempt.saturating_sub(1);
+        let earlier_delays = attempt.saturating_sub(1);
         match self {
-            Self::Doubling { retries, .. } if attempt > *retries => None,
-            Self::Doubling { longest, .. } => {
-                let delay = Duration::from_millis(100).saturating_mul(2_u32.saturating_pow(n.min(20)));
-                Some(env.jitter(delay.min(*longest)))
+            Self::Doubling { retries, longest } => {
+                if attempt > *retries {
+                    return None;
+                }
+                let factor = 2_u32.saturating_pow(earlier_delays.min(MAX_DOUBLINGS));
+                let delay = FIRST_DELAY.saturating_mul(factor).min(*longest);
+                Some(env.jitter(delay))
             }
-            Self::Given(delays) => delays(n as usize),
+            Self::Given(delay_at) => delay_at(earlier_delays as usize),
         }
     }
 }
@@ -76,7 +89,51 @@ impl<C> Definition<C> {
     }
 
     pub(super) fn is_fatal(&self, failure: &Failure) -> bool {
-        failure.fatal || self.fatal.iter().any(|fatal| fatal(&*failure.error))
+        failure.is_fatal || self.fatal_error_tests.iter().any(|is_fatal| is_fatal(&*failure.error))
+    }
+
+    /// Checks that this definition may continue the saga under this hold.
+    pub(super) fn check_may_continue(&self, status: &SagaStatus, guard: &Guard) -> Result<()> {
+        let SagaStatus { id, saga, version, steps, lock, fence, .. } = status;
+        let recorded_steps: Vec<&str> = steps.iter().map(|step| step.name.as_str()).collect();
+        let own_steps = self.step_names();
+        if *version != self.version || recorded_steps != own_steps {
+            let message = format!(
+                "saga {id:?} of {saga:?} was begun with version {version} ({}), but this program has version {} ({}): \
+                 finish it with its own version first",
+                recorded_steps.join(", "),
+                self.version,
+                own_steps.join(", ")
+            );
+            return Err(Error::new(ErrorKind::Mismatch, message));
+        }
+        if lock != guard.name() {
+            let message =
+                format!("saga {id:?} runs under the lock {lock:?}, not under {:?}: take that lock", guard.name());
+            return Err(Error::new(ErrorKind::Mismatch, message));
+        }
+        if *fence > guard.fence() {
+            let message = format!("saga {id:?} was taken over by a later holder of its lock, with fence {fence}");
+            return Err(Error::new(ErrorKind::Lost, message));
+        }
+        Ok(())
+    }
+
+    /// If an attempt was running when the earlier run ended, this counts it as failed.
+    pub(super) fn count_interrupted_attempt(&self, status: &mut SagaStatus, env: &Env) {
+        let (index, delays) = match status.next() {
+            Next::Act(index) => (index, &self.action_delays),
+            Next::Compensate(index) => (index, &self.compensation_delays),
+            Next::Nothing => return,
+        };
+        let attempts = status.steps[index].attempts;
+        let error = format!("attempt {attempts} was interrupted: its process died, or lost the lock");
+        let has_retries_left = delays.after(attempts, env).is_some();
+        if has_retries_left || attempts < MIN_ATTEMPTS_IF_INTERRUPTED {
+            status.try_again(index, error);
+        } else {
+            status.give_up(error);
+        }
     }
 }
 
@@ -101,7 +158,7 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
             steps: Vec::new(),
             action_delays: Delays::Doubling { retries: 5, longest: Duration::from_secs(10) },
             compensation_delays: Delays::Doubling { retries: 12, longest: Duration::from_secs(30) },
-            fatal: Vec::new(),
+            fatal_error_tests: Vec::new(),
             keep: 7 * DAY,
         })
     }
@@ -127,12 +184,20 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
         U: Fn(Call<C>) -> UF + Send + Sync + 'static,
         UF: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        let action = move |call| -> Boxed<Value> {
-            let output = action(call);
-            Box::pin(async move { serde_json::to_value(output.await?).map_err(Failure::fatal) })
+        // All steps get the same type: their futures are boxed, and the output of an action becomes JSON.
+        let boxed_action = move |call| -> StepFuture<Value> {
+            let attempt = action(call);
+            Box::pin(async move {
+                let output = attempt.await?;
+                serde_json::to_value(output).map_err(Failure::fatal)
+            })
         };
-        let compensation = move |call| -> Boxed<()> { Box::pin(compensation(call)) };
-        self.0.steps.push(Step { name: name.into(), action: Box::new(action), compensation: Box::new(compensation) });
+        let boxed_compensation = move |call| -> StepFuture<()> { Box::pin(compensation(call)) };
+        self.0.steps.push(Step {
+            name: name.into(),
+            action: Box::new(boxed_action),
+            compensation: Box::new(boxed_compensation),
+        });
         self
     }
 
@@ -160,7 +225,7 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
 
     /// Does not repeat a step that failed with an error of type `E`.
     pub fn fatal_on<E: StdError + 'static>(mut self) -> Self {
-        self.0.fatal.push(|error| error.is::<E>());
+        self.0.fatal_error_tests.push(|error| error.is::<E>());
         self
     }
 
@@ -182,171 +247,31 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
         if steps.is_empty() {
             return Err(invalid(format!("saga {name:?} has no steps: add one")));
         }
-        for (at, step) in steps.iter().enumerate() {
+        for (index, step) in steps.iter().enumerate() {
             check_name("step", &step.name)?;
-            if steps[..at].iter().any(|other| other.name == step.name) {
+            let earlier_steps = &steps[..index];
+            if earlier_steps.iter().any(|earlier| earlier.name == step.name) {
                 return Err(invalid(format!("saga {name:?} has two steps named {:?}: rename one", step.name)));
             }
         }
-        if !(Duration::from_secs(60)..=365 * DAY).contains(keep) {
+        let minute_to_year = Duration::from_secs(60)..=365 * DAY;
+        if !minute_to_year.contains(keep) {
             return Err(invalid(format!("keep of {keep:?} is out of range: expected a minute to a year")));
         }
         Ok(Saga { definition: Arc::new(self.0), context: context.into(), journal })
     }
 }
 
-/// Slashes separate the parts of an idempotency key.
+/// Checks the name of a saga or a step. It must have no slash, because slashes separate the parts of an idempotency key.
 fn check_name(what: &str, name: &str) -> Result<()> {
-    if !(1..=NAME_MAX).contains(&name.len()) || name.contains(|c: char| c == '/' || c.is_control()) {
+    let has_valid_length = (1..=NAME_MAX).contains(&name.len());
+    let has_forbidden_character = name.contains('/') || name.contains(char::is_control);
+    if !has_valid_length || has_forbidden_character {
+        // The name may be very long, so the message shows only its start.
         let start: String = name.chars().take(24).collect();
         return Err(invalid(format!(
             "invalid {what} name {start:?}: expected 1 to {NAME_MAX} bytes, without slashes and control characters"
         )));
     }
     Ok(())
-}
-
-/// One attempt at an action or a compensation.
-///
-/// It may not be the first attempt, and earlier ones may have run on another machine. Pass [`key`](Self::key) to the
-/// services that you call, so that they do nothing twice, and [`fence`](Self::fence), so that they refuse an earlier
-/// holder.
-pub struct Call<C> {
-    pub(super) context: Arc<C>,
-    pub(super) status: SagaStatus,
-    pub(super) at: usize,
-    pub(super) fence: Fence,
-}
-
-impl<C> Call<C> {
-    /// The context that the saga was built with.
-    pub fn context(&self) -> &C {
-        &self.context
-    }
-
-    /// The saga's id.
-    pub fn id(&self) -> &str {
-        &self.status.id
-    }
-
-    /// The step's name.
-    pub fn step(&self) -> &str {
-        &self.status.steps[self.at].name
-    }
-
-    /// The fence of the current hold.
-    pub fn fence(&self) -> Fence {
-        self.fence
-    }
-
-    /// The number of this attempt, from 1. Attempts that a crash interrupted count too.
-    pub fn attempt(&self) -> u32 {
-        self.status.steps[self.at].attempts
-    }
-
-    /// The idempotency key: `saga/id/step/do` for an action, `saga/id/step/undo` for a compensation. It is the same for
-    /// each attempt, on every machine.
-    pub fn key(&self) -> String {
-        self.key_to(if self.is_undo() { "undo" } else { "do" })
-    }
-
-    /// The idempotency key of the action, also in a compensation. If a service is asked to undo an action that it has
-    /// not seen, it should remember this key and refuse the action, which may arrive later.
-    pub fn action_key(&self) -> String {
-        self.key_to("do")
-    }
-
-    fn key_to(&self, direction: &str) -> String {
-        format!("{}/{}/{}/{direction}", self.status.saga, self.id(), self.step())
-    }
-
-    /// Whether this is a compensation.
-    pub fn is_undo(&self) -> bool {
-        self.status.steps[self.at].state == StepState::Undoing
-    }
-
-    /// The saga's input.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if it has another type.
-    pub fn input<T: DeserializeOwned>(&self) -> Result<T> {
-        typed(&self.status.input, || format!("the input of saga {:?}", self.id()))
-    }
-
-    /// The output of an earlier step's action.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if there is no such step, it has no output yet, or the output has another type.
-    pub fn output<T: DeserializeOwned>(&self, step: &str) -> Result<T> {
-        let missing = || invalid(format!("step {step:?} of saga {:?} has no output yet", self.id()));
-        self.status.output(step)?.ok_or_else(missing)
-    }
-
-    /// The output of this step's action, for its compensation. `None` if it is not known: then the action may have been
-    /// carried out completely, partly, or not at all.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if it has another type.
-    pub fn outcome<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        self.status.output(self.step())
-    }
-}
-
-impl<C> fmt::Debug for Call<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut debug = f.debug_struct("Call");
-        debug.field("key", &self.key()).field("fence", &self.fence).field("attempt", &self.attempt()).finish()
-    }
-}
-
-/// The error of an attempt, and whether another attempt may succeed.
-///
-/// `?` converts every error into a failure that is retried, except errors of a type given to
-/// [`fatal_on`](SagaBuilder::fatal_on).
-pub struct Failure {
-    pub(super) error: Box<dyn StdError + Send + Sync>,
-    pub(super) fatal: bool,
-    /// The error says that a hold is over. It may be the one that protects this saga.
-    pub(super) lost: bool,
-}
-
-impl Failure {
-    /// A failure that is not retried. After an action's, the saga is compensated; after a compensation's, it is stuck.
-    pub fn fatal(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { error: error.into(), fatal: true, lost: false }
-    }
-
-    /// A failure that is retried.
-    pub fn transient(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { error: error.into(), fatal: false, lost: false }
-    }
-}
-
-impl<E: StdError + Send + Sync + 'static> From<E> for Failure {
-    /// Invalid or unsupported requests are not retried. After a stale fence or a lost lock, the saga asks the store
-    /// whether its own lock is lost, and ends this run if it is.
-    fn from(error: E) -> Self {
-        let any: &(dyn StdError + 'static) = &error;
-        let kind = any.downcast_ref::<Error>().map(Error::kind);
-        let fence = any.downcast_ref::<tenure_fence::Error>().map(tenure_fence::Error::kind);
-        let fatal = matches!(kind, Some(ErrorKind::Invalid | ErrorKind::Unsupported))
-            || fence == Some(tenure_fence::ErrorKind::Invalid);
-        let lost = kind == Some(ErrorKind::Lost) || fence == Some(tenure_fence::ErrorKind::Stale);
-        Self { error: Box::new(error), fatal, lost }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.error, f)
-    }
-}
-
-impl fmt::Debug for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Failure").field("error", &self.error).field("fatal", &self.fatal).finish_non_exhaustive()
-    }
 }

@@ -69,6 +69,7 @@
 //! Use an exclusive lock, not a reader's or a semaphore's, and run a saga id only once at a time: a second run takes
 //! the record away from the first.
 
+mod call;
 mod definition;
 mod run;
 mod status;
@@ -77,13 +78,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::Serialize;
-use serde_json::Value;
 use tenure::internals;
 use tenure::{Error, ErrorKind, Guard, Result};
 
-pub use self::definition::{Call, Failure, SagaBuilder};
+pub use self::call::{Call, Failure};
+pub use self::definition::SagaBuilder;
 use self::definition::{Definition, ID_MAX};
-use self::run::{OUTAGE, Run, entry_id};
+use self::run::{Intent, MAX_OUTAGE, Run, entry_id};
 pub use self::status::{SagaState, SagaStatus, SagaStep, StepState};
 use crate::invalid;
 use crate::journal::Journal;
@@ -130,7 +131,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     pub async fn run(&self, id: &str, input: &impl Serialize, guard: &Guard) -> Result<SagaStatus> {
         let input = serde_json::to_value(input)
             .map_err(|error| invalid(format!("the input of saga {id:?} cannot be written as JSON: {error}")))?;
-        self.proceed(id, Some(input), guard, |_| ()).await
+        self.proceed(id, Intent::Run { input }, guard).await
     }
 
     /// Continues a saga that an earlier holder of the lock began, or this one. If it has ended or is stuck, this only
@@ -144,7 +145,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     ///
     /// As [`run`](Self::run).
     pub async fn resume(&self, id: &str, guard: &Guard) -> Result<SagaStatus> {
-        self.proceed(id, None, guard, |_| ()).await
+        self.proceed(id, Intent::Resume, guard).await
     }
 
     /// Continues all unfinished sagas of this name under this lock, one after another, except those that are stuck, or that this
@@ -162,32 +163,32 @@ impl<C: Send + Sync + 'static> Saga<C> {
     /// As [`run`](Self::run).
     pub async fn resume_all(&self, guard: &Guard) -> Result<Vec<(String, Result<SagaStatus>)>> {
         let env = internals::env(guard);
-        let list = retry(&env, OUTAGE, || self.journal.unsettled());
-        let (entries, start, mut results) =
-            (guard.protect(list).await??, entry_id(&self.definition.name, ""), Vec::new());
+        let list = retry(&env, MAX_OUTAGE, || self.journal.unsettled());
+        // The first `?` is for a loss of the lock, and the second for an error of the journal.
+        let entries = guard.protect(list).await??;
+        // The ids of all entries of this definition begin with this prefix.
+        let prefix = entry_id(&self.definition.name, "");
+        let mut results = Vec::new();
         for entry in &entries {
-            let Some(id) = entry.id.strip_prefix(&start) else { continue };
-            if entry.lock().is_some_and(|lock| lock != guard.name()) {
+            let Some(id) = entry.id.strip_prefix(&prefix) else { continue };
+            let is_under_another_lock = entry.lock().is_some_and(|lock| lock != guard.name());
+            if is_under_another_lock {
                 continue;
             }
-            // Another task may have resumed it since the list was read.
-            let latest = guard.protect(retry(&env, OUTAGE, || self.journal.load(&entry.id))).await??;
-            let Some(entry) = &latest else { continue };
-            let result = match SagaStatus::read(entry) {
-                Ok(Some(status)) if status.fence == guard.fence() && Running::includes(guard, status.run.clone()) => {
-                    continue;
-                }
-                Ok(Some(status)) if matches!(status.state, SagaState::Running | SagaState::Compensating) => {
-                    self.resume(id, guard).await
-                }
+            // The entry is read again, because another task may have resumed the saga since the list was read.
+            let load = retry(&env, MAX_OUTAGE, || self.journal.load(&entry.id));
+            let Some(latest) = guard.protect(load).await?? else { continue };
+            let result = match SagaStatus::read(&latest) {
+                Ok(Some(status)) if needs_resuming(&status, guard) => self.resume(id, guard).await,
                 Ok(_) => continue,
                 Err(error) => {
                     let message = format!("the journal record cannot be read: {error}");
-                    report(Some(guard), &entry.id, "unreadable", message);
+                    report(Some(guard), &latest.id, "unreadable", message);
                     Err(error)
                 }
             };
             match result {
+                // Without the lock, the remaining sagas cannot be resumed either.
                 Err(error) if !guard.is_held() => return Err(error),
                 result => results.push((id.to_owned(), result)),
             }
@@ -206,7 +207,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     ///
     /// As [`run`](Self::run).
     pub async fn retry(&self, id: &str, guard: &Guard) -> Result<SagaStatus> {
-        self.proceed(id, None, guard, SagaStatus::unstick).await
+        self.proceed(id, Intent::Retry, guard).await
     }
 
     /// The status of a saga; `None` if there is none with this id, or its record has expired.
@@ -219,18 +220,14 @@ impl<C: Send + Sync + 'static> Saga<C> {
     ///
     /// It only reads.
     pub async fn status(&self, id: &str) -> Result<Option<SagaStatus>> {
-        let found = self.journal.load(&entry_id(&self.definition.name, id)).await?;
-        found.map_or(Ok(None), |entry| SagaStatus::read(&entry))
+        match self.journal.load(&entry_id(&self.definition.name, id)).await? {
+            Some(entry) => SagaStatus::read(&entry),
+            None => Ok(None),
+        }
     }
 
-    /// Takes the saga over, changes its status by `change`, and runs it to its end.
-    async fn proceed(
-        &self,
-        id: &str,
-        input: Option<Value>,
-        guard: &Guard,
-        change: impl Fn(&mut SagaStatus),
-    ) -> Result<SagaStatus> {
+    /// Checks the id and the guard, and runs the saga in a span until it ends or the lock is lost.
+    async fn proceed(&self, id: &str, intent: Intent, guard: &Guard) -> Result<SagaStatus> {
         if !(1..=ID_MAX).contains(&id.len()) {
             return Err(invalid(format!("invalid saga id of {} bytes: expected 1 to {ID_MAX}", id.len())));
         }
@@ -240,27 +237,45 @@ impl<C: Send + Sync + 'static> Saga<C> {
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let span = report::saga_span(&self.definition.name, id, guard);
-        let run = async {
-            let mut run = Run::take(self, guard, id, input.as_ref(), change).await?;
-            run.drive().await?;
-            let (before, status) = (run.state_before, run.status);
+        let protected_run = guard.protect(self.run_to_end(id, &intent, guard));
+        // `flatten` merges the error for a lost lock with the errors of the run.
+        let result: Result<SagaStatus> = span.clone().around(protected_run).await.flatten();
+        let outcome = match &result {
+            Ok(status) => status.state.to_string(),
+            Err(_) => "failed".to_owned(),
+        };
+        let error_type = match &result {
+            Ok(status) if status.state == SagaState::Stuck => Some("stuck".to_owned()),
+            Ok(_) => None,
+            Err(error) => Some(format!("{:?}", error.kind())),
+        };
+        report::end(&span, &outcome, error_type.as_deref());
+        result
+    }
+
+    /// Begins the saga or takes it over, and runs its steps. Reports an event if it has become stuck or compensated.
+    async fn run_to_end(&self, id: &str, intent: &Intent, guard: &Guard) -> Result<SagaStatus> {
+        let mut run = Run::take_over(self, guard, id, intent).await?;
+        run.run_steps().await?;
+        let status = run.status;
+        let has_changed_state = run.state_before != Some(status.state);
+        if has_changed_state {
             let name = format!("{}/{id}", self.definition.name);
             match status.state {
-                state if before == Some(state) => {}
                 SagaState::Stuck => report(Some(guard), &name, "stuck", status.to_string()),
                 SagaState::Compensated => report(Some(guard), &name, "compensated", status.to_string()),
                 _ => {}
             }
-            Ok(status)
-        };
-        let ended: Result<SagaStatus> = span.clone().around(guard.protect(run)).await.flatten();
-        match &ended {
-            Ok(status) if status.state == SagaState::Stuck => report::end(&span, "stuck", Some("stuck")),
-            Ok(status) => report::end(&span, &status.state.to_string(), None),
-            Err(error) => report::end(&span, "failed", Some(&format!("{:?}", error.kind()))),
         }
-        ended
+        Ok(status)
     }
+}
+
+/// Whether the saga has steps left to run, and this process is not running them under the guard's hold already.
+fn needs_resuming(status: &SagaStatus, guard: &Guard) -> bool {
+    let is_running_here = status.fence == guard.fence() && Running::includes(guard, status.run.clone());
+    let has_steps_left = matches!(status.state, SagaState::Running | SagaState::Compensating);
+    has_steps_left && !is_running_here
 }
 
 impl<C> Clone for Saga<C> {
@@ -272,7 +287,7 @@ impl<C> Clone for Saga<C> {
 
 impl<C> fmt::Debug for Saga<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (definition, journal) = (&self.definition, self.journal.location());
-        f.debug_struct("Saga").field("definition", definition).field("journal", &journal).finish_non_exhaustive()
+        let mut debug = f.debug_struct("Saga");
+        debug.field("definition", &self.definition).field("journal", &self.journal.location()).finish_non_exhaustive()
     }
 }

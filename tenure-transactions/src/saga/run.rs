@@ -17,7 +17,8 @@ use tenure::internals::{self, Env};
 use tenure::{Error, ErrorKind, Guard, Result};
 
 use super::Saga;
-use super::definition::{Call, Definition, Failure};
+use super::call::{Call, Failure};
+use super::definition::Definition;
 use super::status::{Next, SagaState, SagaStatus};
 use crate::journal::{Entry, Keep, Written};
 use crate::report::report;
@@ -25,97 +26,90 @@ use crate::retry::retry;
 use crate::running::Running;
 
 /// How long the journal may fail before the run ends.
-pub(super) const OUTAGE: Duration = Duration::from_secs(10);
+pub(super) const MAX_OUTAGE: Duration = Duration::from_secs(10);
 /// How often to take the record over again after a write of an earlier run came in between.
-const RETAKES: u32 = 5;
-/// With fewer retries than this, an action is still attempted so often if its process dies each time.
-const INTERRUPTIONS: u32 = 3;
+const MAX_RETAKES: u32 = 5;
 
 /// The record's id in the journal.
 pub(super) fn entry_id(saga: &str, id: &str) -> String {
     format!("saga:{saga}/{id}")
 }
 
+/// What the caller of a run has asked for.
+pub(super) enum Intent {
+    /// Begin the saga with this input, or continue it if it was begun with the same input.
+    Run { input: Value },
+    /// Continue a saga that exists.
+    Resume,
+    /// Continue a saga that exists, even if it is stuck.
+    Retry,
+}
+
 pub(super) struct Run<'a, C> {
     saga: &'a Saga<C>,
     guard: &'a Guard,
     env: Env,
-    entry: String,
-    /// The version of the entry that was seen last.
+    entry_id: String,
+    /// The version of the entry that this run has last read or written; `None` before the first write of a new saga.
     version: Option<u64>,
     pub(super) status: SagaStatus,
     /// The state before this run, if the saga existed.
     pub(super) state_before: Option<SagaState>,
+    /// Keeps `resume_all` in this process from taking the saga away from this run.
     running: Option<Running>,
 }
 
 impl<'a, C> Run<'a, C> {
-    /// Begins a saga, or takes an existing one over and changes it by `change`. After this, no earlier run can write
-    /// any more.
-    pub(super) async fn take(
-        saga: &'a Saga<C>,
-        guard: &'a Guard,
-        id: &str,
-        input: Option<&Value>,
-        change: impl Fn(&mut SagaStatus),
-    ) -> Result<Self> {
+    /// Begins a saga, or takes an existing one over. After this, no earlier run can write any more.
+    pub(super) async fn take_over(saga: &'a Saga<C>, guard: &'a Guard, id: &str, intent: &Intent) -> Result<Self> {
         let mut retakes = 0;
         loop {
-            let mut run = Self::load(saga, guard, id, input, &change).await?;
+            let mut run = Self::load(saga, guard, id, intent).await?;
             if run.status.is_settled() {
                 return Ok(run);
             }
-            (run.status.fence, run.status.run) = (guard.fence(), format!("{:032x}", run.env.bits()));
+            // The record names its owner: our fence, and a random id for this run.
+            run.status.fence = guard.fence();
+            run.status.run = format!("{:032x}", run.env.bits());
             run.running = Some(Running::new(guard, run.status.run.clone()));
             match run.write().await {
-                // A write of an earlier run arrived late. If it was a later holder's, the next round finds out.
-                Err(error) if error.is_lost() && retakes < RETAKES => retakes += 1,
-                written => return written.map(|()| run),
+                Ok(()) => return Ok(run),
+                // Another run wrote between our load and our write. That may be a late write of an earlier run, so we try again.
+                // If the other run belongs to a later holder, the next load fails.
+                Err(error) if error.is_lost() && retakes < MAX_RETAKES => retakes += 1,
+                Err(error) => return Err(error),
             }
         }
     }
 
-    async fn load(
-        saga: &'a Saga<C>,
-        guard: &'a Guard,
-        id: &str,
-        input: Option<&Value>,
-        change: impl Fn(&mut SagaStatus),
-    ) -> Result<Self> {
-        let (env, entry) = (internals::env(guard), entry_id(&saga.definition.name, id));
-        let found = retry(&env, OUTAGE, || saga.journal.load(&entry)).await?;
-        let (status, version, state_before) = match (found, input) {
-            (Some(found), input) => {
-                let mut status = read(&found)?;
-                if !status.is_settled() {
-                    saga.definition.check(&status, guard)?;
-                }
-                if input.is_some_and(|input| *input != status.input) {
-                    let message = format!(
-                        "saga {id:?} was begun with another input: use another id for new work, or resume this saga"
-                    );
-                    return Err(Error::new(ErrorKind::Mismatch, message));
-                }
-                let before = status.state;
-                saga.definition.note_interruption(&mut status, &env);
-                change(&mut status);
-                (status, Some(found.version), Some(before))
-            }
-            (None, Some(input)) => {
-                let Definition { name, version, .. } = &*saga.definition;
-                let steps = saga.definition.step_names();
-                let mut status = SagaStatus::new(name, *version, &steps, id, input.clone());
-                (status.lock, status.since) = (guard.name().to_owned(), env.wall());
-                (status, None, None)
-            }
-            (None, None) => {
-                let (name, journal) = (&saga.definition.name, saga.journal.location());
-                let message =
-                    format!("there is no saga {id:?} of {name:?} in the journal ({journal}): it may have expired");
-                return Err(Error::new(ErrorKind::Missing, message));
-            }
+    /// Reads the saga from the journal, or makes a new one. It writes nothing.
+    async fn load(saga: &'a Saga<C>, guard: &'a Guard, id: &str, intent: &Intent) -> Result<Self> {
+        let definition = &saga.definition;
+        let env = internals::env(guard);
+        let entry_id = entry_id(&definition.name, id);
+        let found = retry(&env, MAX_OUTAGE, || saga.journal.load(&entry_id)).await?;
+        let Some(entry) = found else {
+            let status = new_status(saga, guard, id, intent, &env)?;
+            return Ok(Self { saga, guard, env, entry_id, version: None, status, state_before: None, running: None });
         };
-        Ok(Self { saga, guard, env, entry, version, status, state_before, running: None })
+
+        let mut status = read_status(&entry)?;
+        if !status.is_settled() {
+            definition.check_may_continue(&status, guard)?;
+        }
+        if let Intent::Run { input } = intent
+            && *input != status.input
+        {
+            let message =
+                format!("saga {id:?} was begun with another input: use another id for new work, or resume this saga");
+            return Err(Error::new(ErrorKind::Mismatch, message));
+        }
+        let state_before = Some(status.state);
+        definition.count_interrupted_attempt(&mut status, &env);
+        if let Intent::Retry = intent {
+            status.unstick();
+        }
+        Ok(Self { saga, guard, env, entry_id, version: Some(entry.version), status, state_before, running: None })
     }
 
     /// Runs the steps until nothing is left to do.
@@ -123,62 +117,78 @@ impl<'a, C> Run<'a, C> {
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the lock is lost, or another run has taken the saga over; those of the journal.
-    pub(super) async fn drive(&mut self) -> Result<()> {
+    pub(super) async fn run_steps(&mut self) -> Result<()> {
         loop {
-            // `Guard::protect` notices a loss only when the work waits.
+            // The caller runs this under `Guard::protect`, but that notices a loss only while a step or the journal is waiting.
             if !self.guard.is_held() {
                 let lock = self.guard.name();
                 let message = format!("the lock {lock:?} is no longer held: its next holder can resume the saga");
                 return Err(Error::new(ErrorKind::Lost, message));
             }
-            let steps = &self.saga.definition.steps;
             let attempt = match self.status.next() {
-                Next::Act(at) => {
-                    let output = (steps[at].action)(self.call(at)).await;
-                    output.map(|output| self.status.action_done(at, output))
-                }
-                Next::Compensate(at) => {
-                    let compensated = (steps[at].compensation)(self.call(at)).await;
-                    compensated.map(|()| self.status.compensation_done(at))
-                }
+                Next::Act(index) => self.attempt_action(index).await,
+                Next::Compensate(index) => self.attempt_compensation(index).await,
                 Next::Nothing => return Ok(()),
             };
             match attempt {
                 Ok(()) => self.write().await?,
-                Err(failure) => self.fail(failure).await?,
+                Err(failure) => self.handle_failure(failure).await?,
             }
         }
     }
 
-    fn call(&self, at: usize) -> Call<C> {
-        Call { context: self.saga.context.clone(), status: self.status.clone(), at, fence: self.guard.fence() }
+    /// Runs the action of a step once, and updates the status if it succeeds.
+    async fn attempt_action(&mut self, index: usize) -> Result<(), Failure> {
+        let action = &self.saga.definition.steps[index].action;
+        let output = action(self.call(index)).await?;
+        self.status.action_done(index, output);
+        Ok(())
     }
 
-    /// Waits before the next attempt, or gives the step up.
-    async fn fail(&mut self, failure: Failure) -> Result<()> {
-        // If the fence was refused, a later holder may already work on this. Then nothing may be compensated here.
-        if failure.lost
-            && let Err(error) = self.guard.refresh().await
-            && error.is_lost()
-        {
-            return Err(error);
+    /// Runs the compensation of a step once, and updates the status if it succeeds.
+    async fn attempt_compensation(&mut self, index: usize) -> Result<(), Failure> {
+        let compensation = &self.saga.definition.steps[index].compensation;
+        compensation(self.call(index)).await?;
+        self.status.compensation_done(index);
+        Ok(())
+    }
+
+    fn call(&self, step_index: usize) -> Call<C> {
+        Call { context: self.saga.context.clone(), status: self.status.clone(), step_index, fence: self.guard.fence() }
+    }
+
+    /// Records a failed attempt at the active step. Then it waits before the next attempt, unless it gives the step up.
+    async fn handle_failure(&mut self, failure: Failure) -> Result<()> {
+        // If a service has refused our fence, a later holder may already work on this saga. Then this run must not compensate
+        // anything, so it asks the store whether its lock is lost.
+        if failure.says_hold_is_over {
+            match self.guard.refresh().await {
+                Err(error) if error.is_lost() => return Err(error),
+                _ => {}
+            }
         }
-        let saga = &self.saga.definition;
-        let (at, delays, what) = match self.status.next() {
-            Next::Act(at) => (at, &saga.action_delays, ""),
-            Next::Compensate(at) => (at, &saga.compensation_delays, "the compensation of "),
+        let definition = &self.saga.definition;
+        let (index, delays, prefix) = match self.status.next() {
+            Next::Act(index) => (index, &definition.action_delays, ""),
+            Next::Compensate(index) => (index, &definition.compensation_delays, "the compensation of "),
             Next::Nothing => return Ok(()),
         };
-        let (step, attempt) = (&self.status.steps[at].name, self.status.steps[at].attempts);
-        let message = format!("attempt {attempt} at {what}{step} failed: {failure}");
-        report(Some(self.guard), &format!("{}/{}", saga.name, self.status.id), "step_failed", message);
-        let delay = delays.after(attempt, &self.env).filter(|_| !saga.is_fatal(&failure));
-        match delay {
-            Some(_) => self.status.try_again(at, failure.to_string()),
-            None => self.status.give_up(failure.to_string()),
+        let step = &self.status.steps[index];
+        let attempt = step.attempts;
+        let message = format!("attempt {attempt} at {prefix}{} failed: {failure}", step.name);
+        report(Some(self.guard), &format!("{}/{}", definition.name, self.status.id), "step_failed", message);
+
+        let mut pause = Duration::ZERO;
+        match delays.after(attempt, &self.env) {
+            Some(delay) if !definition.is_fatal(&failure) => {
+                self.status.try_again(index, failure.to_string());
+                pause = delay;
+            }
+            // The retries are used up, or the failure is fatal.
+            _ => self.status.give_up(failure.to_string()),
         }
         self.write().await?;
-        self.env.sleep(delay.unwrap_or_default()).await;
+        self.env.sleep(pause).await;
         Ok(())
     }
 
@@ -192,77 +202,56 @@ impl<'a, C> Run<'a, C> {
         self.status.writes += 1;
         self.status.updated = self.env.wall();
         let keep = if self.status.is_settled() { Keep::For(self.saga.definition.keep) } else { Keep::UntilForgotten };
-        let (value, journal) = (self.status.encode(), &self.saga.journal);
-        // A repeated write is safe: at most one of them finds the version that was seen.
-        let write = || journal.write(&self.entry, self.version, &value, keep);
-        if let Written::Done(version) = retry(&self.env, OUTAGE, write).await? {
-            self.version = Some(version);
-            return Ok(());
-        }
-        let found = retry(&self.env, OUTAGE, || journal.load(&self.entry)).await?;
-        self.version = Some(self.own_version(found)?);
+        let value = self.status.encode();
+        let journal = &self.saga.journal;
+        // Repeating the write is safe, because at most one attempt finds the expected version.
+        let write = || journal.write(&self.entry_id, self.version, &value, keep);
+        let version = match retry(&self.env, MAX_OUTAGE, write).await? {
+            Written::Done(version) => version,
+            // Either another run has written, or an earlier attempt of ours has succeeded and its reply was lost.
+            Written::Conflict => {
+                let found = retry(&self.env, MAX_OUTAGE, || journal.load(&self.entry_id)).await?;
+                self.version_of_own_write(found)?
+            }
+        };
+        self.version = Some(version);
         Ok(())
     }
 
-    /// After a conflict: the version of the entry, if it is our own write, whose reply was lost.
-    fn own_version(&self, found: Option<Entry>) -> Result<u64> {
-        let SagaStatus { id, run, writes, fence, .. } = &self.status;
-        let Some(found) = found else {
+    /// The version of the entry, if it contains the last write of this run. Otherwise the run has lost the saga.
+    fn version_of_own_write(&self, found: Option<Entry>) -> Result<u64> {
+        let ours = &self.status;
+        let id = &ours.id;
+        let Some(entry) = found else {
             let message = format!("somebody deleted the journal record of saga {id:?} while it was running");
             return Err(Error::new(ErrorKind::Lost, message));
         };
-        let other = read(&found)?;
-        if (&other.run, &other.writes) == (run, writes) {
-            return Ok(found.version);
+        let stored = read_status(&entry)?;
+        if stored.run == ours.run && stored.writes == ours.writes {
+            return Ok(entry.version);
         }
-        let who = if other.fence > *fence { "a later holder of its lock" } else { "another run" };
-        let message = format!("saga {id:?} was taken over by {who}, with fence {}", other.fence);
+        let who = if stored.fence > ours.fence { "a later holder of its lock" } else { "another run" };
+        let message = format!("saga {id:?} was taken over by {who}, with fence {}", stored.fence);
         Err(Error::new(ErrorKind::Lost, message))
     }
 }
 
-fn read(entry: &Entry) -> Result<SagaStatus> {
-    let other = || Error::new(ErrorKind::Corrupt, format!("the journal record {:?} is not a saga", entry.id));
-    SagaStatus::read(entry)?.ok_or_else(other)
+/// The status with which a saga begins if the journal has no record of it. Only [`Intent::Run`] may begin one.
+fn new_status<C>(saga: &Saga<C>, guard: &Guard, id: &str, intent: &Intent, env: &Env) -> Result<SagaStatus> {
+    let Definition { name, version, .. } = &*saga.definition;
+    let Intent::Run { input } = intent else {
+        let journal = saga.journal.location();
+        let message = format!("there is no saga {id:?} of {name:?} in the journal ({journal}): it may have expired");
+        return Err(Error::new(ErrorKind::Missing, message));
+    };
+    let steps = saga.definition.step_names();
+    let mut status = SagaStatus::new(name, *version, &steps, id, input.clone());
+    status.lock = guard.name().to_owned();
+    status.since = env.wall();
+    Ok(status)
 }
 
-impl<C> Definition<C> {
-    /// Whether this definition may continue the saga under this hold.
-    fn check(&self, status: &SagaStatus, guard: &Guard) -> Result<()> {
-        let SagaStatus { id, saga, version, steps, lock, fence, .. } = status;
-        let theirs: Vec<&str> = steps.iter().map(|step| step.name.as_str()).collect();
-        let ours = self.step_names();
-        let (kind, message) = if (*version, &theirs) != (self.version, &ours) {
-            let (theirs, ours, own) = (theirs.join(", "), ours.join(", "), self.version);
-            let message = format!(
-                "saga {id:?} of {saga:?} was begun with version {version} ({theirs}), but this program has version {own} ({ours}): \
-                 finish it with its own version first"
-            );
-            (ErrorKind::Mismatch, message)
-        } else if lock != guard.name() {
-            let message =
-                format!("saga {id:?} runs under the lock {lock:?}, not under {:?}: take that lock", guard.name());
-            (ErrorKind::Mismatch, message)
-        } else if *fence > guard.fence() {
-            (ErrorKind::Lost, format!("saga {id:?} was taken over by a later holder of its lock, with fence {fence}"))
-        } else {
-            return Ok(());
-        };
-        Err(Error::new(kind, message))
-    }
-
-    /// If an attempt was running when the earlier run ended, it counts as failed.
-    fn note_interruption(&self, status: &mut SagaStatus, env: &Env) {
-        let (at, delays) = match status.next() {
-            Next::Act(at) => (at, &self.action_delays),
-            Next::Compensate(at) => (at, &self.compensation_delays),
-            Next::Nothing => return,
-        };
-        let attempts = status.steps[at].attempts;
-        let error = format!("attempt {attempts} was interrupted: its process died, or lost the lock");
-        match delays.after(attempts, env).is_none() && attempts >= INTERRUPTIONS {
-            true => status.give_up(error),
-            false => status.try_again(at, error),
-        }
-    }
+fn read_status(entry: &Entry) -> Result<SagaStatus> {
+    let not_a_saga = || Error::new(ErrorKind::Corrupt, format!("the journal record {:?} is not a saga", entry.id));
+    SagaStatus::read(entry)?.ok_or_else(not_a_saga)
 }

@@ -44,9 +44,9 @@ pub struct SagaStatus {
     pub lock: String,
     /// The fence of the latest holder that has continued it.
     pub fence: Fence,
-    /// The run that wrote this, and the number of its writes. With these, a run recognises its own record when a reply
-    /// was lost.
+    /// The random id of the run that wrote this. By this and `writes`, a run recognises its own write when a reply was lost.
     pub(super) run: String,
+    /// How often the record was written.
     pub(super) writes: u64,
     /// Its state.
     pub state: SagaState,
@@ -90,7 +90,7 @@ pub struct SagaStep {
     /// The error of the last failed attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some_even_if_null")]
     pub(super) output: Option<Value>,
 }
 
@@ -111,7 +111,7 @@ pub enum StepState {
     Undone,
 }
 
-/// What to do next. The number is that of the step.
+/// What to do next. The number is the index of the step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Act(usize),
@@ -120,10 +120,10 @@ pub(super) enum Next {
 }
 
 impl SagaStatus {
-    /// A saga whose first action is about to run.
+    /// A saga whose first action is about to run. The run fills in the lock, the fence, its own id and the times.
     pub(super) fn new(saga: &str, version: u32, steps: &[&str], id: &str, input: Value) -> Self {
-        let step = |name: &&str| SagaStep {
-            name: (*name).to_owned(),
+        let pending_step = |name: &str| SagaStep {
+            name: name.to_owned(),
             state: StepState::Pending,
             attempts: 0,
             error: None,
@@ -133,7 +133,7 @@ impl SagaStatus {
             head: Head::new(KIND),
             saga: saga.to_owned(),
             version,
-            steps: steps.iter().map(step).collect(),
+            steps: steps.iter().copied().map(pending_step).collect(),
             id: id.to_owned(),
             lock: String::new(),
             fence: Fence::NONE,
@@ -145,7 +145,8 @@ impl SagaStatus {
             since: 0,
             updated: 0,
         };
-        status.begin(0);
+        let first_step = 0;
+        status.begin_action(first_step);
         status
     }
 
@@ -182,84 +183,111 @@ impl SagaStatus {
             let names: Vec<_> = self.steps.iter().map(|step| step.name.as_str()).collect();
             return Err(invalid(format!("saga {:?} has no step {step:?}, only {}", self.saga, names.join(", "))));
         };
+        let Some(output) = &found.output else { return Ok(None) };
         let what = || format!("the output of step {step:?} of saga {:?}", self.id);
-        found.output.as_ref().map(|output| typed(output, what)).transpose()
+        from_json(output, what).map(Some)
     }
 
     pub(super) fn next(&self) -> Next {
-        let active = |state| self.steps.iter().position(|step| step.state == state);
         match self.state {
-            SagaState::Running => active(StepState::Begun).map_or(Next::Nothing, Next::Act),
-            SagaState::Compensating => active(StepState::Undoing).map_or(Next::Nothing, Next::Compensate),
+            SagaState::Running => match self.index_of_step_in(StepState::Begun) {
+                Some(index) => Next::Act(index),
+                None => Next::Nothing,
+            },
+            SagaState::Compensating => match self.index_of_step_in(StepState::Undoing) {
+                Some(index) => Next::Compensate(index),
+                None => Next::Nothing,
+            },
             SagaState::Completed | SagaState::Compensated | SagaState::Stuck => Next::Nothing,
         }
     }
 
-    /// The action of step `at` was carried out. The next one begins with the same write.
-    pub(super) fn action_done(&mut self, at: usize, output: Value) {
-        let step = &mut self.steps[at];
-        (step.state, step.output, step.error) = (StepState::Done, Some(output), None);
-        match at + 1 < self.steps.len() {
-            true => self.begin(at + 1),
-            false => self.state = SagaState::Completed,
+    fn index_of_step_in(&self, state: StepState) -> Option<usize> {
+        self.steps.iter().position(|step| step.state == state)
+    }
+
+    /// The action of a step was carried out. The next one begins with the same write.
+    pub(super) fn action_done(&mut self, index: usize, output: Value) {
+        let step = &mut self.steps[index];
+        step.state = StepState::Done;
+        step.output = Some(output);
+        step.error = None;
+        let next_index = index + 1;
+        if next_index < self.steps.len() {
+            self.begin_action(next_index);
+        } else {
+            self.state = SagaState::Completed;
         }
     }
 
-    fn begin(&mut self, at: usize) {
-        (self.steps[at].state, self.steps[at].attempts) = (StepState::Begun, 1);
+    fn begin_action(&mut self, index: usize) {
+        let step = &mut self.steps[index];
+        step.state = StepState::Begun;
+        step.attempts = 1;
     }
 
-    /// The compensation of step `at` was carried out. The one before it begins with the same write.
-    pub(super) fn compensation_done(&mut self, at: usize) {
-        (self.steps[at].state, self.steps[at].error) = (StepState::Undone, None);
-        match at.checked_sub(1) {
-            Some(before) => self.compensate(before),
-            None => self.state = SagaState::Compensated,
+    /// The compensation of a step was carried out. That of the step before it begins with the same write.
+    pub(super) fn compensation_done(&mut self, index: usize) {
+        let step = &mut self.steps[index];
+        step.state = StepState::Undone;
+        step.error = None;
+        if index > 0 {
+            self.begin_compensation(index - 1);
+        } else {
+            self.state = SagaState::Compensated;
         }
     }
 
-    fn compensate(&mut self, at: usize) {
-        let step = &mut self.steps[at];
-        (step.state, step.attempts, step.error) = (StepState::Undoing, 1, None);
+    fn begin_compensation(&mut self, index: usize) {
+        let step = &mut self.steps[index];
+        step.state = StepState::Undoing;
+        step.attempts = 1;
+        step.error = None;
     }
 
-    /// An attempt at step `at` failed, and another one follows.
-    pub(super) fn try_again(&mut self, at: usize, error: String) {
-        let step = &mut self.steps[at];
-        (step.attempts, step.error) = (step.attempts.saturating_add(1), Some(error));
+    /// An attempt at a step failed, and another one follows.
+    pub(super) fn try_again(&mut self, index: usize, error: String) {
+        let step = &mut self.steps[index];
+        step.attempts = step.attempts.saturating_add(1);
+        step.error = Some(error);
     }
 
     /// The active step failed for good.
     pub(super) fn give_up(&mut self, error: String) {
         match self.next() {
-            Next::Act(at) => {
-                self.cause = Some(format!("{} failed: {error}", self.steps[at].name));
+            Next::Act(index) => {
+                self.cause = Some(format!("{} failed: {error}", self.steps[index].name));
                 self.state = SagaState::Compensating;
-                self.compensate(at);
+                // The failed step is compensated too, because its action may have done something.
+                self.begin_compensation(index);
             }
-            Next::Compensate(at) => {
-                self.steps[at].error = Some(error);
+            Next::Compensate(index) => {
+                self.steps[index].error = Some(error);
                 self.state = SagaState::Stuck;
             }
             Next::Nothing => {}
         }
     }
 
+    /// If the saga is stuck, begins the failed compensation again, with all its retries.
     pub(super) fn unstick(&mut self) {
-        let stuck = self.steps.iter().position(|step| step.state == StepState::Undoing);
-        if let (SagaState::Stuck, Some(at)) = (self.state, stuck) {
+        if self.state != SagaState::Stuck {
+            return;
+        }
+        if let Some(index) = self.index_of_step_in(StepState::Undoing) {
             self.state = SagaState::Compensating;
-            self.compensate(at);
+            self.begin_compensation(index);
         }
     }
 }
 
-/// A value that is there, also if it is `null`: the output of an action that returns `()` or `None`.
-fn present<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Value>, D::Error> {
+/// Reads a field as `Some`, even if it is `null`. That is the output of an action that returns `()` or `None`.
+fn some_even_if_null<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Value>, D::Error> {
     Value::deserialize(value).map(Some)
 }
 
-pub(super) fn typed<T: DeserializeOwned>(value: &Value, what: impl Fn() -> String) -> Result<T> {
+/// Converts a stored input or output to the type that the user asks for. `what` names the value for the error.
+pub(super) fn from_json<T: DeserializeOwned>(value: &Value, what: impl Fn() -> String) -> Result<T> {
     T::deserialize(value).map_err(|error| {
         let message = format!("{} does not have the requested type: {error}", what());
         Error::with_source(ErrorKind::Invalid, message, error)
