@@ -7,14 +7,15 @@ use serde_json::{Map, Value};
 pub(super) fn convert(record: &[u8]) -> Option<Value> {
     let mut record: Map<String, Value> = serde_json::from_slice(record).ok()?;
     match record.get("kind")?.as_str()? {
-        "two-phase" => transaction(&mut record)?,
-        "saga" => saga(&mut record)?,
+        "two-phase" => convert_transaction(&mut record)?,
+        "saga" => convert_saga(&mut record)?,
         _ => return None,
     }
-    Some(record.into())
+    Some(Value::Object(record))
 }
 
-fn transaction(record: &mut Map<String, Value>) -> Option<()> {
+/// Splits `state` into `decision` and `done`, and turns two lists into maps. Returns `None` if the record has another shape.
+fn convert_transaction(record: &mut Map<String, Value>) -> Option<()> {
     let (decision, done) = match record.remove("state")?.as_str()? {
         "preparing" => (None, false),
         "committed" => (Some("commit"), false),
@@ -23,18 +24,33 @@ fn transaction(record: &mut Map<String, Value>) -> Option<()> {
         "done-aborted" => (Some("roll-back"), true),
         _ => return None,
     };
-    record.extend([("decision".to_owned(), decision.into()), ("done".to_owned(), done.into())]);
-    for (field, key, value) in [("participants", "name", "location"), ("heuristics", "participant", "did")] {
-        if let Some(list) = record.get_mut(field) {
-            let pair = |item: &Value| Some((item.get(key)?.as_str()?.to_owned(), item.get(value)?.clone()));
-            *list = list.as_array()?.iter().map(pair).collect::<Option<Map<_, _>>>()?.into();
-        }
+    record.insert("decision".to_owned(), Value::from(decision));
+    record.insert("done".to_owned(), Value::from(done));
+    if let Some(participants) = record.get_mut("participants") {
+        *participants = list_to_map(participants, "name", "location")?;
+    }
+    if let Some(heuristics) = record.get_mut("heuristics") {
+        *heuristics = list_to_map(heuristics, "participant", "did")?;
     }
     Some(())
 }
 
-fn saga(record: &mut Map<String, Value>) -> Option<()> {
+/// Turns a list of objects into a map. One field of each object becomes its key, and another one its value.
+fn list_to_map(list: &Value, key_field: &str, value_field: &str) -> Option<Value> {
+    let mut map = Map::new();
+    for item in list.as_array()? {
+        let key = item.get(key_field)?.as_str()?;
+        let value = item.get(value_field)?;
+        map.insert(key.to_owned(), value.clone());
+    }
+    Some(Value::Object(map))
+}
+
+/// Turns the object `cause` into one text. Returns `None` if the record has another shape.
+fn convert_saga(record: &mut Map<String, Value>) -> Option<()> {
     let cause = record.get_mut("cause")?;
-    *cause = format!("{} failed: {}", cause.get("step")?.as_str()?, cause.get("error")?.as_str()?).into();
+    let step = cause.get("step")?.as_str()?;
+    let error = cause.get("error")?.as_str()?;
+    *cause = Value::String(format!("{step} failed: {error}"));
     Some(())
 }

@@ -3,8 +3,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tenure::Result;
-use tenure::internals::Env;
-use tenure::internals::Mutex;
+use tenure::internals::{Env, Mutex};
 
 use super::{Entry, Journal, Keep, Written};
 use crate::micros;
@@ -13,10 +12,10 @@ use crate::micros;
 #[derive(Clone, Debug)]
 pub struct MemoryJournal {
     env: Env,
-    /// With the times at which they expire.
     entries: Arc<Mutex<Entries>>,
 }
 
+/// For each id, the entry and the time at which it expires, if it does.
 type Entries = BTreeMap<String, (Entry, Option<u64>)>;
 
 impl MemoryJournal {
@@ -31,8 +30,8 @@ impl MemoryJournal {
         Self { env, entries: Arc::default() }
     }
 
-    /// Runs `work` on the entries that have not expired, with the time.
-    fn with<T>(&self, work: impl FnOnce(&mut Entries, u64) -> T) -> T {
+    /// Deletes the entries that have expired, and runs `work` on the others. `work` also gets the present time.
+    fn with_entries<T>(&self, work: impl FnOnce(&mut Entries, u64) -> T) -> T {
         let now = self.env.wall();
         let mut entries = self.entries.lock();
         entries.retain(|_, (_, expires)| expires.is_none_or(|expires| now < expires));
@@ -49,16 +48,16 @@ impl Default for MemoryJournal {
 #[async_trait]
 impl Journal for MemoryJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
-        Ok(self.with(|entries, _| entries.get(id).map(|(entry, _)| entry.clone())))
+        Ok(self.with_entries(|entries, _now| entries.get(id).map(|(entry, _)| entry.clone())))
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        Ok(self.with(|entries, now| {
-            let present = entries.get(id).map(|(entry, _)| entry.version);
-            if present != expected {
+        Ok(self.with_entries(|entries, now| {
+            let stored_version = entries.get(id).map(|(entry, _)| entry.version);
+            if stored_version != expected {
                 return Written::Conflict;
             }
-            let version = present.unwrap_or(0) + 1;
+            let version = stored_version.unwrap_or(0) + 1;
             let expires = match keep {
                 Keep::UntilForgotten => None,
                 Keep::For(time) => Some(now.saturating_add(micros(time))),
@@ -70,24 +69,27 @@ impl Journal for MemoryJournal {
     }
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
-        Ok(self.with(|entries, _| {
-            let found = entries.get(id).is_some_and(|(entry, _)| entry.version == expected);
-            found && entries.remove(id).is_some()
+        Ok(self.with_entries(|entries, _now| {
+            let has_expected_version = entries.get(id).is_some_and(|(entry, _)| entry.version == expected);
+            if has_expected_version {
+                entries.remove(id);
+            }
+            has_expected_version
         }))
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
-        Ok(self.with(|entries, _| entries.values().map(|(entry, _)| entry.clone()).collect()))
+        Ok(self.with_entries(|entries, _now| entries.values().map(|(entry, _)| entry.clone()).collect()))
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
-        let unsettled = |entries: &mut Entries, _| {
+        let unsettled = |entries: &mut Entries, _now| {
             entries.values().filter(|(_, expires)| expires.is_none()).map(|(entry, _)| entry.clone()).collect()
         };
-        Ok(self.with(unsettled))
+        Ok(self.with_entries(unsettled))
     }
 
-    /// This project's tests need no disk.
+    /// Claims to be durable, so that this project's tests can run a coordinator without a disk.
     #[cfg(feature = "internals")]
     async fn require_durable(&self) -> Result<()> {
         Ok(())

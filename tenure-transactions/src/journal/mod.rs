@@ -125,9 +125,9 @@ pub enum Keep {
     For(Duration),
 }
 
-#[cfg(any(feature = "postgres", feature = "redis"))]
 /// The longest time that journals add to a date, a thousand years. With much more, Postgres and Redis refuse the write.
-const LONGEST: Duration = Duration::from_secs(1_000 * 365 * 86_400);
+#[cfg(any(feature = "postgres", feature = "redis"))]
+const LONGEST_KEEP: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,13 +157,14 @@ pub async fn open_journal(url: &str) -> Result<Arc<dyn Journal>> {
         Ok(Layout::Server(_)) => Ok(Arc::new(RedisJournal::connect(url).await?)),
         #[cfg(feature = "postgres")]
         Ok(Layout::Postgres(_)) => Ok(Arc::new(PostgresJournal::connect(url).await?)),
-        Err(error)
-            if ["sqlite", "redis", "valkey", "unix", "postgres"].iter().any(|scheme| url.starts_with(scheme)) =>
-        {
-            Err(error)
-        }
+        // The URL is meant for a journal but is invalid, and the parser's error says why.
+        Err(error) if has_journal_scheme(url) => Err(error),
         _ => Err(invalid(format!("unsupported journal URL: {expected}"))),
     }
+}
+
+fn has_journal_scheme(url: &str) -> bool {
+    ["sqlite", "redis", "valkey", "unix", "postgres"].iter().any(|scheme| url.starts_with(scheme))
 }
 
 /// The fields that every record in a journal begins with.
@@ -199,13 +200,20 @@ impl Entry {
             return Ok(None);
         }
         if head.format != FORMAT {
-            let (id, format) = (&self.id, head.format);
+            let id = &self.id;
+            let format = head.format;
             let message =
                 format!("the journal record {id:?} has format {format}, but this program reads {FORMAT}: upgrade it");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let converted = |error| earlier::convert(&self.value).map_or(Err(error), serde_json::from_value);
-        serde_json::from_slice(&self.value).or_else(converted).map(Some).map_err(damaged)
+        let error = match serde_json::from_slice(&self.value) {
+            Ok(record) => return Ok(Some(record)),
+            Err(error) => error,
+        };
+        // The first release wrote records of another shape, under the same format number.
+        let Some(converted) = earlier::convert(&self.value) else { return Err(damaged(error)) };
+        let record = serde_json::from_value(converted).map_err(damaged)?;
+        Ok(Some(record))
     }
 
     /// The lock of the record, even if the rest cannot be read.

@@ -5,7 +5,7 @@ use tenure::Result;
 use tenure::internals::PostgresServer;
 use tokio_postgres::{Client, Row};
 
-use super::{Entry, Journal, Keep, LONGEST, Written};
+use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 
 /// A journal in the table `tenure_journal` of a Postgres database, 12 or newer.
 ///
@@ -55,23 +55,30 @@ impl PostgresJournal {
         self.0.migrate(Self::MIGRATION).await
     }
 
-    /// The entries of those rows, once the synchronous standbys have them. A write whose wait for them was cancelled is visible, but a
-    /// failover may undo it. Locking a row is a later write, whose commit waits again.
+    /// Returns the entries in these rows of [`ENTRIES`], once the synchronous standbys have them.
+    ///
+    /// A write waits for the standbys at its commit. If that wait is cancelled, the write is visible, but a failover may undo it.
+    /// So this locks one of the rows. That is a later write, and its commit waits for the standbys again.
     async fn confirmed(&self, rows: &[Row]) -> Result<Vec<Entry>> {
         const LOCK: &str = "SELECT FROM tenure_journal WHERE id = ANY ($1) LIMIT 1 FOR KEY SHARE";
-        let ids: Vec<&str> = rows.iter().filter(|row| row.get(3)).map(|row| row.get(0)).collect();
+        let ids: Vec<&str> = rows.iter().filter(|row| needs_confirmation(row)).map(|row| row.get("id")).collect();
         if !ids.is_empty() {
             self.0.write(async |client| client.execute(LOCK, &[&ids]).await).await?;
         }
-        Ok(rows.iter().map(entry).collect())
+        Ok(rows.iter().map(entry_from_row).collect())
     }
 }
 
-/// Selects entries, and whether they have to be confirmed. A user who cannot write cannot act on them.
+/// Selects entries. The fourth column says whether they have to be [confirmed](PostgresJournal::confirmed): if the server has
+/// synchronous standbys, and this session may write. A session that cannot write cannot act on the entries.
 const ENTRIES: &str = "SELECT id, version, value, current_setting('synchronous_standby_names') <> ''
     AND current_setting('transaction_read_only') = 'off' AND has_table_privilege(tableoid, 'UPDATE') FROM tenure_journal";
 
-fn entry(row: &Row) -> Entry {
+fn needs_confirmation(row: &Row) -> bool {
+    row.get(3)
+}
+
+fn entry_from_row(row: &Row) -> Entry {
     Entry { id: row.get(0), version: row.get::<_, i64>(1) as u64, value: row.get(2) }
 }
 
@@ -80,7 +87,8 @@ impl Journal for PostgresJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
         let load = format!("{ENTRIES} WHERE id = $1 AND (expires IS NULL OR expires > now())");
         let rows = self.0.read(async |client| client.query(&load, &[&id]).await).await?;
-        Ok(self.confirmed(&rows).await?.pop())
+        let entries = self.confirmed(&rows).await?;
+        Ok(entries.into_iter().next())
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
@@ -94,9 +102,10 @@ impl Journal for PostgresJournal {
             WHERE id = $1 AND version = $4 AND (expires IS NULL OR expires > now()) RETURNING version";
         const SWEEP: &str = "DELETE FROM tenure_journal WHERE id IN
             (SELECT id FROM tenure_journal WHERE expires <= now() LIMIT 20 FOR UPDATE SKIP LOCKED)";
+        // Without a number of seconds, the statements compute `expires` as NULL.
         let seconds: Option<f64> = match keep {
             Keep::UntilForgotten => None,
-            Keep::For(time) => Some(time.min(LONGEST).as_secs_f64()),
+            Keep::For(time) => Some(time.min(LONGEST_KEEP).as_secs_f64()),
         };
         let write = async |client: &Client| match expected {
             None => client.query_opt(FIRST, &[&id, &value, &seconds]).await,
@@ -104,10 +113,14 @@ impl Journal for PostgresJournal {
         };
         let row = self.0.write(write).await?;
         if seconds.is_some() {
-            // Each write of an entry that expires deletes some that have expired.
+            // Each write of an entry that expires also deletes some that have expired. It does not matter whether that succeeds, so
+            // it runs through `read`, which does not check that a change is confirmed.
             let _ = self.0.read(async |client| client.execute(SWEEP, &[]).await).await;
         }
-        Ok(row.map_or(Written::Conflict, |row| Written::Done(row.get::<_, i64>(0) as u64)))
+        match row {
+            Some(row) => Ok(Written::Done(row.get::<_, i64>("version") as u64)),
+            None => Ok(Written::Conflict),
+        }
     }
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
@@ -120,7 +133,7 @@ impl Journal for PostgresJournal {
         const LIST: &str = "SELECT id, version, value FROM tenure_journal
             WHERE expires IS NULL OR expires > now() ORDER BY id COLLATE \"C\"";
         let rows = self.0.read(async |client| client.query(LIST, &[]).await).await?;
-        Ok(rows.iter().map(entry).collect())
+        Ok(rows.iter().map(entry_from_row).collect())
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {

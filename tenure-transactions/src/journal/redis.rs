@@ -7,9 +7,18 @@ use tenure::ErrorKind;
 use tenure::Result;
 use tenure::internals::{RedisCommands, RedisScript};
 
-use super::{Entry, Journal, Keep, LONGEST, Written};
+use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 
 static CHANGE: LazyLock<RedisScript> = LazyLock::new(|| RedisScript::new(include_str!("redis.lua")));
+/// The script's answer if the entry does not have the expected version.
+const CONFLICT: u64 = 0;
+
+/// An entry is a hash with these two fields.
+const VERSION_FIELD: &str = "v";
+const VALUE_FIELD: &str = "d";
+
+/// How many entries are requested at the same time.
+const LOADS_AT_ONCE: usize = 100;
 
 /// A journal on one Redis or Valkey server, 7.0 or newer, under the keys `prefix:journal:{id}`.
 ///
@@ -53,19 +62,24 @@ impl RedisJournal {
         format!("{}:journal:{{{id}}}", self.0.prefix()).into_bytes()
     }
 
-    /// The records with these ids, many at once.
+    /// The entries with these ids, except those that do not exist.
     async fn load_all(&self, ids: &[String]) -> Result<Vec<Entry>> {
         let mut found = Vec::new();
-        for some in ids.chunks(100) {
-            found.extend(try_join_all(some.iter().map(|id| self.load(id))).await?.into_iter().flatten());
+        for batch in ids.chunks(LOADS_AT_ONCE) {
+            let loaded = try_join_all(batch.iter().map(|id| self.load(id))).await?;
+            found.extend(loaded.into_iter().flatten());
         }
         Ok(found)
     }
 
+    /// Runs the script that writes or deletes an entry. `args` begins with the expected version. For a write, the value and
+    /// the milliseconds to keep it follow. Returns [`CONFLICT`] if nothing has changed, and after a write the new version.
     async fn change(&self, id: &str, args: &[&[u8]]) -> Result<u64> {
         let what = format!("the journal's record {id:?}");
-        let args = [&[id.as_bytes()], args].concat();
-        let value = self.0.run(&what, &CHANGE, &[&self.key(id), self.unsettled_key().as_bytes()], &args).await?;
+        let id_and_args = [&[id.as_bytes()], args].concat();
+        let entry_key = self.key(id);
+        let unsettled_key = self.unsettled_key();
+        let value = self.0.run(&what, &CHANGE, &[&entry_key, unsettled_key.as_bytes()], &id_and_args).await?;
         redis::from_redis_value(value).map_err(|_| self.0.unreadable(&what))
     }
 }
@@ -74,33 +88,55 @@ impl RedisJournal {
 impl Journal for RedisJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
         let what = format!("the journal's record {id:?}");
-        let answer = self.0.ask(&what, redis::cmd("HMGET").arg(self.key(id)).arg("v").arg("d")).await?;
+        let answer =
+            self.0.ask(&what, redis::cmd("HMGET").arg(self.key(id)).arg(VERSION_FIELD).arg(VALUE_FIELD)).await?;
         let (version, value): (Option<u64>, Option<Vec<u8>>) =
             redis::from_redis_value(answer).map_err(|_| self.0.unreadable(&what))?;
-        Ok(version.zip(value).map(|(version, value)| Entry { id: id.to_owned(), version, value }))
+        match (version, value) {
+            (Some(version), Some(value)) => Ok(Some(Entry { id: id.to_owned(), version, value })),
+            _ => Ok(None),
+        }
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        let expected = expected.map(|version| version.to_string()).unwrap_or_default();
-        let keep = match keep {
-            Keep::UntilForgotten => String::new(),
-            Keep::For(time) => time.min(LONGEST).as_millis().max(1).to_string(),
+        // For the script, an empty version means "no entry", and an empty time means "no expiry".
+        let expected = match expected {
+            None => String::new(),
+            Some(version) => version.to_string(),
         };
-        match self.change(id, &[expected.as_bytes(), value, keep.as_bytes()]).await? {
-            0 => Ok(Written::Conflict),
+        let keep_millis = match keep {
+            Keep::UntilForgotten => String::new(),
+            Keep::For(time) => {
+                let millis = time.min(LONGEST_KEEP).as_millis();
+                millis.max(1).to_string()
+            }
+        };
+        match self.change(id, &[expected.as_bytes(), value, keep_millis.as_bytes()]).await? {
+            CONFLICT => Ok(Written::Conflict),
             version => Ok(Written::Done(version)),
         }
     }
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
-        Ok(self.change(id, &[expected.to_string().as_bytes()]).await? != 0)
+        // Without a value, the script deletes the entry.
+        let answer = self.change(id, &[expected.to_string().as_bytes()]).await?;
+        Ok(answer != CONFLICT)
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
-        let start = format!("{}:journal:{{", self.0.prefix());
-        let keys = self.0.scan("listing the journal", &format!("{start}*}}")).await?;
-        let id = |key: &String| Some(key.strip_prefix(&start)?.strip_suffix('}')?.to_owned());
-        self.load_all(&keys.iter().filter_map(id).collect::<Vec<_>>()).await
+        // The keys are `prefix:journal:{id}`, with the braces.
+        let before_id = format!("{}:journal:{{", self.0.prefix());
+        let after_id = '}';
+        let keys = self.0.scan("listing the journal", &format!("{before_id}*{after_id}")).await?;
+        let mut ids = Vec::new();
+        for key in &keys {
+            if let Some(rest) = key.strip_prefix(&before_id)
+                && let Some(id) = rest.strip_suffix(after_id)
+            {
+                ids.push(id.to_owned());
+            }
+        }
+        self.load_all(&ids).await
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {

@@ -3,7 +3,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rusqlite::{Connection, OpenFlags, OptionalExtension, Row, TransactionBehavior, params, params_from_iter};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, Transaction, TransactionBehavior, params};
 use tenure::internals::{Env, SqliteOpenFile, spawn_thread, sqlite_create, sqlite_explain, sqlite_options};
 use tenure::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
@@ -36,6 +36,7 @@ pub struct SqliteJournal {
     env: Env,
 }
 
+/// Work for the thread that has the connection.
 type Job = Box<dyn FnOnce(&mut Connection) + Send>;
 
 impl SqliteJournal {
@@ -50,86 +51,133 @@ impl SqliteJournal {
     ///
     /// The file may have been created.
     pub async fn connect(url: &str) -> Result<Self> {
-        let (path, busy_timeout, create) = sqlite_options(url)?;
-        let (jobs, queue) = mpsc::channel::<Job>();
-        let (tell, opened) = oneshot::channel();
+        let (path, busy_timeout, may_create) = sqlite_options(url)?;
+        let (jobs, job_queue) = mpsc::channel::<Job>();
+        let (send_opened, opened) = oneshot::channel();
         let path = Arc::new(path);
-        let file = path.clone();
-        let work = move || {
-            let created = if create { sqlite_create(&file) } else { Ok(()) };
-            match created.and_then(|()| Ok((SqliteOpenFile::new(&file)?, open(&file, busy_timeout)?))) {
-                Ok((_open, mut connection)) => {
-                    let _ = tell.send(Ok(()));
-                    queue.into_iter().for_each(|job| job(&mut connection));
+        let thread_path = path.clone();
+        let work = move || match Database::open(&thread_path, busy_timeout, may_create) {
+            Ok(mut database) => {
+                let _ = send_opened.send(Ok(()));
+                // The loop ends when the last clone of the journal is dropped.
+                for job in job_queue {
+                    job(&mut database.connection);
                 }
-                Err(error) => _ = tell.send(Err(error)),
+            }
+            Err(error) => {
+                let _ = send_opened.send(Err(error));
             }
         };
         spawn_thread("tenure-journal", work).map_err(|error| {
             let message = format!("the operating system refused a thread for {}: {error}", path.display());
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
-        opened.await.map_err(|_| thread_ended(&path, ErrorKind::Unavailable))??;
-        Ok(Self { path, jobs, env: Env::system() })
+        match opened.await {
+            Ok(Ok(())) => Ok(Self { path, jobs, env: Env::system() }),
+            Ok(Err(error)) => Err(error),
+            Err(_) => Err(thread_ended(&path, ErrorKind::Unavailable)),
+        }
     }
 
     /// Runs `work` on the connection's thread.
-    async fn with<T: Send + 'static>(
+    async fn on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (tell, answer) = oneshot::channel();
-        let job: Job = Box::new(move |connection| _ = tell.send(work(connection)));
+        let (send_answer, answer) = oneshot::channel();
+        let job: Job = Box::new(move |connection| {
+            let _ = send_answer.send(work(connection));
+        });
         self.jobs.send(job).map_err(|_| thread_ended(&self.path, ErrorKind::Unavailable))?;
-        let answer = answer.await.map_err(|_| thread_ended(&self.path, ErrorKind::NoReply))?;
-        answer.map_err(|error| sqlite_explain(&self.path, error))
+        // If the thread ends after it has got the job, it may have carried the job out.
+        let result = answer.await.map_err(|_| thread_ended(&self.path, ErrorKind::NoReply))?;
+        result.map_err(|error| sqlite_explain(&self.path, error))
     }
 
-    async fn query(&self, statement: &'static str, now: Option<i64>) -> Result<Vec<Entry>> {
-        self.with(move |connection| connection.prepare(statement)?.query_map(params_from_iter(now), entry)?.collect())
-            .await
+    async fn query(&self, sql: &'static str, params: impl Params + Send + 'static) -> Result<Vec<Entry>> {
+        let query = move |connection: &mut Connection| {
+            let mut statement = connection.prepare(sql)?;
+            statement.query_map(params, entry_from_row)?.collect()
+        };
+        self.on_thread(query).await
     }
 }
 
-fn open(path: &Path, busy_timeout: Duration) -> Result<Connection> {
+/// The open file of a journal.
+struct Database {
+    connection: Connection,
+    /// Marks the file as open in this process. It has to outlive the connection, so it is the last field.
+    _open_file: SqliteOpenFile,
+}
+
+impl Database {
+    fn open(path: &Path, busy_timeout: Duration, may_create: bool) -> Result<Self> {
+        if may_create {
+            sqlite_create(path)?;
+        }
+        let open_file = SqliteOpenFile::new(path)?;
+        let connection = open_connection(path, busy_timeout)?;
+        Ok(Self { connection, _open_file: open_file })
+    }
+}
+
+/// Connects to an existing file, with settings that make each commit durable.
+fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
     let explain = |error| sqlite_explain(path, error);
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    if matches!(path.try_exists(), Ok(false)) {
+    let is_certainly_missing = matches!(path.try_exists(), Ok(false));
+    if is_certainly_missing {
         return Err(Error::new(ErrorKind::Missing, format!("there is no journal at {}", path.display())));
     }
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut connection = Connection::open_with_flags(path, flags).map_err(explain)?;
     connection.busy_timeout(busy_timeout).map_err(explain)?;
     // On macOS, a plain sync leaves the data in the disk's cache. Other systems ignore this.
     connection.execute_batch("PRAGMA fullfsync = ON").map_err(explain)?;
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL").map_err(explain)?;
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(explain)?;
-    let marks = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
-                 FROM pragma_application_id, pragma_user_version";
-    let read = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
-    let (application, version, tables): (i64, i64, i64) = tx.query_row(marks, [], read).map_err(explain)?;
-    match (application, version) {
-        (APPLICATION_ID, VERSION) => {}
-        (0, 0) if tables == 0 => {
-            let marks = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};");
-            tx.execute_batch(&(SCHEMA.to_owned() + &marks)).map_err(explain)?;
-        }
-        _ => {
-            let message = format!(
-                "{} is not a journal of this version, and was not changed: use another file (locks need one of their own)",
-                path.display()
-            );
-            return Err(Error::new(ErrorKind::Foreign, message));
-        }
-    }
+    ensure_schema(&tx, path)?;
     tx.commit().map_err(explain)?;
     Ok(connection)
+}
+
+/// Creates the schema if the file is empty. Fails if the file contains anything but a journal of this version.
+fn ensure_schema(tx: &Transaction<'_>, path: &Path) -> Result<()> {
+    const READ_MARKS: &str = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
+                 FROM pragma_application_id, pragma_user_version";
+    let explain = |error| sqlite_explain(path, error);
+    let read_columns = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
+    let (application_id, version, tables): (i64, i64, i64) =
+        tx.query_row(READ_MARKS, [], read_columns).map_err(explain)?;
+    if application_id == APPLICATION_ID && version == VERSION {
+        return Ok(());
+    }
+    let is_empty = application_id == 0 && version == 0 && tables == 0;
+    if !is_empty {
+        let message = format!(
+            "{} is not a journal of this version, and was not changed: use another file (locks need one of their own)",
+            path.display()
+        );
+        return Err(Error::new(ErrorKind::Foreign, message));
+    }
+    let write_marks = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};");
+    tx.execute_batch(&format!("{SCHEMA}{write_marks}")).map_err(explain)
+}
+
+/// How the SQL transaction of a write has ended, if all statements before its commit have succeeded.
+enum WriteEnd {
+    Committed {
+        version: u64,
+    },
+    Conflict,
+    /// The entry may have been written nevertheless.
+    CommitFailed(rusqlite::Error),
 }
 
 fn thread_ended(path: &Path, kind: ErrorKind) -> Error {
     Error::new(kind, format!("the thread for {} has ended unexpectedly", path.display()))
 }
 
-fn entry(row: &Row<'_>) -> rusqlite::Result<Entry> {
+fn entry_from_row(row: &Row<'_>) -> rusqlite::Result<Entry> {
     Ok(Entry { id: row.get(0)?, version: row.get::<_, i64>(1)? as u64, value: row.get(2)? })
 }
 
@@ -137,51 +185,66 @@ fn entry(row: &Row<'_>) -> rusqlite::Result<Entry> {
 impl Journal for SqliteJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
         const LOAD: &str = "SELECT id, version, value FROM entry WHERE (expires IS NULL OR expires > ?1) AND id = ?2";
-        let (id, now) = (id.to_owned(), self.env.wall() as i64);
-        self.with(move |connection| connection.query_row(LOAD, params![now, id], entry).optional()).await
+        let id = id.to_owned();
+        let now = self.env.wall() as i64;
+        self.on_thread(move |connection| connection.query_row(LOAD, params![now, id], entry_from_row).optional()).await
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        let (id, value, now) = (id.to_owned(), value.to_vec(), self.env.wall() as i64);
+        const VERSION_OF: &str = "SELECT version FROM entry WHERE id = ?1";
+        const PUT: &str = "INSERT INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)
+                       ON CONFLICT (id) DO UPDATE SET version = ?2, value = ?3, expires = ?4";
+        let id = id.to_owned();
+        let value = value.to_vec();
+        let now = self.env.wall() as i64;
         let expires = match keep {
             Keep::UntilForgotten => None,
-            Keep::For(time) => Some(now.saturating_add(i64::try_from(micros(time)).unwrap_or(i64::MAX))),
+            Keep::For(time) => {
+                let keep_micros = i64::try_from(micros(time)).unwrap_or(i64::MAX);
+                Some(now.saturating_add(keep_micros))
+            }
         };
-        let path = self.path.clone();
         let write = move |connection: &mut Connection| {
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             tx.execute("DELETE FROM entry WHERE expires <= ?1", [now])?;
-            let version = "SELECT version FROM entry WHERE id = ?1";
-            let present: Option<i64> = tx.query_row(version, [&id], |row| row.get(0)).optional()?;
-            if present.map(|version| version as u64) != expected {
-                return Ok(Ok(Written::Conflict));
+            let stored_version: Option<i64> = tx.query_row(VERSION_OF, [&id], |row| row.get(0)).optional()?;
+            if stored_version.map(|version| version as u64) != expected {
+                return Ok(WriteEnd::Conflict);
             }
-            let version = present.unwrap_or(0) + 1;
-            let put = "INSERT INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)
-                       ON CONFLICT (id) DO UPDATE SET version = ?2, value = ?3, expires = ?4";
-            tx.execute(put, params![id, version, value, expires])?;
-            Ok(tx.commit().map(|()| Written::Done(version as u64)))
+            let version = stored_version.unwrap_or(0) + 1;
+            tx.execute(PUT, params![id, version, value, expires])?;
+            match tx.commit() {
+                Ok(()) => Ok(WriteEnd::Committed { version: version as u64 }),
+                Err(error) => Ok(WriteEnd::CommitFailed(error)),
+            }
         };
-        self.with(write).await?.map_err(|error| {
-            let message = format!("{} may or may not have been written: {error}", path.display());
-            Error::with_source(ErrorKind::NoReply, message, error)
-        })
+        match self.on_thread(write).await? {
+            WriteEnd::Committed { version } => Ok(Written::Done(version)),
+            WriteEnd::Conflict => Ok(Written::Conflict),
+            WriteEnd::CommitFailed(error) => {
+                let message = format!("{} may or may not have been written: {error}", self.path.display());
+                Err(Error::with_source(ErrorKind::NoReply, message, error))
+            }
+        }
     }
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
-        let (id, expected) = (id.to_owned(), expected as i64);
-        let delete = "DELETE FROM entry WHERE id = ?1 AND version = ?2";
-        self.with(move |connection| Ok(connection.execute(delete, params![id, expected])? == 1)).await
+        const DELETE: &str = "DELETE FROM entry WHERE id = ?1 AND version = ?2";
+        let id = id.to_owned();
+        let deleted_rows =
+            self.on_thread(move |connection| connection.execute(DELETE, params![id, expected as i64])).await?;
+        Ok(deleted_rows == 1)
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
         const LIST: &str = "SELECT id, version, value FROM entry WHERE expires IS NULL OR expires > ?1 ORDER BY id";
-        self.query(LIST, Some(self.env.wall() as i64)).await
+        let now = self.env.wall() as i64;
+        self.query(LIST, [now]).await
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
         const UNSETTLED: &str = "SELECT id, version, value FROM entry WHERE expires IS NULL ORDER BY id";
-        self.query(UNSETTLED, None).await
+        self.query(UNSETTLED, ()).await
     }
 
     async fn require_durable(&self) -> Result<()> {
