@@ -13,6 +13,8 @@
 mod postgres;
 #[cfg(feature = "redis")]
 mod redis;
+#[cfg(feature = "postgres")]
+mod sql_work;
 
 use std::fmt::{self, Debug};
 
@@ -21,9 +23,11 @@ use serde::{Deserialize, Serialize};
 use tenure::{Fence, Result};
 
 #[cfg(feature = "postgres")]
-pub use self::postgres::{Param, PostgresParticipant, SqlWork, Statement};
+pub use self::postgres::PostgresParticipant;
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisOp, RedisParticipant, RedisWork};
+#[cfg(feature = "postgres")]
+pub use self::sql_work::{Param, SqlWork, Statement};
 use crate::TransactionId;
 
 /// A database, a folder or a service that takes part in two-phase transactions.
@@ -198,7 +202,7 @@ pub enum ShareState {
 #[serde(deny_unknown_fields)]
 #[must_use]
 pub struct Work<Op> {
-    // Work that the first release staged lacks its empty steps.
+    // The fields have defaults, because the first release omitted the steps without operations when it staged work.
     #[serde(default = "Vec::new")]
     reserve: Vec<Op>,
     #[serde(default = "Vec::new")]

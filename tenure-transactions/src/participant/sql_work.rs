@@ -1,0 +1,115 @@
+//! The work of a Postgres participant: statements and their parameters.
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::types::private::BytesMut;
+use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
+
+use super::Work;
+
+/// Work for a [`PostgresParticipant`](super::PostgresParticipant). Each of its steps is one SQL transaction.
+///
+/// ```
+/// use tenure_transactions::participant::{SqlWork, Statement};
+///
+/// let (account, cents) = (17_i64, 2_500_i64);
+/// let take = "UPDATE accounts SET cents = cents - $1 WHERE id = $2 AND cents >= $1";
+/// let give = "UPDATE accounts SET cents = cents + $1 WHERE id = $2";
+/// let debit = SqlWork::new()
+///     .reserve(Statement::new(take).param(cents).param(account).rows(1))
+///     .rollback(Statement::new(give).param(cents).param(account).rows(1));
+/// let credit = SqlWork::new().commit(Statement::new(give).param(cents).param(account).rows(1));
+/// ```
+///
+/// The statements of `commit` are tried at prepare and undone, so that impossible ones are refused there. If others change
+/// the data in between, the commit can still fail. Then the transaction stays committed but unfinished, and `tenure tx ls`
+/// shows it. Statements must not begin or end SQL transactions.
+pub type SqlWork = Work<Statement>;
+
+/// An SQL statement with its parameters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[must_use]
+pub struct Statement {
+    pub(super) sql: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) params: Vec<Param>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rows: Option<u64>,
+}
+
+/// A parameter. The database converts a text to the type that it needs: a number, a date, JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Param {
+    Null,
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl Statement {
+    /// An SQL statement, with `$1`, `$2`, … for its parameters.
+    pub fn new(sql: impl Into<String>) -> Self {
+        Self { sql: sql.into(), params: Vec::new(), rows: None }
+    }
+
+    /// Its next parameter.
+    pub fn param(mut self, value: impl Into<Param>) -> Self {
+        self.params.push(value.into());
+        self
+    }
+
+    /// The number of rows that it must affect. With any other number, the step fails.
+    pub fn rows(mut self, count: u64) -> Self {
+        self.rows = Some(count);
+        self
+    }
+}
+
+macro_rules! text_params {
+    ($($type:ty)*) => {$(
+        impl From<$type> for Param {
+            fn from(value: $type) -> Self {
+                Self::Text(value.to_string())
+            }
+        }
+    )*};
+}
+
+text_params!(i16 i32 i64 u16 u32 u64 f32 f64 bool &str String serde_json::Value);
+
+impl From<Vec<u8>> for Param {
+    fn from(value: Vec<u8>) -> Self {
+        Self::Bytes(value)
+    }
+}
+
+impl<T: Into<Param>> From<Option<T>> for Param {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Into::into)
+    }
+}
+
+/// Sends text, which the server converts to the type that it needs.
+impl ToSql for Param {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+        match self {
+            Self::Null => return Ok(IsNull::Yes),
+            Self::Text(text) => out.extend_from_slice(text.as_bytes()),
+            Self::Bytes(bytes) => out.extend_from_slice(bytes),
+        }
+        Ok(IsNull::No)
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    fn encode_format(&self, _: &Type) -> Format {
+        match self {
+            Self::Bytes(_) => Format::Binary,
+            Self::Null | Self::Text(_) => Format::Text,
+        }
+    }
+
+    to_sql_checked!();
+}
