@@ -25,7 +25,8 @@ use crate::journal::{Entry, Journal, Keep, Written};
 ///
 /// If the journal breaks its contract. The message says how.
 pub async fn check(one: &dyn Journal, other: &dyn Journal, run: &str) {
-    let (one, other) = (Handle(one), Handle(other));
+    let one = Handle(one);
+    let other = Handle(other);
     only_one_of_many_concurrent_writes_succeeds(one, other, &format!("{run}/race")).await;
     a_write_needs_the_right_version(one, other, &format!("{run}/expect")).await;
     a_forgotten_entry_is_gone(one, other, &format!("{run}/forget")).await;
@@ -34,7 +35,12 @@ pub async fn check(one: &dyn Journal, other: &dyn Journal, run: &str) {
     any_id_and_value_can_be_stored(one, run).await;
 }
 
-/// A journal whose calls all have to be answered.
+/// What a write expects to find in the journal.
+const IF_ABSENT: Option<u64> = None;
+const IF_VERSION_1: Option<u64> = Some(1);
+const IF_VERSION_2: Option<u64> = Some(2);
+
+/// A journal whose calls all have to be answered: an error is a panic.
 #[derive(Clone, Copy)]
 struct Handle<'a>(&'a dyn Journal);
 
@@ -69,86 +75,101 @@ impl Handle<'_> {
 }
 
 async fn only_one_of_many_concurrent_writes_succeeds(one: Handle<'_>, other: Handle<'_>, id: &str) {
+    const WRITERS: usize = 8;
     for round in 0..5 {
-        let seen = one.load(id).await.map(|entry| entry.version);
-        let values: Vec<String> = (0..8).map(|n| format!("{round}-{n}")).collect();
-        let write = |(n, value): (usize, &String)| {
-            let (journal, value) = (if n % 2 == 0 { one } else { other }, value.clone());
-            async move { journal.write(id, seen, value.as_bytes()).await }
-        };
-        let written = join_all(values.iter().enumerate().map(write)).await;
-        let winners: Vec<usize> = (0..8).filter(|&n| written[n] != Written::Conflict).collect();
-        assert_eq!(winners.len(), 1, "of 8 concurrent writes, exactly one has to succeed: {written:?}");
-        let version = seen.unwrap_or(0) + 1;
-        assert_eq!(written[winners[0]], Written::Done(version), "the version has to rise by one");
-        let expected = Entry { id: id.to_owned(), version, value: values[winners[0]].clone().into_bytes() };
+        let seen_version = one.load(id).await.map(|entry| entry.version);
+        let values: Vec<String> = (0..WRITERS).map(|writer| format!("{round}-{writer}")).collect();
+        let mut writes = Vec::new();
+        for (writer, value) in values.iter().enumerate() {
+            let journal = if writer % 2 == 0 { one } else { other };
+            writes.push(journal.write(id, seen_version, value.as_bytes()));
+        }
+        let written = join_all(writes).await;
+        let winners: Vec<usize> = (0..WRITERS).filter(|&writer| written[writer] != Written::Conflict).collect();
+        assert_eq!(winners.len(), 1, "of {WRITERS} concurrent writes, exactly one has to succeed: {written:?}");
+        let winner = winners[0];
+        let version = seen_version.unwrap_or(0) + 1;
+        assert_eq!(written[winner], Written::Done(version), "the version has to rise by one");
+        let expected = Entry { id: id.to_owned(), version, value: values[winner].clone().into_bytes() };
         assert_eq!(other.load(id).await, Some(expected), "the entry is not what the successful write has written");
     }
 }
 
 async fn a_write_needs_the_right_version(one: Handle<'_>, other: Handle<'_>, id: &str) {
-    assert_eq!(one.write(id, Some(1), b"a").await, Written::Conflict, "version 1 was expected, but there is no entry");
+    assert_eq!(
+        one.write(id, IF_VERSION_1, b"a").await,
+        Written::Conflict,
+        "version 1 was expected, but there is no entry"
+    );
     assert_eq!(one.load(id).await, None, "a write with a conflict has written");
-    assert_eq!(one.write(id, None, b"a").await, Written::Done(1));
-    assert_eq!(other.write(id, None, b"b").await, Written::Conflict, "no entry was expected, but there is one");
-    assert_eq!(other.write(id, Some(1), b"b").await, Written::Done(2));
-    assert_eq!(one.write(id, Some(1), b"c").await, Written::Conflict, "version 1 was expected, but it is version 2");
+    assert_eq!(one.write(id, IF_ABSENT, b"a").await, Written::Done(1));
+    assert_eq!(other.write(id, IF_ABSENT, b"b").await, Written::Conflict, "no entry was expected, but there is one");
+    assert_eq!(other.write(id, IF_VERSION_1, b"b").await, Written::Done(2));
+    assert_eq!(
+        one.write(id, IF_VERSION_1, b"c").await,
+        Written::Conflict,
+        "version 1 was expected, but it is version 2"
+    );
     assert_eq!(one.load(id).await, Some(Entry { id: id.to_owned(), version: 2, value: b"b".to_vec() }));
 }
 
 async fn a_forgotten_entry_is_gone(one: Handle<'_>, other: Handle<'_>, id: &str) {
-    assert!(!one.forget(id, 1).await, "an entry was deleted that never existed");
-    one.write(id, None, b"a").await;
-    one.write(id, Some(1), b"b").await;
-    assert!(!other.forget(id, 1).await, "version 1 was to be deleted, but it is version 2");
+    let old_version = 1;
+    let latest_version = 2;
+    assert!(!one.forget(id, old_version).await, "an entry was deleted that never existed");
+    one.write(id, IF_ABSENT, b"a").await;
+    one.write(id, IF_VERSION_1, b"b").await;
+    assert!(!other.forget(id, old_version).await, "version 1 was to be deleted, but it is version 2");
     assert!(other.load(id).await.is_some());
-    assert!(other.forget(id, 2).await);
+    assert!(other.forget(id, latest_version).await);
     assert_eq!(one.load(id).await, None, "a deleted entry still exists");
-    assert_eq!(one.write(id, Some(2), b"late").await, Written::Conflict);
+    assert_eq!(one.write(id, IF_VERSION_2, b"late").await, Written::Conflict);
 }
 
 /// Each write decides again whether the entry expires.
 async fn an_entry_expires_only_if_it_should(journal: Handle<'_>, id: &str) {
-    let (short, stays) = (Keep::For(Duration::from_millis(60)), format!("{id}/stays"));
-    journal.write_for(id, None, b"done", short).await;
-    journal.write_for(&stays, None, b"done", short).await;
-    // On a slow machine it has expired already. Then this write conflicts, and there is no such entry.
-    let exists = journal.write(&stays, Some(1), b"again").await != Written::Conflict;
+    let briefly = Keep::For(Duration::from_millis(60));
+    let lasting_id = format!("{id}/stays");
+    journal.write_for(id, IF_ABSENT, b"done", briefly).await;
+    journal.write_for(&lasting_id, IF_ABSENT, b"done", briefly).await;
+    // This write takes the expiry away from the second entry. On a slow machine that entry has expired already. Then the write
+    // conflicts, and the entry stays absent.
+    let rewritten = journal.write(&lasting_id, IF_VERSION_1, b"again").await;
+    let has_lasting_entry = rewritten != Written::Conflict;
     let env = Env::system();
     let start = env.now();
     while journal.load(id).await.is_some() {
         assert!(env.now() - start < Duration::from_secs(10), "an entry for 60 ms still exists after 10 s");
         env.sleep(Duration::from_millis(5)).await;
     }
+    let expected_ids = if has_lasting_entry { vec![lasting_id.as_str()] } else { vec![] };
     for listed in [journal.list(id).await, journal.unsettled(id).await] {
         let ids: Vec<&str> = listed.iter().map(|entry| entry.id.as_str()).collect();
-        assert_eq!(
-            ids,
-            if exists { vec![&*stays] } else { vec![] },
-            "only the entry without an expiry has to be listed"
-        );
+        assert_eq!(ids, expected_ids, "only the entry without an expiry has to be listed");
     }
-    assert_eq!(journal.load(&stays).await.is_some(), exists, "an entry without an expiry has expired");
-    assert_eq!(journal.write(id, Some(1), b"late").await, Written::Conflict);
+    assert_eq!(journal.load(&lasting_id).await.is_some(), has_lasting_entry, "an entry without an expiry has expired");
+    assert_eq!(journal.write(id, IF_VERSION_1, b"late").await, Written::Conflict);
 }
 
 async fn every_entry_is_listed_once(one: Handle<'_>, other: Handle<'_>, start: &str) {
     let ids: Vec<String> = (0..40).map(|n| format!("{start}/{n:02}")).collect();
     for id in &ids {
-        one.write(id, None, id.as_bytes()).await;
+        one.write(id, IF_ABSENT, id.as_bytes()).await;
     }
     let expected: Vec<Entry> =
         ids.iter().map(|id| Entry { id: id.clone(), version: 1, value: id.clone().into_bytes() }).collect();
     assert_eq!(other.list(start).await, expected);
-    one.forget(&ids[0], 1).await;
-    one.write_for(&ids[1], Some(1), b"done", Keep::For(Duration::MAX)).await;
+    // The first entry is deleted, and the second one gets an expiry.
+    one.forget(&ids[0], expected[0].version).await;
+    one.write_for(&ids[1], IF_VERSION_1, b"done", Keep::For(Duration::MAX)).await;
     assert_eq!(other.unsettled(start).await, expected[2..], "only entries without an expiry are unsettled");
 }
 
 async fn any_id_and_value_can_be_stored(journal: Handle<'_>, run: &str) {
-    for odd in ["}{", "%7D", "a b\u{7}", "*?[x]", "ü—✓"] {
-        let (id, value) = (format!("{run}/{odd}"), (0..=255).collect::<Vec<u8>>());
-        journal.write(&id, None, &value).await;
+    for odd_name in ["}{", "%7D", "a b\u{7}", "*?[x]", "ü—✓"] {
+        let id = format!("{run}/{odd_name}");
+        let value: Vec<u8> = (0..=u8::MAX).collect();
+        journal.write(&id, IF_ABSENT, &value).await;
         let entry = Entry { id: id.clone(), version: 1, value };
         assert_eq!(journal.load(&id).await, Some(entry.clone()));
         assert_eq!(journal.list(&id).await, [entry]);

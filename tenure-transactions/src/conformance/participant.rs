@@ -36,7 +36,18 @@ pub async fn check(participant: &dyn Participant, bench: &dyn Bench, run: &str) 
     impossible_work_is_refused_and_leaves_nothing(&subject).await;
 }
 
-/// A participant whose calls all have to be answered.
+/// The fences of two holds of a lock.
+const OLD_FENCE: Fence = Fence::new(9);
+const NEW_FENCE: Fence = Fence::new(10);
+
+/// The numbers of the transactions under one lock.
+const FIRST: u128 = 1;
+const SECOND: u128 = 2;
+const THIRD: u128 = 3;
+
+const ALL_LOCKS: Option<&str> = None;
+
+/// A participant whose calls all have to be answered: an error is a panic.
 struct Subject<'a> {
     participant: &'a dyn Participant,
     bench: &'a dyn Bench,
@@ -44,25 +55,27 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// Transaction number `n` of a check.
-    fn branch(&self, check: &str, n: u128, fence: u64) -> Branch {
-        let bytes = self.run.bytes().chain(check.bytes());
-        let seed = bytes.fold(n, |sum, byte| sum.wrapping_mul(257).wrapping_add(byte.into()));
-        Branch { id: TransactionId(seed), lock: format!("{}/{check}", self.run), fence: Fence::new(fence) }
+    /// A transaction under the lock `run/lock`. Its id is a hash of `run`, `lock` and `number`.
+    fn transaction(&self, lock: &str, number: u128, fence: Fence) -> Branch {
+        let mut hash = number;
+        for byte in self.run.bytes().chain(lock.bytes()) {
+            hash = hash.wrapping_mul(257).wrapping_add(u128::from(byte));
+        }
+        Branch { id: TransactionId(hash), lock: format!("{}/{lock}", self.run), fence }
     }
 
-    async fn left(&self) -> u32 {
+    async fn stock(&self) -> u32 {
         self.bench.left().await
     }
 
     /// Prepares to take `count` items.
-    async fn prepare(&self, tx: &Branch, count: u32) -> Vote {
+    async fn prepare_taking(&self, tx: &Branch, count: u32) -> Vote {
         self.participant.prepare(tx, &self.bench.taking(count)).await.expect("prepare is answered")
     }
 
-    /// The refusal of a prepare.
+    /// Sends a prepare that has to be refused, and returns the refusal.
     async fn refusal(&self, tx: &Branch) -> Vote {
-        match self.prepare(tx, 1).await {
+        match self.prepare_taking(tx, 1).await {
             Vote::Prepared => panic!("it prepared a transaction that it has to refuse"),
             refusal => refusal,
         }
@@ -80,7 +93,7 @@ impl Subject<'_> {
         self.participant.forget(tx).await.expect("forget is answered");
     }
 
-    /// The state of a transaction in the list for `lock`.
+    /// The state of a transaction in the list for `lock`, or for all locks. `None` if it is not in that list.
     async fn listed(&self, tx: &Branch, lock: Option<&str>) -> Option<ShareState> {
         let shares = self.participant.list(lock).await.expect("list is answered");
         shares.into_iter().find(|share| share.branch == *tx).map(|share| share.state)
@@ -88,65 +101,74 @@ impl Subject<'_> {
 }
 
 async fn prepared_work_is_reserved_and_committed_once(subject: &Subject<'_>) {
-    let (before, tx) = (subject.left().await, subject.branch("once", 1, 10));
+    let before = subject.stock().await;
+    let tx = subject.transaction("once", FIRST, NEW_FENCE);
     for _ in 0..2 {
-        assert_eq!(subject.prepare(&tx, 5).await, Vote::Prepared);
-        assert_eq!(subject.left().await, before - 5, "prepared work has to be reserved once");
+        assert_eq!(subject.prepare_taking(&tx, 5).await, Vote::Prepared);
+        assert_eq!(subject.stock().await, before - 5, "prepared work has to be reserved once");
     }
-    for (lock, expected) in [(Some(&*tx.lock), true), (None, true), (Some("another"), false)] {
-        let listed = subject.listed(&tx, lock).await;
-        assert_eq!(listed, expected.then_some(ShareState::Staged), "the list for {lock:?} is wrong");
+    let staged = Some(ShareState::Staged);
+    for (lock, expected) in [(Some(tx.lock.as_str()), staged), (ALL_LOCKS, staged), (Some("another"), None)] {
+        assert_eq!(subject.listed(&tx, lock).await, expected, "the list for {lock:?} is wrong");
     }
     for _ in 0..2 {
         assert_eq!(subject.commit(&tx).await, Ack::Done);
-        assert_eq!(subject.left().await, before - 5, "the commit has to happen once");
+        assert_eq!(subject.stock().await, before - 5, "the commit has to happen once");
     }
-    assert_eq!(subject.prepare(&tx, 5).await, Vote::Prepared, "a late prepare changes nothing");
-    assert_eq!(subject.left().await, before - 5, "a prepare after the commit has reserved again");
+    assert_eq!(subject.prepare_taking(&tx, 5).await, Vote::Prepared, "a late prepare changes nothing");
+    assert_eq!(subject.stock().await, before - 5, "a prepare after the commit has reserved again");
 }
 
 async fn a_rollback_returns_the_reservation_and_refuses_a_later_prepare(subject: &Subject<'_>) {
-    let before = subject.left().await;
-    for (check, is_prepared) in [("rollback", true), ("tombstone", false)] {
-        let tx = subject.branch(check, 1, 10);
+    let before = subject.stock().await;
+    // The rollback arrives after the prepare in the first round, and before it in the second.
+    for (lock, is_prepared) in [("rollback", true), ("tombstone", false)] {
+        let tx = subject.transaction(lock, FIRST, NEW_FENCE);
         if is_prepared {
-            subject.prepare(&tx, 5).await;
+            subject.prepare_taking(&tx, 5).await;
         }
         for _ in 0..2 {
             assert_eq!(subject.rollback(&tx).await, Ack::Done);
-            assert_eq!(subject.left().await, before, "the reservation has to be returned once");
+            assert_eq!(subject.stock().await, before, "the reservation has to be returned once");
         }
         assert_eq!(subject.refusal(&tx).await, Vote::RolledBack);
         // The lock has not seen a newer fence, so the tombstone has to stay.
         subject.forget(&tx).await;
         assert_eq!(subject.refusal(&tx).await, Vote::RolledBack);
     }
-    assert_eq!(subject.left().await, before);
+    assert_eq!(subject.stock().await, before);
 }
 
 async fn an_older_fence_is_refused(subject: &Subject<'_>) {
-    let [new, old, same] = [(1, 10), (2, 9), (3, 10)].map(|(n, fence)| subject.branch("fence", n, fence));
-    let before = subject.left().await;
-    subject.prepare(&new, 1).await;
+    let new = subject.transaction("fence", FIRST, NEW_FENCE);
+    let old = subject.transaction("fence", SECOND, OLD_FENCE);
+    let same_hold = subject.transaction("fence", THIRD, NEW_FENCE);
+    let before = subject.stock().await;
+    subject.prepare_taking(&new, 1).await;
     assert_eq!(subject.refusal(&old).await, Vote::Stale { newest: new.fence });
     subject.rollback(&new).await;
     assert_eq!(subject.refusal(&old).await, Vote::Stale { newest: new.fence }, "the rollback has deleted the fence");
-    assert_eq!(subject.prepare(&same, 1).await, Vote::Prepared, "a hold can have several transactions");
-    subject.rollback(&same).await;
-    let (early, late) = (subject.branch("learn", 1, 9), subject.branch("learn", 2, 10));
+    assert_eq!(subject.prepare_taking(&same_hold, 1).await, Vote::Prepared, "a hold can have several transactions");
+    subject.rollback(&same_hold).await;
+
+    // The participant also has to refuse an older fence after it has only learned the newer one.
+    let early = subject.transaction("learn", FIRST, OLD_FENCE);
+    let late = subject.transaction("learn", SECOND, NEW_FENCE);
+    // The older fence comes last, and must not replace the newer one.
     for fence in [late.fence, early.fence] {
         subject.participant.learn_fence(&late.lock, fence).await.expect("learn_fence is answered");
     }
     assert_eq!(subject.refusal(&early).await, Vote::Stale { newest: late.fence }, "it has not learned the fence");
-    assert_eq!(subject.prepare(&late, 1).await, Vote::Prepared);
+    assert_eq!(subject.prepare_taking(&late, 1).await, Vote::Prepared);
     subject.rollback(&late).await;
-    assert_eq!(subject.left().await, before);
+    assert_eq!(subject.stock().await, before);
 }
 
 async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
-    let (old, new) = (subject.branch("doubt", 1, 9), subject.branch("doubt", 2, 10));
-    let before = subject.left().await;
-    subject.prepare(&old, 1).await;
+    let old = subject.transaction("doubt", FIRST, OLD_FENCE);
+    let new = subject.transaction("doubt", SECOND, NEW_FENCE);
+    let before = subject.stock().await;
+    subject.prepare_taking(&old, 1).await;
     assert_eq!(subject.refusal(&new).await, Vote::InDoubt { id: old.id });
     subject.participant.learn_fence(&new.lock, new.fence).await.expect("learn_fence is answered");
     assert_eq!(
@@ -154,17 +176,19 @@ async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
         Vote::InDoubt { id: old.id },
         "it knows the fence, and forgot the staged work"
     );
-    assert_eq!(subject.prepare(&old, 1).await, Vote::Prepared, "the older transaction is still staged");
+    assert_eq!(subject.prepare_taking(&old, 1).await, Vote::Prepared, "the older transaction is still staged");
     subject.rollback(&old).await;
-    assert_eq!(subject.prepare(&new, 1).await, Vote::Prepared);
+    assert_eq!(subject.prepare_taking(&new, 1).await, Vote::Prepared);
     subject.rollback(&new).await;
-    assert_eq!(subject.left().await, before);
+    assert_eq!(subject.stock().await, before);
 }
 
 async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) {
-    let (tx, next) = (subject.branch("forget", 1, 9), subject.branch("forget", 2, 10));
-    let (before, lock) = (subject.left().await, Some(&*tx.lock));
-    subject.prepare(&tx, 1).await;
+    let tx = subject.transaction("forget", FIRST, OLD_FENCE);
+    let next = subject.transaction("forget", SECOND, NEW_FENCE);
+    let before = subject.stock().await;
+    let lock = Some(tx.lock.as_str());
+    subject.prepare_taking(&tx, 1).await;
     subject.forget(&tx).await;
     assert_eq!(subject.listed(&tx, lock).await, Some(ShareState::Staged), "staged work was forgotten");
     subject.rollback(&tx).await;
@@ -172,7 +196,8 @@ async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) 
     subject.forget(&tx).await;
     assert_eq!(subject.listed(&tx, lock).await, None, "a forgotten transaction is listed");
     assert_eq!(subject.refusal(&tx).await, Vote::RolledBack);
-    subject.prepare(&next, 1).await;
+    // The prepare of a newer hold may delete the tombstone. Then the fence has to refuse the old transaction.
+    subject.prepare_taking(&next, 1).await;
     let refusal = subject.refusal(&tx).await;
     assert!(matches!(refusal, Vote::Stale { .. } | Vote::RolledBack), "wrong refusal: {refusal}");
     subject.rollback(&next).await;
@@ -183,28 +208,35 @@ async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) 
     for tx in [&tx, &next] {
         assert_eq!(subject.listed(tx, lock).await, None, "a late rollback has left something");
     }
-    assert_eq!(subject.left().await, before);
+    assert_eq!(subject.stock().await, before);
 }
 
 async fn heuristics_are_reported(subject: &Subject<'_>) {
-    let (tx, never) = (subject.branch("heuristic", 1, 10), subject.branch("heuristic", 2, 10));
-    let before = subject.left().await;
-    subject.prepare(&tx, 1).await;
+    let tx = subject.transaction("heuristic", FIRST, NEW_FENCE);
+    let unprepared = subject.transaction("heuristic", SECOND, NEW_FENCE);
+    let before = subject.stock().await;
+    subject.prepare_taking(&tx, 1).await;
     subject.rollback(&tx).await;
     assert_eq!(subject.commit(&tx).await, Ack::Heuristic(HeuristicAction::RollBack));
-    assert_eq!(subject.commit(&never).await, Ack::Heuristic(HeuristicAction::Lose));
-    assert_eq!(subject.left().await, before, "a commit without staged work has changed the stock");
-    assert_eq!(subject.prepare(&never, 0).await, Vote::Prepared, "a commit without staged work has left something");
-    subject.commit(&never).await;
-    assert_eq!(subject.rollback(&never).await, Ack::Heuristic(HeuristicAction::Commit));
+    assert_eq!(subject.commit(&unprepared).await, Ack::Heuristic(HeuristicAction::Lose));
+    assert_eq!(subject.stock().await, before, "a commit without staged work has changed the stock");
+    // This transaction takes no items, because it is committed and the stock must stay as it is.
+    assert_eq!(
+        subject.prepare_taking(&unprepared, 0).await,
+        Vote::Prepared,
+        "a commit without staged work has left something"
+    );
+    subject.commit(&unprepared).await;
+    assert_eq!(subject.rollback(&unprepared).await, Ack::Heuristic(HeuristicAction::Commit));
 }
 
 async fn impossible_work_is_refused_and_leaves_nothing(subject: &Subject<'_>) {
-    let (before, tx) = (subject.left().await, subject.branch("unable", 1, 10));
-    let vote = subject.prepare(&tx, before + 1).await;
+    let before = subject.stock().await;
+    let tx = subject.transaction("unable", FIRST, NEW_FENCE);
+    let vote = subject.prepare_taking(&tx, before + 1).await;
     assert!(matches!(vote, Vote::Unable(_)), "more was reserved than the stock has");
     let vote = subject.participant.prepare(&tx, b"not its work").await.expect("prepare is answered");
     assert!(matches!(vote, Vote::Unable(_)), "invalid work was accepted");
-    assert_eq!(subject.left().await, before);
-    assert_eq!(subject.listed(&tx, None).await, None, "refused work is staged");
+    assert_eq!(subject.stock().await, before);
+    assert_eq!(subject.listed(&tx, ALL_LOCKS).await, None, "refused work is staged");
 }
