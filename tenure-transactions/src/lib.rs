@@ -49,9 +49,13 @@ impl FromStr for TransactionId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let bits = digits.then(|| u128::from_str_radix(text, 16).ok()).flatten();
-        bits.map(Self).ok_or_else(|| invalid(format!("invalid transaction id {text:?}: expected 32 hex digits")))
+        let not_an_id = || invalid(format!("invalid transaction id {text:?}: expected 32 hex digits"));
+        let is_32_hex_digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_32_hex_digits {
+            return Err(not_an_id());
+        }
+        let bits = u128::from_str_radix(text, 16).map_err(|_| not_an_id())?;
+        Ok(Self(bits))
     }
 }
 

@@ -30,15 +30,17 @@ pub(crate) fn saga_span(name: &str, id: &str, guard: &Guard) -> Trace {
 }
 
 /// Records how a transaction or a saga ended, and the type of its error.
-pub(crate) fn end(span: &Trace, outcome: &str, error: Option<&str>) {
-    let Some(span) = span.span() else { return };
+pub(crate) fn record_end(trace: &Trace, outcome: &str, error_type: Option<&str>) {
+    let Some(span) = trace.span() else { return };
     span.record("tenure.tx.outcome", outcome);
-    if let Some(error) = error {
-        span.record("error.type", error).record("otel.status_code", "ERROR");
+    if let Some(error_type) = error_type {
+        span.record("error.type", error_type);
+        span.record("otel.status_code", "ERROR");
     }
 }
 
-/// Sends an [`EventKind::Transaction`] to the client of `guard`. Without a guard, it writes to the log.
+/// Sends an [`EventKind::Transaction`] to the client of `guard`. Without a guard, it writes to the log, with a
+/// warning for the states in which the transaction could not be settled.
 pub(crate) fn report(guard: Option<&Guard>, id: &str, state: &'static str, message: String) {
     match guard {
         Some(guard) => internals::emit(guard, EventKind::Transaction { id: id.to_owned(), state, message }),

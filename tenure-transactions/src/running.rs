@@ -3,33 +3,42 @@
 use std::collections::BTreeSet;
 
 use tenure::Guard;
-use tenure::internals::client_address;
-use tenure::internals::{Mutex, MutexGuard};
+use tenure::internals::{Mutex, client_address};
 
-/// For each, the address of the client that holds its lock, and its id.
-static ALL: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
+static ALL: Mutex<BTreeSet<Key>> = Mutex::new(BTreeSet::new());
 
-/// A transaction or the run of a saga that lasts until this is dropped.
-pub(crate) struct Running((usize, String));
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The address of the client that holds the lock.
+    client: usize,
+    /// The id of the transaction, or of the saga's run.
+    id: String,
+}
+
+impl Key {
+    fn new(guard: &Guard, id: String) -> Self {
+        Self { client: client_address(guard), id }
+    }
+}
+
+/// Marks a transaction or the run of a saga as running, until this is dropped.
+pub(crate) struct Running(Key);
 
 impl Running {
     pub(crate) fn new(guard: &Guard, id: String) -> Self {
-        let entry = (client_address(guard), id);
-        all().insert(entry.clone());
-        Self(entry)
+        let key = Key::new(guard, id);
+        ALL.lock().insert(key.clone());
+        Self(key)
     }
 
+    /// Whether the client of `guard` is running the transaction or the saga's run with this id.
     pub(crate) fn includes(guard: &Guard, id: String) -> bool {
-        all().contains(&(client_address(guard), id))
+        ALL.lock().contains(&Key::new(guard, id))
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        all().remove(&self.0);
+        ALL.lock().remove(&self.0);
     }
-}
-
-fn all() -> MutexGuard<'static, BTreeSet<(usize, String)>> {
-    ALL.lock()
 }

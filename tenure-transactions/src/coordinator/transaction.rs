@@ -64,7 +64,7 @@ impl<'a> TwoPhase<'a> {
             TransactionOutcome::Unknown { .. } => Some("unknown"),
             _ => None,
         };
-        report::end(&span, outcome.state(), error_type);
+        report::record_end(&span, outcome.state(), error_type);
         let no_prefix = "";
         span.in_scope(|| outcome.report(Some(guard), no_prefix));
         Ok(outcome)

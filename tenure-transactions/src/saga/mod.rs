@@ -249,7 +249,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
             Ok(_) => None,
             Err(error) => Some(format!("{:?}", error.kind())),
         };
-        report::end(&span, &outcome, error_type.as_deref());
+        report::record_end(&span, &outcome, error_type.as_deref());
         result
     }
 
