@@ -28,6 +28,9 @@ use crate::base::error::{Result, invalid};
 pub struct RequestId([u8; 16]);
 
 impl RequestId {
+    /// How many bits follow the first four bytes, which count the attempts.
+    const ATTEMPT_SHIFT: u32 = 96;
+
     /// An id from 128 bits. They must come from a random source that nobody can guess.
     pub const fn new(bits: u128) -> Self {
         Self(bits.to_be_bytes())
@@ -40,17 +43,18 @@ impl RequestId {
 
     /// The id of a further attempt at the same request.
     pub(crate) const fn attempt(self, number: u32) -> Self {
-        Self::new(self.bits().wrapping_add((number as u128) << 96))
+        Self::new(self.bits().wrapping_add((number as u128) << Self::ATTEMPT_SHIFT))
     }
 
     /// How many attempts this id is after `first`.
     pub(crate) const fn attempts_after(self, first: Self) -> u32 {
-        (self.bits().wrapping_sub(first.bits()) >> 96) as u32
+        (self.bits().wrapping_sub(first.bits()) >> Self::ATTEMPT_SHIFT) as u32
     }
 
-    /// The same for all attempts at a request.
+    /// The id without its first four bytes. It is the same for all attempts at a request.
     pub(crate) const fn without_attempt(self) -> Self {
-        Self::new(self.bits() & (u128::MAX >> 32))
+        let later_bytes = (1 << Self::ATTEMPT_SHIFT) - 1;
+        Self::new(self.bits() & later_bytes)
     }
 
     const fn bits(self) -> u128 {
@@ -59,8 +63,11 @@ impl RequestId {
 
     /// The id from its 32 hex digits.
     pub fn parse(text: &str) -> Option<Self> {
-        let digits = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        digits.then(|| u128::from_str_radix(text, 16).ok().map(Self::new)).flatten()
+        let is_32_hex_digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_32_hex_digits {
+            return None;
+        }
+        u128::from_str_radix(text, 16).ok().map(Self::new)
     }
 }
 
@@ -360,11 +367,13 @@ impl Notification {
     /// The notification from the text that its `Display` gives; `None` for any other text. It has arrived at `inbox`.
     pub fn parse(text: &str, inbox: Inbox) -> Option<Self> {
         let mut words = text.splitn(3, ' ');
-        let (kind, id, rest) = (words.next()?, RequestId::parse(words.next()?)?, words.next().unwrap_or_default());
-        let kind = match kind {
+        let first_word = words.next()?;
+        let id = RequestId::parse(words.next()?)?;
+        let rest = words.next().unwrap_or_default();
+        let kind = match first_word {
             "granted" => NotificationKind::Granted(rest.parse().ok()?),
             "wanted" => NotificationKind::Wanted,
-            "broken" => NotificationKind::Broken(rest.into()),
+            "broken" => NotificationKind::Broken(Arc::from(rest)),
             _ => return None,
         };
         Some(Self { id, inbox, kind })

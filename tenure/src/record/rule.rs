@@ -35,11 +35,14 @@ use super::{Micros, micros};
 
 /// How long a fence that is ahead of the clock is remembered after the lock's last use. A fence that is further ahead
 /// came from a client whose clock is wrong by years.
-const MAX_FENCE_MEMORY: Micros = 30 * 24 * 3600 * 1_000_000;
+const MAX_FENCE_RETENTION: Micros = 30 * 24 * 3600 * 1_000_000;
 
 /// How far a fence that a process passed on locally may be ahead of both the clock and the last fence. It allows for a
 /// second of local grants, one each microsecond. A fence beyond that is not from one of our clients.
 const MAX_LOCAL_FENCES: u64 = 1_000_000;
+
+/// The limit for a fence that a quorum's client proposes, which may be any fence.
+const NO_FENCE_LIMIT: u64 = u64::MAX;
 
 /// The version of the encoding, which the bytes of a record begin with.
 const ENCODING: u8 = 2;
@@ -86,6 +89,7 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Whether the entry has that owner. Two requests without an owner never have the same one.
     fn is_of(&self, owner: Option<&Owner>) -> bool {
         owner.is_some() && self.owner.as_ref() == owner
     }
@@ -121,20 +125,29 @@ impl Record {
         // The caller learns of its own grant from the reply.
         notifications.retain(|notification| notification.id != op.id());
         if let Outcome::Busy { .. } = outcome {
-            notifications.extend(self.wanted());
+            notifications.extend(self.wanted_notification());
         }
         self.set_expiry(now, was_in_use);
         (Reply { outcome, now }, notifications)
     }
 
-    /// The record is kept until all entries have expired. Then it remembers the last fence for the `retention`, and until the
-    /// clock has passed it.
+    /// The record is kept until all entries have expired and the clock has passed the last fence, and then for the
+    /// `retention`. It is also kept until its tombstones have expired.
     fn set_expiry(&mut self, now: Micros, was_in_use: bool) {
         if was_in_use || !self.is_empty() {
-            let last_use = self.holders.iter().chain(&self.queue).map(|entry| entry.until).max().unwrap_or(now);
-            self.expires = last_use.max((self.fence + 1).min(last_use + MAX_FENCE_MEMORY)) + self.retention;
+            let last_use = self.entries().map(|entry| entry.until).max().unwrap_or(now);
+            // A fence is a time in microseconds, and may be ahead of the clock.
+            let fence_passed_at = (self.fence + 1).min(last_use + MAX_FENCE_RETENTION);
+            self.expires = last_use.max(fence_passed_at) + self.retention;
         }
-        self.expires = self.tombstones.iter().map(|tombstone| tombstone.until).fold(self.expires, Micros::max);
+        for tombstone in &self.tombstones {
+            self.expires = self.expires.max(tombstone.until);
+        }
+    }
+
+    /// The holders and the waiters.
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.holders.iter().chain(&self.queue)
     }
 
     /// The record without what has expired at `now`. Reading grants nothing.
@@ -157,12 +170,13 @@ impl Record {
 
     /// The record from [its bytes](Self::to_bytes); `None` where they are something else, or of another version.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        bytes.strip_prefix(&[ENCODING]).and_then(|bytes| rmp_serde::from_slice(bytes).ok())
+        let encoded = bytes.strip_prefix(&[ENCODING])?;
+        rmp_serde::from_slice(encoded).ok()
     }
 
     // -- 1. remove what has expired ------------------------------------------------------------------------------------
 
-    /// Returns whether there were holders or waiters before.
+    /// Returns whether the lock was in use: the record itself had not expired, and had holders or waiters.
     fn remove_expired(&mut self, now: Micros) -> bool {
         if self.expires <= now {
             *self = Self::default();
@@ -180,15 +194,17 @@ impl Record {
         let mut notifications = Vec::new();
         while self.queue.first().is_some_and(|head| self.fits(head.owner.as_ref(), head.permits)) {
             let head = self.queue.remove(0);
-            let (id, inbox) = (head.id, head.inbox.clone());
-            let fence = self.add_holder(Entry { since: now, ..head }, now);
+            let id = head.id;
+            let inbox = head.inbox.clone();
+            let least_fence = now;
+            let fence = self.add_holder(Entry { since: now, ..head }, least_fence);
             notifications.push(Notification { id, inbox, kind: NotificationKind::Granted(fence) });
         }
         notifications
     }
 
     /// Tells an exclusive holder that somebody else asks for the lock. Its process may keep the lock for itself until then.
-    fn wanted(&self) -> Option<Notification> {
+    fn wanted_notification(&self) -> Option<Notification> {
         let holder = self.holders.first().filter(|holder| holder.permits == self.limit)?;
         Some(Notification { id: holder.id, inbox: holder.inbox.clone(), kind: NotificationKind::Wanted })
     }
@@ -198,6 +214,7 @@ impl Record {
         self.taken_by_others(owner) + u64::from(permits) <= u64::from(self.limit)
     }
 
+    /// How many permits all other owners take. The holds of one owner take as many as the largest of them.
     fn taken_by_others(&self, owner: Option<&Owner>) -> u64 {
         let mut without_owner = 0;
         let mut by_owner: BTreeMap<&Owner, u64> = BTreeMap::new();
@@ -206,22 +223,23 @@ impl Record {
             match &entry.owner {
                 None => without_owner += permits,
                 Some(other) => {
-                    let most = by_owner.entry(other).or_default();
-                    *most = permits.max(*most);
+                    let largest = by_owner.entry(other).or_default();
+                    *largest = permits.max(*largest);
                 }
             }
         }
         without_owner + by_owner.values().sum::<u64>()
     }
 
-    /// Adds a holder and returns its fence: a new one of at least `least`. An owner that already holds as many permits
-    /// shares the fence that it has.
-    fn add_holder(&mut self, entry: Entry, least: u64) -> u64 {
-        let is_covered = self.holds_of(entry.owner.as_ref()).any(|other| other.permits >= entry.permits);
-        let fence = if is_covered {
-            self.holds_of(entry.owner.as_ref()).map(|other| other.fence).max().unwrap_or_default()
+    /// Adds a holder and returns its fence, which is a new one of at least `least_fence`. But if its owner already holds as
+    /// many permits, the holder shares the owner's latest fence.
+    fn add_holder(&mut self, entry: Entry, least_fence: u64) -> u64 {
+        let owner = entry.owner.as_ref();
+        let owner_has_as_many = self.holds_of(owner).any(|hold| hold.permits >= entry.permits);
+        let fence = if owner_has_as_many {
+            self.holds_of(owner).map(|hold| hold.fence).max().unwrap_or_default()
         } else {
-            self.fence = (self.fence + 1).max(least);
+            self.fence = (self.fence + 1).max(least_fence);
             self.fence
         };
         self.holders.push(Entry { fence, ..entry });
@@ -242,11 +260,12 @@ impl Record {
         if self.tombstones.iter().any(|tombstone| tombstone.id == op.id) {
             return Outcome::Refused(Refusal::AlreadyReleased);
         }
+        // The request holds the lock already: the client repeats it, or confirms a grant.
         if self.holders.iter().any(|entry| entry.id == op.id) {
             self.retention = micros(op.retention);
             // A quorum's client proposes another fence.
             if op.fence > self.fence {
-                self.adopt_fence(op.id, op.fence, u64::MAX);
+                self.adopt_fence(op.id, op.fence, NO_FENCE_LIMIT);
             }
             return self.extend(op.id, op.ttl, now);
         }
@@ -254,55 +273,82 @@ impl Record {
             return Outcome::Refused(Refusal::LimitMismatch { limit: self.limit });
         }
         let owner = op.owner.as_ref();
-        let queued = self.queue.iter().position(|entry| entry.id == op.id);
-        if queued.is_none() && self.holders.len() + self.queue.len() >= Self::MAX_REQUESTS {
+        let queue_index = self.queue.iter().position(|entry| entry.id == op.id);
+        let is_new = queue_index.is_none();
+        if is_new && self.holders.len() + self.queue.len() >= Self::MAX_REQUESTS {
             return Outcome::Refused(Refusal::Full);
         }
-        let requests = self.holders.iter().chain(&self.queue).filter(|entry| entry.is_of(owner)).count();
-        if queued.is_none() && owner.is_some() && requests >= op.owner_limit as usize {
+        let requests_of_owner = self.entries().filter(|entry| entry.is_of(owner)).count();
+        let is_at_owner_limit = owner.is_some() && requests_of_owner >= op.owner_limit as usize;
+        if is_new && is_at_owner_limit {
             return Outcome::Refused(Refusal::OwnerLimit);
         }
 
         let is_reentry = self.is_held_by(owner);
+        // The first request for a free lock decides how many permits the lock has.
         if self.is_empty() {
             self.limit = op.permits.limit();
         }
-        if (is_reentry || self.queue.is_empty()) && self.fits(owner, op.permits.count()) {
+        // An owner that holds the lock does not queue behind others, because they may be waiting for that owner.
+        let is_next = is_reentry || self.queue.is_empty();
+        if is_next && self.fits(owner, op.permits.count()) {
             self.retention = micros(op.retention);
-            if let Some(queued) = queued {
-                self.queue.remove(queued);
+            if let Some(index) = queue_index {
+                self.queue.remove(index);
             }
             let until = now + micros(op.ttl);
-            let least = if op.fence > 0 { op.fence } else { now };
-            let fence = self.add_holder(new_entry(op, now, until, inbox), least);
+            // A fence of zero leaves the choice to the store.
+            let least_fence = if op.fence > 0 { op.fence } else { now };
+            let fence = self.add_holder(new_entry(op, now, until, inbox), least_fence);
             return Outcome::Held { fence, until, waiting: self.queue.len() as u32 };
         }
-        self.wait(op, now, inbox, queued, is_reentry)
+        self.wait(op, now, inbox, queue_index, is_reentry)
     }
 
-    /// Answers a request that cannot be granted now: queues it, or refreshes its entry at the index `queued`.
-    fn wait(&mut self, op: &Acquire, now: Micros, inbox: &Inbox, queued: Option<usize>, is_reentry: bool) -> Outcome {
-        let old = queued.map(|queued| self.queue.remove(queued));
+    /// Answers a request that cannot be granted now. It queues the request, or refreshes the entry that the request has at
+    /// `queue_index`. With a `queue_ttl` of zero, it only removes that entry.
+    fn wait(
+        &mut self,
+        op: &Acquire,
+        now: Micros,
+        inbox: &Inbox,
+        queue_index: Option<usize>,
+        is_reentry: bool,
+    ) -> Outcome {
+        let mut old_entry = None;
+        if let Some(index) = queue_index {
+            old_entry = Some(self.queue.remove(index));
+        }
         // Two owners that hold the lock and both wait for more would wait for each other.
         let is_other_reentry = |head: &Entry| head.owner != op.owner && self.is_held_by(head.owner.as_ref());
         if is_reentry && self.queue.first().is_some_and(is_other_reentry) {
             return Outcome::Refused(Refusal::Deadlock);
         }
-        // An owner that holds the lock waits at the front, everybody else at the back.
-        let place = if is_reentry { 0 } else { queued.unwrap_or(self.queue.len()) };
+        // An owner that holds the lock waits at the front. Any other request keeps its position, or begins at the back.
+        let position = if is_reentry { 0 } else { queue_index.unwrap_or(self.queue.len()) };
         if !op.queue_ttl.is_zero() {
             self.retention = micros(op.retention);
             let until = now + micros(op.queue_ttl);
-            let (since, until) = old.map_or((now, until), |old| (old.since, old.until.max(until)));
-            self.queue.insert(place, new_entry(op, since, until, inbox));
+            let mut entry = new_entry(op, now, until, inbox);
+            if let Some(old_entry) = old_entry {
+                entry.since = old_entry.since;
+                entry.until = old_entry.until.max(until);
+            }
+            self.queue.insert(position, entry);
         }
-        let entries = self.holders.iter().chain(&self.queue).map(|entry| entry.until);
-        let next_expiry = entries.chain(self.tombstones.iter().map(|tombstone| tombstone.until)).min().unwrap_or(now);
-        Outcome::Busy { ahead: place as u32, retry_in: Duration::from_micros(next_expiry - now) }
+        let next_expiry = self.next_expiry().unwrap_or(now);
+        Outcome::Busy { ahead: position as u32, retry_in: Duration::from_micros(next_expiry - now) }
+    }
+
+    /// The earliest time at which a holder, a waiter or a tombstone expires.
+    fn next_expiry(&self) -> Option<Micros> {
+        let of_entries = self.entries().map(|entry| entry.until);
+        let of_tombstones = self.tombstones.iter().map(|tombstone| tombstone.until);
+        of_entries.chain(of_tombstones).min()
     }
 
     fn renew(&mut self, op: &Renew, now: Micros) -> Outcome {
-        self.adopt_fence(op.id, op.fence, now.max(self.fence + MAX_LOCAL_FENCES));
+        self.adopt_fence(op.id, op.fence, self.local_fence_limit(now));
         if self.holders.iter().any(|entry| entry.id == op.id) {
             return self.extend(op.id, op.ttl, now);
         }
@@ -311,35 +357,48 @@ impl Record {
     }
 
     fn release(&mut self, op: &Release, now: Micros) -> Outcome {
-        self.adopt_fence(op.id, op.fence, now.max(self.fence + MAX_LOCAL_FENCES));
-        let (holders, waiters) = (self.holders.len(), self.queue.len());
+        self.adopt_fence(op.id, op.fence, self.local_fence_limit(now));
+        let holders_before = self.holders.len();
+        let waiters_before = self.queue.len();
         self.holders.retain(|entry| entry.id != op.id);
         self.queue.retain(|entry| entry.id != op.id);
-        let was = if self.holders.len() < holders {
+        let was = if self.holders.len() < holders_before {
             Role::Holder
-        } else if self.queue.len() < waiters {
+        } else if self.queue.len() < waiters_before {
             Role::Waiter
         } else {
             Role::None
         };
         if !op.tombstone.is_zero() {
-            let old = self.tombstones.iter().find(|tombstone| tombstone.id == op.id).map_or(0, |old| old.until);
-            self.tombstones.retain(|tombstone| tombstone.id != op.id);
-            self.tombstones.push(Tombstone { id: op.id, until: old.max(now + micros(op.tombstone)) });
+            self.set_tombstone(op.id, now + micros(op.tombstone));
         }
         Outcome::NotHeld { was }
     }
 
-    /// Gives a holder the fence that its client names, if that is later than its own and not later than `most`.
+    /// Replaces the tombstone of a request, and never shortens it.
+    fn set_tombstone(&mut self, id: RequestId, mut until: Micros) {
+        if let Some(old) = self.tombstones.iter().find(|tombstone| tombstone.id == id) {
+            until = until.max(old.until);
+        }
+        self.tombstones.retain(|tombstone| tombstone.id != id);
+        self.tombstones.push(Tombstone { id, until });
+    }
+
+    /// Gives a holder the fence that its client names, if that is later than its own and not later than `fence_limit`.
     ///
     /// A process that passes a lock on locally gives out fences itself, and the store learns of them here. In a quorum, the
     /// majority may have granted a later fence than this node.
-    fn adopt_fence(&mut self, id: RequestId, fence: u64, most: u64) {
-        let holder = self.holders.iter_mut().find(|entry| entry.id == id);
-        if let Some(holder) = holder.filter(|holder| fence > holder.fence && fence <= most) {
+    fn adopt_fence(&mut self, id: RequestId, fence: u64, fence_limit: u64) {
+        let Some(holder) = self.holders.iter_mut().find(|entry| entry.id == id) else { return };
+        if holder.fence < fence && fence <= fence_limit {
             holder.fence = fence;
             self.fence = self.fence.max(fence);
         }
+    }
+
+    /// The latest fence that a process can have given out by passing the lock on locally.
+    fn local_fence_limit(&self, now: Micros) -> u64 {
+        now.max(self.fence + MAX_LOCAL_FENCES)
     }
 
     /// Extends a hold, and never shortens it.

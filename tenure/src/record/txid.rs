@@ -50,17 +50,26 @@ impl FromStr for Txid {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let parse = || {
-            let (lock, rest) = text.rsplit_once('@')?;
-            let (until, bits) = rest.split_once('.')?;
-            let (until, bits) = (u64::from_str_radix(until, 16).ok()?, u128::from_str_radix(bits, 16).ok()?);
-            Some(Self { lock: Key::new(lock).ok()?, until, bits })
-        };
-        // A transaction has one text only: other spellings are refused.
-        parse().filter(|txid| txid.to_string() == text).ok_or_else(|| {
-            let start: String = text.chars().take(400).collect();
-            invalid(format!("invalid transaction id {start:?}: expected lock@time.id, as it was printed"))
-        })
+        match Self::parse_parts(text) {
+            // A transaction has one text only: other spellings are refused.
+            Some(txid) if txid.to_string() == text => Ok(txid),
+            _ => {
+                let start: String = text.chars().take(400).collect();
+                Err(invalid(format!("invalid transaction id {start:?}: expected lock@time.id, as it was printed")))
+            }
+        }
+    }
+}
+
+impl Txid {
+    /// Reads the three parts of the text. It accepts any spelling of the numbers.
+    fn parse_parts(text: &str) -> Option<Self> {
+        let (lock, numbers) = text.rsplit_once('@')?;
+        let (until, bits) = numbers.split_once('.')?;
+        let until = u64::from_str_radix(until, 16).ok()?;
+        let bits = u128::from_str_radix(bits, 16).ok()?;
+        let lock = Key::new(lock).ok()?;
+        Some(Self { lock, until, bits })
     }
 }
 
@@ -72,9 +81,8 @@ mod tests {
 
     /// `TENURE_SEED` selects other input.
     fn config() -> Config {
-        let rng_seed =
-            RngSeed::Fixed(std::env::var("TENURE_SEED").map_or(0, |seed| seed.parse().expect("a seed is a number")));
-        Config { rng_seed, failure_persistence: None, ..Config::default() }
+        let seed = std::env::var("TENURE_SEED").map_or(0, |seed| seed.parse().expect("a seed is a number"));
+        Config { rng_seed: RngSeed::Fixed(seed), failure_persistence: None, ..Config::default() }
     }
 
     proptest! {
