@@ -70,7 +70,7 @@ impl HeldLock {
     }
 
     pub(crate) fn is_unlocked(&self) -> bool {
-        self.hold.shared.serial == 0
+        !self.hold.shared.has_lock()
     }
 
     pub(crate) fn held_for(&self) -> Duration {

@@ -364,10 +364,10 @@ impl Drop for StoreRequest {
                 op: Release { id: self.id, tombstone, fence: 0 },
                 expires: now + if may_reach_store { longest } else { self.queue_ttl() },
                 retry_until: now + longest + terms.op_timeout,
-                held: None,
-                after: self.span.clone(),
+                held_for: None,
+                span: self.span.clone(),
                 backoff: Backoff::default(),
-                first_attempt: None,
+                under_way: None,
                 hold: None,
             },
         );

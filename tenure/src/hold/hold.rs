@@ -10,11 +10,14 @@ use crate::base::env::{Env, ExitLimit, Moment, Trace};
 use crate::base::health::Estimate;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
-use crate::base::sync::modelled::{Mutex, MutexGuard, Notify};
+use crate::base::sync::modelled::{Mutex, Notify};
 use crate::hold::state::{ClockReading, End, Granted, State};
 use crate::hold::terms::Terms;
 use crate::record::{Release, RequestId};
 use crate::telemetry::span::{self, HoldSpan};
+
+/// The serial number of the hold of a guard without a lock. Such a hold is not in the schedule.
+pub(crate) const NO_SERIAL: u64 = 0;
 
 /// The state of a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,19 +44,19 @@ pub(crate) struct Hold {
 pub(crate) struct SharedHold {
     pub(crate) terms: Arc<Terms>,
     pub(crate) id: RequestId,
-    /// The fence that the store gave it. Those after it are from this process.
-    granted: Fence,
+    /// The fence that the store gave it. Its later fences are from this process.
+    granted_fence: Fence,
     /// A request for it may still reach the store. So its release has to leave a *tombstone*: the store refuses its id
     /// for a while.
     pub(crate) ambiguous: bool,
-    /// Its number in the schedule; zero for a guard without a lock, which is not in the schedule.
-    pub(crate) serial: u64,
+    /// Its number in the schedule, or [`NO_SERIAL`].
+    pub(super) serial: u64,
     /// Until when it may be passed on within this process.
     pub(super) pass_until: Moment,
     /// How many of its renewals are overdue, and still awaited.
     pub(super) late_attempts: AtomicU8,
-    /// Only the mutex of `exit_limit` is locked while this one is.
-    locked: Mutex<Locked>,
+    /// A thread that has locked this mutex locks no other one, except that of `exit_limit`.
+    mutable: Mutex<Mutable>,
     /// Notifies the tasks that wait for its loss when it ends or is passed on.
     pub(super) changed: Notify,
     /// It moves with the deadline, and stays until the store has answered the release.
@@ -61,38 +64,36 @@ pub(crate) struct SharedHold {
 }
 
 #[derive(Debug)]
-struct Locked {
+struct Mutable {
     state: State,
     span: HoldSpan,
 }
 
 impl Hold {
-    /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `passing`.
+    /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `pass_for`.
     pub(crate) fn new(
         env: &Env,
         terms: Arc<Terms>,
         granted: Granted,
         estimate: Estimate,
         serial: u64,
-        passing: Duration,
+        pass_for: Duration,
     ) -> Self {
         let state = State::new(&granted, &terms, estimate);
         let exit_limit = ExitLimit::new(env, state.deadline());
-        let locked = Mutex::new(Locked { state, span: HoldSpan::default() });
-        let (Granted { id, fence, now, ambiguous, .. }, changed) = (granted, Notify::new());
         let shared = SharedHold {
             terms,
-            id,
-            granted: fence,
-            ambiguous,
+            id: granted.id,
+            granted_fence: granted.fence,
+            ambiguous: granted.ambiguous,
             serial,
-            pass_until: now + passing,
-            late_attempts: 0.into(),
-            locked,
-            changed,
+            pass_until: granted.now + pass_for,
+            late_attempts: AtomicU8::new(0),
+            mutable: Mutex::new(Mutable { state, span: HoldSpan::default() }),
+            changed: Notify::new(),
             exit_limit,
         };
-        Self { shared: shared.into(), fence, since: now }
+        Self { shared: Arc::new(shared), fence: granted.fence, since: granted.now }
     }
 
     pub(crate) fn key(&self) -> &Key {
@@ -101,14 +102,16 @@ impl Hold {
 
     /// How often the hold was passed on before this task got it.
     pub(crate) fn passes(&self) -> u64 {
-        self.fence.get() - self.shared.granted.get()
+        self.fence.get() - self.shared.granted_fence.get()
     }
 
     /// The operation that releases the hold. If the hold was passed on, this process has raised its fence. Then the
     /// release tells the store that fence, so that the next grant gets a higher one.
     pub(crate) fn release_op(&self) -> Release {
         let tombstone = if self.shared.ambiguous { self.shared.terms.ttl } else { Duration::ZERO };
-        Release { id: self.shared.id, tombstone, fence: if self.passes() > 0 { self.fence.get() } else { 0 } }
+        // A fence of zero tells the store nothing.
+        let fence = if self.passes() > 0 { self.fence.get() } else { 0 };
+        Release { id: self.shared.id, tombstone, fence }
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
@@ -117,19 +120,23 @@ impl Hold {
 
     /// For how long it is certain; zero when it is over.
     pub(crate) fn remaining(&self, now: Moment) -> Duration {
-        self.shared.read(|state| state.end_for(self.fence).map_or(state.deadline() - now, |_| Duration::ZERO))
+        self.shared.read(|state| match state.end_for(self.fence) {
+            Some(_) => Duration::ZERO,
+            None => state.deadline() - now,
+        })
     }
 
     pub(crate) fn is_held(&self, now: Moment) -> bool {
         !self.remaining(now).is_zero()
     }
 
-    /// Whether it is held and no renewal has failed since the last one that succeeded.
     pub(crate) fn state(&self, now: Moment) -> HoldState {
-        match self.remaining(now) {
-            Duration::ZERO => HoldState::Lost,
-            _ if self.shared.read(State::failures) > 0 => HoldState::Suspect,
-            _ => HoldState::Held,
+        if !self.is_held(now) {
+            HoldState::Lost
+        } else if self.shared.read(State::failures) > 0 {
+            HoldState::Suspect
+        } else {
+            HoldState::Held
         }
     }
 
@@ -137,17 +144,21 @@ impl Hold {
         self.shared.read(|state| state.end_for(self.fence))
     }
 
-    /// Why a hold is over that its task did not end, also before its loss was reported.
+    /// Why the hold is over, if its task did not end it. The answer is right also before the loss was reported.
     pub(crate) fn loss(&self) -> Loss {
         self.shared.read(|state| state.loss(&self.shared.terms))
     }
 }
 
 impl SharedHold {
-    /// The hold as the task has it that holds it now.
+    /// The hold as its present task sees it.
     pub(crate) fn current(self: &Arc<Self>) -> Hold {
-        let (fence, since) = self.read(State::user);
-        Hold { shared: self.clone(), fence, since }
+        self.read(|state| Hold { shared: self.clone(), fence: state.fence(), since: state.since() })
+    }
+
+    /// False for the hold of a guard without a lock, which is neither renewed nor released.
+    pub(crate) fn has_lock(&self) -> bool {
+        self.serial != NO_SERIAL
     }
 
     pub(crate) fn deadline(&self) -> Moment {
@@ -173,15 +184,18 @@ impl SharedHold {
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(&self.lock().state)
+        read(&self.mutable.lock().state)
     }
 
-    /// Only the schedule may call this, because it sorts the holds by their state.
+    /// Changes the state, and keeps the limit on the exit in step with it. Only the schedule may call this, because it sorts
+    /// the holds by their state.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let state = &mut self.lock().state;
+        let mut mutable = self.mutable.lock();
+        let state = &mut mutable.state;
         let result = change(state);
         match state.end() {
             None => self.exit_limit.move_to(state.deadline()),
+            // The limit stays until the store has answered the release.
             Some(End::Released) => {}
             Some(End::Lost(_)) => self.exit_limit.note_loss(),
         }
@@ -191,9 +205,9 @@ impl SharedHold {
     /// Begins its span, unless it has one: several guards of one owner share it.
     pub(crate) fn begin_span(&self, begin: impl FnOnce() -> HoldSpan) {
         if span::is_on() && self.span().is_empty() {
-            // The subscriber is not called under the mutex.
+            // The subscriber must not be called under the mutex. So the new span begins before, and the old one is dropped after.
             let mut span = begin();
-            std::mem::swap(&mut self.lock().span, &mut span);
+            std::mem::swap(&mut self.mutable.lock().span, &mut span);
         }
     }
 
@@ -212,11 +226,8 @@ impl SharedHold {
         self.with_span(|span| span.clone()).for_work()
     }
 
+    /// Calls `get` under the mutex. If no thread has a subscriber, the span is empty, and the mutex is not locked.
     fn with_span(&self, get: impl FnOnce(&mut HoldSpan) -> HoldSpan) -> HoldSpan {
-        if span::is_on() { get(&mut self.lock().span) } else { HoldSpan::default() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Locked> {
-        self.locked.lock()
+        if span::is_on() { get(&mut self.mutable.lock().span) } else { HoldSpan::default() }
     }
 }

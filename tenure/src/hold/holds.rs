@@ -12,8 +12,8 @@
 //! ones. The end of a hold calls [`OnEnd`], which locks the local queue. So a caller that has locked that queue may
 //! only send the events that never end a hold: `Offered`, `Kept` and `Accepted`.
 
-mod first_attempts;
 pub(crate) mod passing;
+mod releases_under_way;
 pub(crate) mod releasing;
 pub(crate) mod renewing;
 mod schedule;
@@ -23,13 +23,10 @@ use std::fmt::Debug;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use tokio::runtime::Handle;
-
-use self::first_attempts::FirstAttempts;
 use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
-use self::schedule::{Running, Schedule};
+use self::releases_under_way::ReleasesUnderWay;
+use self::schedule::{Handled, Running, Schedule};
 use crate::base::env::{Executor, Moment, NEVER, Trace};
 use crate::base::loss::Loss;
 use crate::base::sync::modelled::{Mutex, MutexGuard, Notify};
@@ -58,7 +55,8 @@ pub(crate) struct Holds {
     is_closed: AtomicBool,
     /// Notifies the tasks that wait until everything is released.
     all_released: Notify,
-    pub(crate) first_attempts: Arc<FirstAttempts>,
+    /// The releases in the background whose first attempt has not ended.
+    pub(crate) first_attempts: Arc<ReleasesUnderWay>,
     on_end: Arc<dyn OnEnd>,
 }
 
@@ -81,60 +79,76 @@ impl Holds {
         });
         // The listener must exist before it listens, because a store forgets each one whose `Weak` cannot be upgraded.
         let listener: Weak<Self> = Arc::downgrade(&holds);
-        holds.notifies_holders.store(holds.store.inner.listen(listener), Ordering::Relaxed);
+        let notifies_holders = holds.store.inner.listen(listener);
+        holds.notifies_holders.store(notifies_holders, Ordering::Relaxed);
         holds
     }
 
     /// Begins a hold, which is renewed from now on.
-    pub(crate) fn begin(self: &Arc<Self>, terms: Arc<Terms>, granted: Granted) -> Hold {
+    pub(crate) fn begin(self: &Arc<Self>, terms: Arc<Terms>, mut granted: Granted) -> Hold {
         let estimate = self.store.health.estimate();
         let is_notified = self.notifies_holders.load(Ordering::Relaxed);
-        let passing = if is_notified { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
+        let pass_for = if is_notified { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
         let mut schedule = self.schedule();
-        let is_wanted = schedule.wanted_early.take_if(|id| *id == granted.id).is_some() || granted.is_wanted;
-        let granted = Granted { is_wanted, ..granted };
-        let hold = Hold::new(&self.store.env, terms, granted, estimate, schedule.next_serial(), passing);
+        // The notification that another process wants the lock may have overtaken the grant.
+        if schedule.wanted_early == Some(granted.id) {
+            schedule.wanted_early = None;
+            granted.is_wanted = true;
+        }
+        let serial = schedule.next_serial();
+        let hold = Hold::new(&self.store.env, terms, granted, estimate, serial, pass_for);
         let due = schedule.add(&hold.shared);
         self.wake_at(schedule, due);
-        self.count(&hold.shared, 1);
+        self.add_to_held_gauge(&hold.shared, 1);
         hold
     }
 
-    /// Has a hold handle an event, and carries out what follows if the hold ends. The rest is left to the caller.
+    /// Passes an event to a hold, and returns the hold's decision. If the hold is lost or unused, this reports the loss or
+    /// releases the hold. The caller carries out all other decisions.
     pub(crate) fn handle(self: &Arc<Self>, hold: &Arc<SharedHold>, event: Event<'_>) -> Option<Decision> {
+        // After a fork, the holds are the parent's.
         if self.store.process.is_inherited() {
             return None;
         }
         let mut schedule = self.schedule();
-        // This is checked under the mutex, so that `close` finds each hold that is kept.
-        if matches!(event, Event::Offered { .. } | Event::Kept) && self.is_closed() {
+        // A closed client passes no hold on. This is checked under the mutex, so that `close` finds each hold that is kept.
+        let would_pass_on = matches!(event, Event::Offered { .. } | Event::Kept);
+        if would_pass_on && self.is_closed() {
             return None;
         }
         let now = self.store.env.now();
-        let (decision, due) = schedule.handle(hold, event, now);
+        let Handled { decision, due } = schedule.handle(hold, event, now);
         let has_ended = matches!(decision, Some(Decision::Release | Decision::Unused | Decision::Lost(_)));
-        if has_ended && hold.serial > 0 {
-            self.count(hold, -1);
+        if has_ended && hold.has_lock() {
+            self.add_to_held_gauge(hold, -1);
         }
+        // This unlocks the schedule.
         self.wake_at(schedule, due);
-        if has_ended || matches!(decision, Some(Decision::PassedOn { .. })) {
+
+        let was_passed_on = matches!(decision, Some(Decision::PassedOn { .. }));
+        if has_ended || was_passed_on {
             hold.changed.notify_waiters();
         }
-        match decision? {
-            Decision::Lost(loss) => self.report_loss(hold, loss, now),
-            Decision::Unused => releasing::release_hold(self, &hold.current(), None, Trace::default()),
-            _ => return decision,
+        match decision {
+            Some(Decision::Lost(loss)) => {
+                self.handle_loss(hold, loss, now);
+                self.on_end.ended(hold, now);
+            }
+            Some(Decision::Unused) => {
+                releasing::release_without_report(self, &hold.current());
+                self.on_end.ended(hold, now);
+            }
+            _ => {}
         }
-        self.on_end.ended(hold, now);
         decision
     }
 
-    fn report_loss(self: &Arc<Self>, hold: &Arc<SharedHold>, loss: Loss, now: Moment) {
+    /// Reports a loss. After `max_hold` the store may still have the hold, so it is also released.
+    fn handle_loss(self: &Arc<Self>, hold: &Arc<SharedHold>, loss: Loss, now: Moment) {
         let lost = hold.current();
         self.report(hold, &hold.end_span(), EventKind::Lost { fence: lost.fence, loss, held: now - lost.since });
-        // A guard without a lock has nothing to release.
-        if loss == Loss::MaxHold && hold.serial > 0 {
-            releasing::release_hold(self, &lost, None, Trace::default());
+        if loss == Loss::MaxHold && hold.has_lock() {
+            releasing::release_without_report(self, &lost);
         }
     }
 
@@ -154,10 +168,11 @@ impl Holds {
     /// Call it before a commit under the hold is sent: the hold is not passed on before [`Event::CommitAnswered`].
     /// False if the hold is over.
     pub(crate) fn begin_commit(self: &Arc<Self>, hold: &Hold) -> bool {
-        if self.handle(&hold.shared, Event::CommitBegun).is_none() {
+        let decision = self.handle(&hold.shared, Event::CommitBegun);
+        if decision.is_none() {
             return false;
         }
-        // The hold may belong to the next task by now.
+        // The hold may belong to the next task by now. Then no commit is sent, so the hold must not wait for its answer.
         let is_ours = hold.end().is_none();
         if !is_ours {
             self.handle(&hold.shared, Event::CommitAnswered);
@@ -167,6 +182,7 @@ impl Holds {
 
     /// How a hold was lost, if it was.
     pub(crate) fn loss(self: &Arc<Self>, hold: &Hold) -> Option<Loss> {
+        // The deadline may have passed before the renewal task has looked at the hold.
         if !hold.is_held(self.store.env.now()) {
             self.handle(&hold.shared, Event::TimePassed);
         }
@@ -179,8 +195,10 @@ impl Holds {
     /// Completes when the hold is lost, and never if it was released or passed on. It watches the time itself, because
     /// the renewal task may be in a runtime that has ended.
     pub(crate) fn lost(self: &Arc<Self>, hold: &Hold) -> impl Future<Output = Loss> + Send + use<> {
-        let (holds, hold) = (self.clone(), hold.clone());
+        let holds = self.clone();
+        let hold = hold.clone();
         async move {
+            // After a fork, the hold is the parent's.
             if holds.store.process.is_inherited() {
                 return Loss::Gone;
             }
@@ -191,12 +209,16 @@ impl Holds {
                     Some(End::Released) => break,
                     None => {}
                 }
-                match hold.remaining(holds.store.env.now()) {
-                    Duration::ZERO => _ = holds.handle(&hold.shared, Event::TimePassed),
-                    left => _ = holds.store.env.timeout(left, changed).await,
+                let time_left = hold.remaining(holds.store.env.now());
+                if time_left.is_zero() {
+                    holds.handle(&hold.shared, Event::TimePassed);
+                } else {
+                    holds.store.env.timeout(time_left, changed).await;
                 }
             }
-            drop((holds, hold));
+            // The future never completes, and must not keep these alive meanwhile.
+            drop(holds);
+            drop(hold);
             std::future::pending().await
         }
     }
@@ -204,7 +226,8 @@ impl Holds {
     /// How many holds there are, and the soonest of their deadlines.
     pub(crate) fn census(&self) -> (usize, Option<Moment>) {
         let schedule = self.schedule();
-        (schedule.holds().len(), schedule.holds().map(|hold| hold.deadline()).min())
+        let soonest_deadline = schedule.holds().map(|hold| hold.deadline()).min();
+        (schedule.holds().len(), soonest_deadline)
     }
 
     /// From now on no hold is passed on.
@@ -226,7 +249,7 @@ impl Holds {
         self.store.telemetry.report(&hold.terms.key, hold.terms.permits, span, event);
     }
 
-    fn count(&self, hold: &SharedHold, change: i64) {
+    fn add_to_held_gauge(&self, hold: &SharedHold, change: i64) {
         self.store.telemetry.add(&hold.terms.key, hold.terms.permits, Gauge::Held, change);
     }
 
@@ -234,57 +257,85 @@ impl Holds {
         self.schedule.lock()
     }
 
-    /// Wakes the renewal task if it has planned to sleep beyond `due`.
+    /// Makes sure that the renewal task looks at the schedule by the time `due`, and unlocks the schedule.
     fn wake_at(self: &Arc<Self>, mut schedule: MutexGuard<'_, Schedule>, due: Moment) {
-        if due < NEVER && self.ensure_running(&mut schedule) && due < schedule.wakes_at {
+        if due == NEVER {
+            return;
+        }
+        if !self.is_task_running(&schedule) {
+            // A new task begins with a look at the schedule.
+            self.start_task(&mut schedule);
+        } else if due < schedule.wakes_at {
             schedule.wakes_at = due;
             self.wake.notify_one();
         }
     }
 
-    /// Starts the renewal task if it does not run and there is a runtime. Returns whether it ran already.
-    fn ensure_running(self: &Arc<Self>, schedule: &mut Schedule) -> bool {
-        let running = schedule.task.as_ref().filter(|task| !task.handle.is_finished());
-        if running.is_some_and(|task| task.executor == Executor::Thread || task.executor == self.store.executor()) {
-            return true;
+    fn ensure_task_runs(self: &Arc<Self>, schedule: &mut Schedule) {
+        if !self.is_task_running(schedule) {
+            self.start_task(schedule);
         }
-        // Only a task in the caller's runtime has to be replaced: that runtime has ended, or a lazy store has opened.
-        schedule.task.take().inspect(|task| task.handle.abort());
-        schedule.resume(self.store.env.now());
-        let executor = self.store.executor();
-        // The task serves all callers, so it does not take over the subscriber of this one.
-        let start = |runtime: Handle| Running { executor, handle: runtime.spawn(task::run(self.clone())), runtime };
-        schedule.task = executor.runtime().map(start);
-        false
     }
 
-    /// Has the hold of a request handle a notification. False if this client has no such hold.
-    fn notify(&self, schedule: &mut Schedule, id: RequestId, event: Event<'_>) -> bool {
-        let (Some(hold), now) = (schedule.find(id), self.store.env.now()) else { return false };
-        if schedule.handle(&hold, event, now).1 <= now {
+    /// Whether the renewal task runs, and runs where it should. Only a task in the caller's runtime ever has to be replaced:
+    /// that runtime has ended, or a lazy store has opened and uses tenure's thread.
+    fn is_task_running(&self, schedule: &Schedule) -> bool {
+        let Some(task) = &schedule.task else { return false };
+        if task.handle.is_finished() {
+            return false;
+        }
+        task.executor == Executor::Thread || task.executor == self.store.executor()
+    }
+
+    /// Ends the old renewal task, and starts a new one if there is a runtime.
+    fn start_task(self: &Arc<Self>, schedule: &mut Schedule) {
+        if let Some(old_task) = schedule.task.take() {
+            old_task.handle.abort();
+        }
+        schedule.resume(self.store.env.now());
+        let executor = self.store.executor();
+        if let Some(runtime) = executor.runtime() {
+            // The task serves all callers. So it is spawned directly, and does not take over the `tracing` subscriber of this one.
+            let handle = runtime.spawn(task::run(self.clone()));
+            schedule.task = Some(Running { handle, executor, runtime });
+        }
+    }
+
+    /// Passes a notification to a hold, and wakes the renewal task if a renewal or a release is due because of it.
+    fn notify(&self, schedule: &mut Schedule, hold: &Arc<SharedHold>, event: Event<'_>, now: Moment) {
+        let handled = schedule.handle(hold, event, now);
+        if handled.due <= now {
             self.wake.notify_one();
         }
-        true
     }
 }
 
 impl Drop for Holds {
     fn drop(&mut self) {
-        // These expire: their runtime has ended, and nobody uses the client any more.
-        self.schedule().holds().for_each(|hold| self.count(hold, -1));
+        // These holds expire in the store: their runtime has ended, and nobody uses the client any more.
+        for hold in self.schedule().holds() {
+            self.add_to_held_gauge(hold, -1);
+        }
     }
 }
 
 impl HoldListener for Holds {
     fn broken(&self, id: RequestId, by: &str) {
         let by: String = by.chars().take(BROKEN_BY_MAX).collect();
-        self.notify(&mut self.schedule(), id, Event::Broken { by: &by });
+        let mut schedule = self.schedule();
+        let now = self.store.env.now();
+        if let Some(hold) = schedule.find(id) {
+            self.notify(&mut schedule, &hold, Event::Broken { by: &by }, now);
+        }
     }
 
     fn wanted(&self, id: RequestId) {
         let mut schedule = self.schedule();
-        if !self.notify(&mut schedule, id, Event::Wanted) {
-            schedule.wanted_early = Some(id);
+        let now = self.store.env.now();
+        match schedule.find(id) {
+            Some(hold) => self.notify(&mut schedule, &hold, Event::Wanted, now),
+            // The notification may have overtaken the grant. Then `begin` finds it here.
+            None => schedule.wanted_early = Some(id),
         }
     }
 

@@ -34,7 +34,9 @@ use crate::record::{Micros, Reply, RequestId};
 
 /// How far the fence may be ahead of the store's clock when a hold is passed on, in microseconds: the next task waits
 /// until the clock has passed it. It is further ahead if that clock was set back.
-const EARLY: Micros = 3_000;
+const MAX_FENCE_LEAD: Micros = 3_000;
+/// A store's clock may count whole milliseconds. This is that step, in microseconds.
+const CLOCK_STEP: Micros = 1_000;
 
 #[derive(Debug)]
 pub(super) struct State {
@@ -49,8 +51,8 @@ pub(super) struct State {
     /// How many renewals have failed in a row. After one failure the hold is suspect.
     failures: u8,
     /// How many renewals and commits may still reach the store.
-    renewals: u32,
-    commits: u32,
+    open_renewals: u32,
+    open_commits: u32,
     store_clock: Option<ClockReading>,
     is_wanted: bool,
     broken_by: Option<Box<str>>,
@@ -89,10 +91,8 @@ pub(crate) struct Granted {
 pub(crate) enum Event<'a> {
     /// The schedule has taken the planned renewal, and sends it when the node has room.
     RenewalDue,
-    /// A renewal is about to be sent. It is manual if the program has asked for it.
-    RenewalBegun {
-        is_manual: bool,
-    },
+    /// A renewal is about to be sent.
+    RenewalBegun(RenewalKind),
     RenewalAnswered(Attempt, Answer),
     /// The runtime of the renewal task has ended, so no answer to its renewals will come.
     Interrupted,
@@ -121,6 +121,15 @@ pub(crate) enum Event<'a> {
     /// The task has finished, and the hold is not passed on.
     Finished,
     TimePassed,
+}
+
+/// Who has asked for a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RenewalKind {
+    /// The client renews the hold by itself.
+    Automatic,
+    /// The program has asked for it.
+    Manual,
 }
 
 /// The store's answer to a renewal.
@@ -178,6 +187,7 @@ pub(crate) struct Attempt {
 /// A reading of the store's clock, from its latest reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockReading {
+    /// The store's time in that reply.
     pub(crate) now: Micros,
     /// When the reply arrived.
     pub(crate) at: Moment,
@@ -190,170 +200,232 @@ impl State {
             user: User::Task,
             fence,
             since: now,
-            deadline: deadline.min(terms.end(now)),
+            deadline: deadline.min(terms.max_hold_end(now)),
             end: None,
             renew_at: NEVER,
             failures: 0,
-            renewals: 0,
-            commits: 0,
+            open_renewals: 0,
+            open_commits: 0,
             store_clock,
             is_wanted,
             broken_by: None,
         };
         state.plan_renewal(terms, now, estimate);
         if state.renew_at < NEVER {
-            // A hold that was a lease lasts only for the rest of its term.
-            state.renew_at = state.renew_at.min(now + (state.deadline - now) / 3);
+            // A hold that was a lease lasts only for the rest of its term, which may be much less than the ttl.
+            let time_left = state.deadline - now;
+            state.renew_at = state.renew_at.min(now + time_left / 3);
         }
         state
     }
 
-    /// Changes the hold. No other function does that.
+    /// Changes the hold. All changes begin here.
     pub(super) fn handle(&mut self, event: Event<'_>, terms: &Terms, now: Moment) -> Option<Decision> {
         match event {
-            // The release needs to know what may still reach the store, so these count also after the end.
-            Event::RenewalBegun { is_manual } => return Some(self.begin_renewal(is_manual, terms, now)),
+            // The release needs to know what may still reach the store, so these three count also after the end.
+            Event::RenewalBegun(kind) => return Some(self.begin_renewal(kind, terms, now)),
             Event::RenewalAnswered(attempt, answer) => return self.end_renewal(attempt, answer, terms, now),
-            Event::CommitAnswered => self.commits -= 1,
+            Event::CommitAnswered => self.open_commits -= 1,
+
+            // A hold that has ended ignores all other events.
             _ if self.end.is_some() => {}
 
             Event::RenewalDue => self.renew_at = NEVER,
-            Event::Interrupted if terms.renewal == Renewal::Off || self.ends_by_max_hold(terms) => {}
-            Event::Interrupted if self.renew_at == NEVER => self.renew_at = now,
-            Event::Interrupted => {}
+            Event::Interrupted => self.repeat_interrupted_renewal(terms, now),
             Event::CommitBegun => {
-                self.commits += 1;
+                self.open_commits += 1;
                 return Some(Decision::SendCommit);
             }
             Event::Gone => return self.lose(Loss::Gone),
             Event::Wanted => self.mark_wanted(now),
-            Event::Broken { by } => {
-                self.renew_at = now;
-                self.mark_wanted(now);
-                self.broken_by = (!by.is_empty()).then(|| by.into()).or(self.broken_by.take());
-            }
+            Event::Broken { by } => self.check_break(by, now),
 
             Event::Offered { accept_within } => {
                 return self.pass_on(User::Offered { until: now + accept_within }, terms, now);
             }
             Event::Kept => return self.keep(terms, now),
-            Event::Accepted if now < self.deadline => return Some(self.accept(now)),
-            Event::Accepted => {}
+            Event::Accepted => return self.accept(now),
             Event::Declined if self.user != User::Task => return self.release(Decision::Unused),
             Event::Finished if now < self.deadline => return self.release(Decision::Release),
-            Event::Declined | Event::Finished | Event::TimePassed => return self.expire(terms, now),
+            // A task has the declined hold after all, or the task has finished too late. Then only the time can end the hold.
+            Event::Declined | Event::Finished | Event::TimePassed => return self.end_if_expired(terms, now),
         }
         None
     }
 
     // -- renewing --------------------------------------------------------------------------------------------------------
 
-    fn begin_renewal(&mut self, is_manual: bool, terms: &Terms, sent: Moment) -> Decision {
-        self.renewals += 1;
-        let wanted = match terms.renewal {
-            _ if is_manual => terms.ttl,
-            // This renewal only checks that the hold still exists.
-            Renewal::Off => Duration::from_micros(1),
-            _ => terms.ttl_after(sent - self.since).min(terms.ttl),
+    fn begin_renewal(&mut self, kind: RenewalKind, terms: &Terms, sent: Moment) -> Decision {
+        self.open_renewals += 1;
+        let wanted_ttl = if kind == RenewalKind::Manual {
+            terms.ttl
+        } else if terms.renewal == Renewal::Off {
+            // This renewal only checks that the hold still exists, so it asks for next to nothing.
+            Duration::from_micros(1)
+        } else {
+            terms.ttl_after(sent - self.since).min(terms.ttl)
         };
-        // Ask only for the time until `max_hold`, plus the margin for clocks that drift apart.
-        let left = terms.end(self.since) - sent;
-        let ttl = wanted.min(left.saturating_add(left / 50).saturating_add(Duration::from_millis(4)));
+        // Ask only for the time until `max_hold`, plus a margin for clocks that drift apart.
+        let until_max_hold = terms.max_hold_end(self.since) - sent;
+        let margin = (until_max_hold / 50).saturating_add(Duration::from_millis(4));
+        let ttl = wanted_ttl.min(until_max_hold.saturating_add(margin));
         Decision::SendRenewal(Attempt { fence: self.fence, ttl, sent, deadline: self.deadline })
     }
 
     fn end_renewal(&mut self, attempt: Attempt, answer: Answer, terms: &Terms, now: Moment) -> Option<Decision> {
-        self.renewals -= u32::from(!matches!(answer, Answer::Failed { may_reach_store: true, .. }));
+        let may_reach_store = matches!(answer, Answer::Failed { may_reach_store: true, .. });
+        if !may_reach_store {
+            self.open_renewals -= 1;
+        }
+        if self.end.is_some() {
+            return None;
+        }
         match answer {
-            _ if self.end.is_some() => None,
             Answer::Held { store_clock, is_wanted, estimate } => {
-                self.store_clock = store_clock.or(self.store_clock);
+                if store_clock.is_some() {
+                    self.store_clock = store_clock;
+                }
                 self.is_wanted |= is_wanted;
-                // The task may have seen that the deadline has passed, so a late answer must not revive the hold.
-                if now >= self.deadline {
-                    return None;
-                }
-                let deadline = certain_until(attempt.sent, attempt.ttl);
-                (self.deadline, self.failures) = (self.deadline.max(deadline.min(terms.end(self.since))), 0);
-                // The lock may have been broken after this renewal was sent. Then the next one is due already.
-                if self.renew_at > now {
-                    self.plan_renewal(terms, attempt.sent, estimate);
-                }
-                Some(Decision::Renewed(self.deadline - now))
+                self.extend(attempt, estimate, terms, now)
             }
             Answer::Gone => self.lose(Loss::Gone),
-            // Another renewal has succeeded meanwhile.
-            Answer::Failed { .. } if self.deadline > attempt.deadline => None,
-            Answer::Failed { backoff, .. } => {
-                let remaining = self.deadline - now;
-                // An attempt that has waited for long needs no pause. In a pause, the hold could miss a short time in which the store works.
-                let rest_of_backoff = backoff.saturating_sub(now - attempt.sent);
-                let delay = rest_of_backoff.min(remaining / 4).max(Duration::from_millis(1));
-                self.renew_at = if terms.renewal == Renewal::Off { NEVER } else { now + delay };
-                self.failures = self.failures.saturating_add(1);
-                (self.failures == 1).then_some(Decision::Suspect(remaining))
-            }
+            Answer::Failed { backoff, .. } => self.plan_retry(attempt, backoff, terms, now),
         }
+    }
+
+    /// Moves the deadline after a renewal has succeeded, and plans the next renewal.
+    fn extend(&mut self, attempt: Attempt, estimate: Estimate, terms: &Terms, now: Moment) -> Option<Decision> {
+        // The task may have seen that the deadline has passed, so a late answer must not revive the hold.
+        if now >= self.deadline {
+            return None;
+        }
+        let renewed_until = certain_until(attempt.sent, attempt.ttl);
+        let new_deadline = renewed_until.min(terms.max_hold_end(self.since));
+        self.deadline = self.deadline.max(new_deadline);
+        self.failures = 0;
+        // The lock may have been broken after this renewal was sent. Then the next renewal is due already, and stays due.
+        if self.renew_at > now {
+            self.plan_renewal(terms, attempt.sent, estimate);
+        }
+        Some(Decision::Renewed(self.deadline - now))
+    }
+
+    /// Counts a renewal that has failed, and plans the next attempt.
+    fn plan_retry(&mut self, attempt: Attempt, backoff: Duration, terms: &Terms, now: Moment) -> Option<Decision> {
+        let has_another_succeeded = self.deadline > attempt.deadline;
+        if has_another_succeeded {
+            return None;
+        }
+        let time_left = self.deadline - now;
+        // The backoff counts from when the attempt was sent, so an attempt that has waited for long needs no pause. In a pause,
+        // the hold could miss a short time in which the store works.
+        let rest_of_backoff = backoff.saturating_sub(now - attempt.sent);
+        let delay = rest_of_backoff.min(time_left / 4).max(Duration::from_millis(1));
+        self.renew_at = if terms.renewal == Renewal::Off { NEVER } else { now + delay };
+        self.failures = self.failures.saturating_add(1);
+        let is_first_failure = self.failures == 1;
+        if is_first_failure { Some(Decision::Suspect(time_left)) } else { None }
     }
 
     /// Plans the renewal after the one that was sent at `sent`.
     fn plan_renewal(&mut self, terms: &Terms, sent: Moment, estimate: Estimate) {
+        if !self.needs_renewals(terms) {
+            self.renew_at = NEVER;
+            return;
+        }
         let ttl = terms.ttl_after(sent - self.since);
         let interval = match terms.renewal {
-            _ if self.ends_by_max_hold(terms) => None,
-            Renewal::Off => None,
-            Renewal::Every(interval) if ttl == terms.ttl => Some(interval),
-            _ => Some(estimate.interval(ttl, terms.op_timeout)),
+            // The program has chosen its interval for the whole ttl. With `keep_for`, a hold begins with another ttl.
+            Renewal::Every(interval) if ttl == terms.ttl => interval,
+            _ => estimate.interval(ttl, terms.op_timeout),
         };
+        self.renew_at = sent + interval;
         // An earlier task's `max_hold` may have shortened the last renewal. Then the next one has to come sooner.
-        let is_early = |interval: &Duration| sent + *interval < self.deadline;
-        let interval = interval.map(|interval| Some(interval).filter(is_early).unwrap_or((self.deadline - sent) / 3));
-        self.renew_at = interval.map_or(NEVER, |interval| sent + interval);
+        if self.renew_at >= self.deadline {
+            self.renew_at = sent + (self.deadline - sent) / 3;
+        }
+    }
+
+    /// Makes the renewal due again if the hold still waits for an answer, which will not come.
+    fn repeat_interrupted_renewal(&mut self, terms: &Terms, now: Moment) {
+        if self.needs_renewals(terms) && self.renew_at == NEVER {
+            self.renew_at = now;
+        }
+    }
+
+    /// Makes a renewal due, whose answer shows whether the lock was really broken. `by` is empty if nobody was named.
+    fn check_break(&mut self, by: &str, now: Moment) {
+        self.renew_at = now;
+        self.mark_wanted(now);
+        if !by.is_empty() {
+            self.broken_by = Some(Box::from(by));
+        }
     }
 
     // -- passing on ------------------------------------------------------------------------------------------------------
 
-    /// Passes the hold on under the next fence. In these cases the store has to decide who is next instead:
-    ///
-    /// * the hold is suspect or over, nobody renews it, or a commit under it may still reach the store;
-    /// * others want the lock;
-    /// * it ends by `max_hold`, and less than half of its time is left to renew it for the next task;
-    /// * the next fence would be far ahead of the store's clock. The store's later grants must have later fences, so
-    ///   the next task gets the hold at [`fence_usable_at`](Self::fence_usable_at).
+    /// Passes the hold on under the next fence. `None` if the store has to decide who is next instead.
     fn pass_on(&mut self, next: User, terms: &Terms, now: Moment) -> Option<Decision> {
-        let is_held = self.failures == 0 && now < self.deadline;
-        let is_free = terms.renewal != Renewal::Off && self.commits == 0 && !self.is_wanted;
-        let ends_by_max_hold = self.ends_by_max_hold(terms);
-        let is_short = ends_by_max_hold && self.deadline - now < now - self.since;
-        let fence = Fence::new(self.fence.get() + 1);
-        let is_passed = |clock: ClockReading| fence.get() < clock.earliest_at(now) + EARLY;
-        if !(is_held && is_free && self.store_clock.is_some_and(is_passed)) || is_short {
+        let is_suspect = self.failures > 0;
+        if is_suspect || now >= self.deadline || terms.renewal == Renewal::Off {
             return None;
         }
-        if ends_by_max_hold {
-            // No renewal was planned, because the hold would have ended by `max_hold`. The next task has its own.
-            self.renew_at = now + (self.deadline - now) / 3;
+        // The store does not know the next holder yet, so it would still accept a commit of this one.
+        if self.open_commits > 0 {
+            return None;
         }
-        (self.fence, self.since, self.user) = (fence, now, next);
+        if self.is_wanted {
+            return None;
+        }
+        // A hold that ends by `max_hold` needs half of its time left, so that it can be renewed for the next task.
+        let ends_by_max_hold = self.ends_by_max_hold(terms);
+        let time_used = now - self.since;
+        let time_left = self.deadline - now;
+        if ends_by_max_hold && time_left < time_used {
+            return None;
+        }
+        // The store's later grants must have later fences. So the next task waits until the store's clock has passed its fence
+        // (see `fence_usable_at`), and that wait has to be short.
+        let store_time = self.store_clock?.earliest_at(now);
+        let fence = Fence::new(self.fence.get() + 1);
+        if fence.get() >= store_time + MAX_FENCE_LEAD {
+            return None;
+        }
+
+        if ends_by_max_hold {
+            // No renewal was planned, because the hold would have ended. But `max_hold` begins again for the next task.
+            self.renew_at = now + time_left / 3;
+        }
+        self.fence = fence;
+        self.since = now;
+        self.user = next;
         Some(Decision::PassedOn { fence, since: now })
     }
 
-    /// Keeps the hold, unless the store would have it for longer than `keep_for` if this process died. A renewal that
-    /// is under way may extend it to a whole ttl.
+    /// Keeps the hold for a later task. `None` if it has to be released instead.
     fn keep(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
-        let left = self.deadline - now;
-        // The next task needs the last third to renew the hold.
-        let time = left.checked_sub(terms.keep_for / 3).filter(|_| left <= terms.keep_for && self.renewals == 0)?;
-        self.pass_on(User::Kept { until: now + time }, terms, now)
+        // If this process dies, the store must not have the hold for longer than `keep_for`. A renewal that is under way may
+        // extend the hold to a whole ttl.
+        let time_left = self.deadline - now;
+        if time_left > terms.keep_for || self.open_renewals > 0 {
+            return None;
+        }
+        // The next task needs the last third of `keep_for` to renew the hold.
+        let time_to_keep = time_left.checked_sub(terms.keep_for / 3)?;
+        self.pass_on(User::Kept { until: now + time_to_keep }, terms, now)
     }
 
-    fn accept(&mut self, now: Moment) -> Decision {
+    /// Gives the hold to the next task. `None` if that task comes too late.
+    fn accept(&mut self, now: Moment) -> Option<Decision> {
+        if now >= self.deadline {
+            return None;
+        }
         // Nobody held the lock while it was only kept.
         if self.is_kept() {
             self.since = now;
         }
         self.user = User::Task;
-        Decision::Taken { since: self.since }
+        Some(Decision::Taken { since: self.since })
     }
 
     /// From now on the store decides who is next. If the process only keeps the hold, its release is due.
@@ -366,7 +438,8 @@ impl State {
 
     // -- ending ----------------------------------------------------------------------------------------------------------
 
-    fn expire(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
+    /// A hold that no task has accepted in time is released. A hold that a task uses is lost at its deadline.
+    fn end_if_expired(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
         match self.accept_by() {
             Some(accept_by) if accept_by.min(self.deadline) <= now => self.release(Decision::Unused),
             None if self.deadline <= now => self.lose(self.loss(terms)),
@@ -386,9 +459,14 @@ impl State {
 
     // -- questions -------------------------------------------------------------------------------------------------------
 
-    /// The fence of the present user, and since when that user has the hold.
-    pub(super) fn user(&self) -> (Fence, Moment) {
-        (self.fence, self.since)
+    /// The fence of the present user.
+    pub(super) fn fence(&self) -> Fence {
+        self.fence
+    }
+
+    /// Since when the present user has the hold.
+    pub(super) fn since(&self) -> Moment {
+        self.since
     }
 
     pub(super) fn end(&self) -> Option<End> {
@@ -431,22 +509,28 @@ impl State {
 
     /// Who broke the lock, if it was lost in that way.
     pub(super) fn broken_by(&self) -> Option<&str> {
-        self.broken_by.as_deref().filter(|_| self.end == Some(End::Lost(Loss::Gone)))
+        let is_gone = self.end == Some(End::Lost(Loss::Gone));
+        if is_gone { self.broken_by.as_deref() } else { None }
     }
 
     /// Whether a renewal is under way, or got no reply.
     pub(super) fn may_be_renewed(&self) -> bool {
-        self.renewals > 0
+        self.open_renewals > 0
     }
 
     /// Whether the answer to that attempt could still save the hold: no other attempt has extended it meanwhile.
-    pub(super) fn needs(&self, attempt: &Attempt, now: Moment) -> bool {
+    pub(super) fn needs_answer_to(&self, attempt: &Attempt, now: Moment) -> bool {
         self.end.is_none() && now < self.deadline && self.deadline == attempt.deadline
     }
 
     /// When the renewal task has to look at the hold; `None` once it has ended.
     pub(super) fn next_look(&self) -> Option<Moment> {
-        self.end.is_none().then(|| self.accept_by().unwrap_or(self.renew_at).min(self.deadline))
+        if self.end.is_some() {
+            return None;
+        }
+        // A hold that waits for its next task is not renewed.
+        let planned = self.accept_by().unwrap_or(self.renew_at);
+        Some(planned.min(self.deadline))
     }
 
     /// Whether a look at this time is for a renewal. Otherwise it is for the end of the hold.
@@ -461,10 +545,13 @@ impl State {
 
     /// When the store's clock is certainly later than the fence.
     pub(super) fn fence_usable_at(&self) -> Moment {
-        let ahead = |clock: ClockReading| Duration::from_micros((self.fence.get() + 1_000).saturating_sub(clock.now));
-        self.store_clock.map_or(NEVER, |clock| clock.at + ahead(clock).mul_f64(1.02))
+        let Some(clock) = self.store_clock else { return NEVER };
+        let fence_lead = Duration::from_micros((self.fence.get() + CLOCK_STEP).saturating_sub(clock.now));
+        // The store's clock may run a little slower than ours.
+        clock.at + fence_lead.mul_f64(1.02)
     }
 
+    /// Until when the next task may accept the hold; `None` while a task uses it.
     fn accept_by(&self) -> Option<Moment> {
         match self.user {
             User::Task => None,
@@ -472,9 +559,14 @@ impl State {
         }
     }
 
+    /// Whether the client renews the hold by itself.
+    fn needs_renewals(&self, terms: &Terms) -> bool {
+        terms.renewal != Renewal::Off && !self.ends_by_max_hold(terms)
+    }
+
     /// Whether the hold ends by `max_hold`, so that no renewal can extend it.
     fn ends_by_max_hold(&self, terms: &Terms) -> bool {
-        self.deadline == terms.end(self.since)
+        self.deadline == terms.max_hold_end(self.since)
     }
 }
 
@@ -486,10 +578,11 @@ impl ClockReading {
 
     /// The earliest time that the store's clock can show at `now`.
     fn earliest_at(&self, now: Moment) -> Micros {
-        // Two clocks may drift apart by a hundredth. A store may count in milliseconds.
-        let since = now - self.at;
-        let clock = self.now + (since - since / 100).as_micros() as Micros;
-        clock - clock % 1_000
+        let elapsed = now - self.at;
+        // Two clocks may drift apart by a hundredth.
+        let elapsed_at_store = elapsed - elapsed / 100;
+        let store_time = self.now + elapsed_at_store.as_micros() as Micros;
+        store_time - store_time % CLOCK_STEP
     }
 }
 

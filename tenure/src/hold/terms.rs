@@ -33,12 +33,13 @@ pub(crate) enum Renewal {
 }
 
 impl Terms {
-    /// The ttl that the store is asked for when the lock has been held for so long.
+    /// The ttl that the store is asked for when the lock has been held for so long. Without `keep_for` it is the whole ttl.
     ///
     /// A process that only keeps the lock may die. Then others must not wait for longer than `keep_for`. So a hold gets
     /// its whole ttl when it is renewed for the first time.
-    pub(crate) fn ttl_after(&self, held: Duration) -> Duration {
-        if held < self.keep_for / 4 { self.keep_for } else { self.ttl }
+    pub(crate) fn ttl_after(&self, held_for: Duration) -> Duration {
+        let is_before_first_renewal = held_for < self.keep_for / 4;
+        if is_before_first_renewal { self.keep_for } else { self.ttl }
     }
 
     /// For how long the answer to a request is awaited, although the request is repeated meanwhile.
@@ -47,12 +48,12 @@ impl Terms {
     }
 
     /// When a hold that began at `since` is over, however often it is renewed.
-    pub(crate) fn end(&self, since: Moment) -> Moment {
+    pub(crate) fn max_hold_end(&self, since: Moment) -> Moment {
         self.max_hold.map_or(NEVER, |longest| since + longest)
     }
 
     /// How much sooner than planned a hold may be renewed, so that it goes together with others.
-    pub(crate) fn renewed_early(&self) -> Duration {
+    pub(crate) fn renewal_leeway(&self) -> Duration {
         match self.renewal {
             Renewal::Off => Duration::ZERO,
             Renewal::Every(interval) => interval / 4,

@@ -19,7 +19,7 @@ use crate::acquire::request::Request;
 use crate::base::loss::Loss;
 use crate::hold::hold::Hold;
 use crate::hold::holds::{passing, renewing};
-use crate::hold::state::{End, Event};
+use crate::hold::state::{End, Event, RenewalKind};
 use crate::record::{Outcome, Reply, Role};
 use crate::world::World;
 
@@ -176,7 +176,7 @@ fn model_a_task_that_gets_a_lost_hold_learns_of_the_loss() {
     World::model(|world| {
         let (held, mut next) = (held(world), Task::join(world));
         let (client, shared) = (world.client().clone(), held.hold.shared.clone());
-        let attempt = renewing::begin(&client.holds, &shared, true);
+        let attempt = renewing::begin(&client.holds, &shared, RenewalKind::Manual);
         let renewal = thread::spawn(move || {
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 1_000_000_001 };
             renewing::answered(&client.holds, &shared, attempt, &Ok(reply));

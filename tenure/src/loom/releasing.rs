@@ -6,7 +6,9 @@ use std::time::Duration;
 use loom::future::block_on;
 use loom::thread;
 
+use super::schedule::NextStep;
 use crate::base::backoff::Backoff;
+use crate::base::env::Trace;
 use crate::hold::holds::releasing::{self, PendingRelease};
 use crate::record::{Outcome, Release, Reply, RequestId, Role};
 use crate::world::World;
@@ -17,19 +19,21 @@ fn pending_release(world: &World) -> PendingRelease {
         op: Release { id: RequestId::new(1), tombstone: Duration::ZERO, fence: 0 },
         expires: world.now() + world.request().terms.ttl,
         retry_until: world.now(),
-        held: None,
-        after: Default::default(),
+        held_for: None,
+        span: Trace::default(),
         backoff: Backoff::default(),
-        first_attempt: None,
+        under_way: None,
         hold: None,
     }
 }
 
-/// How many releases are due.
-fn take(world: &World) -> usize {
+/// Takes the releases that are due out of the schedule, as the renewal task would. Returns how many there were.
+fn take_due_releases(world: &World) -> usize {
     let mut schedule = world.client().holds.schedule();
-    schedule.take_due(world.now(), |_| 0);
-    schedule.next_work(10).iter().map(|work| work.releases.len()).sum()
+    let only_node = 0;
+    let window = 10;
+    schedule.take_due(world.now(), |_key| only_node);
+    schedule.next_work(window).iter().map(|work| work.releases.len()).sum()
 }
 
 #[test]
@@ -38,12 +42,16 @@ fn model_a_release_wakes_a_task_that_goes_to_sleep() {
         let holds = &world.client().holds;
         // From the first release on, the task counts as running.
         releasing::release(holds, pending_release(world));
-        assert_eq!(take(world), 1);
-        let (client, release) = (world.client().clone(), pending_release(world));
+        assert_eq!(take_due_releases(world), 1);
+        let client = world.client().clone();
+        let release = pending_release(world);
         let arriving = thread::spawn(move || releasing::release(&client.holds, release));
-        while take(world) == 0 {
-            let wakes_at = holds.schedule().plan_sleep(false, world.now());
-            if wakes_at.is_some_and(|wakes_at| wakes_at > world.now()) {
+        while take_due_releases(world) == 0 {
+            let is_task_idle = false;
+            let next_step = holds.schedule().plan_sleep(is_task_idle, world.now());
+            if let NextStep::SleepUntil(wakes_at) = next_step
+                && wakes_at > world.now()
+            {
                 block_on(holds.wake.notified());
             }
         }
@@ -64,6 +72,8 @@ fn model_closing_a_client_waits_for_every_release() {
         });
         block_on(releasing::all_released(&world.client().holds));
         assert_eq!(world.pending_releases(), 0);
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
     });
 }

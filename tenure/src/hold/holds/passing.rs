@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use super::{Holds, renewing};
 use crate::base::margin::certain_for;
-use crate::hold::hold::Hold;
+use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::state::{Decision, Event, State};
 use crate::hold::terms::Terms;
 use crate::telemetry::event::EventKind;
 
 /// How long the tasks of a process may pass a lock on, if the store notifies the holder that others want it. Programs
-/// without tenure take the same locks by polling, and nobody notifies of them.
+/// without tenure take the same locks by polling, and the store sends no notification about them.
 pub(crate) const LONGEST_PASSING: Duration = Duration::from_secs(5);
 /// The same if the store has no such notifications.
 pub(super) const LONGEST_UNNOTIFIED_PASSING: Duration = Duration::from_millis(100);
@@ -28,44 +28,62 @@ pub(crate) fn offer(holds: &Arc<Holds>, hold: &Hold, accept_within: Duration) ->
 
 /// Keeps a hold for a later task, if the lock has the option `keep_for`. False if the hold has to be released.
 pub(crate) fn keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
-    !hold.shared.terms.keep_for.is_zero() && pass_on(holds, hold, Event::Kept)
-}
-
-fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
-    let has_fence = holds.store.properties.max_passes.is_none_or(|most| hold.passes() < most);
-    if !has_fence || holds.store.env.now() >= hold.shared.pass_until {
+    if hold.shared.terms.keep_for.is_zero() {
         return false;
     }
-    let Some(Decision::PassedOn { fence, since }) = holds.handle(&hold.shared, event) else { return false };
-    holds.report(&hold.shared, &hold.shared.end_span(), EventKind::PassedOn { held: since - hold.since, fence });
+    pass_on(holds, hold, Event::Kept)
+}
+
+/// Passes the hold on with that event, and reports it. False if the store has to decide who is next.
+fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
+    // Each pass raises the fence. A store without a clock only leaves room for so many fences between two grants.
+    let are_passes_used_up = holds.store.properties.max_passes.is_some_and(|max_passes| hold.passes() >= max_passes);
+    if are_passes_used_up || holds.store.env.now() >= hold.shared.pass_until {
+        return false;
+    }
+    let decision = holds.handle(&hold.shared, event);
+    let Some(Decision::PassedOn { fence, since: passed_at }) = decision else { return false };
+    holds.report(&hold.shared, &hold.shared.end_span(), EventKind::PassedOn { held: passed_at - hold.since, fence });
     true
 }
 
-/// Renews a hold that was passed on, if more than a twentieth of its ttl is used up: a guard starts with its whole
-/// ttl. If that fails, the hold is declined. With `keep_for`, the user has chosen a shorter start.
+/// Renews a hold that was passed on, if more than a twentieth of its ttl is used up, because a guard starts with its whole
+/// ttl. If the renewal fails, the hold is declined.
 pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     let Terms { ttl, max_hold, keep_for, .. } = *hold.shared.terms;
-    let (whole, before) = (certain_for(ttl).min(max_hold.unwrap_or(ttl)), holds.store.env.now());
-    let left = hold.remaining(before);
-    if left >= whole - whole / 20 || left.is_zero() || !keep_for.is_zero() {
+    let whole_time = certain_for(ttl).min(max_hold.unwrap_or(ttl));
+    let enough_time = whole_time - whole_time / 20;
+    let before_renewal = holds.store.env.now();
+    let time_left = hold.remaining(before_renewal);
+    let needs_renewal = Duration::ZERO < time_left && time_left < enough_time;
+    // With `keep_for`, the user has chosen that a guard may start with less than its ttl.
+    let may_start_short = !keep_for.is_zero();
+    if !needs_renewal || may_start_short {
         return;
     }
-    // In a task of its own, so that it also serves the next task if this one gives up.
-    let (owner, batch) = (holds.clone(), vec![hold.shared.clone()]);
-    let renewal = async move { _ = renewing::send(&owner, batch, owner.store.health.estimate()).await };
+
+    // The renewal has a task of its own, so that it also serves the next task if this one gives up.
+    let renewal = renew(holds.clone(), vec![hold.shared.clone()]);
     if let Some(task) = holds.store.executor().spawn(renewal) {
         let _ = task.await;
     }
-    // The renewal may show that the store's clock was set back. The task would have to wait until it has caught up.
-    let is_fence_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + whole / 10;
-    if is_fence_ahead || hold.remaining(before) < whole - whole / 20 {
+
+    // The renewal may show that the store's clock was set back. The task would have to wait until that clock has caught up.
+    let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + whole_time / 10;
+    if is_fence_far_ahead || hold.remaining(before_renewal) < enough_time {
         decline(holds, hold);
     }
 }
 
+async fn renew(holds: Arc<Holds>, batch: Vec<Arc<SharedHold>>) {
+    // The hold's deadline shows whether the renewal has succeeded.
+    let _ = renewing::send(&holds, batch, holds.store.health.estimate()).await;
+}
+
 /// Accepts a hold that was passed on. False if that comes too late.
 pub(crate) fn accept(holds: &Arc<Holds>, hold: &mut Hold) -> bool {
-    let Some(Decision::Taken { since }) = holds.handle(&hold.shared, Event::Accepted) else { return false };
+    let decision = holds.handle(&hold.shared, Event::Accepted);
+    let Some(Decision::Taken { since }) = decision else { return false };
     hold.since = since;
     true
 }
@@ -78,5 +96,7 @@ pub(crate) fn decline(holds: &Arc<Holds>, hold: &Hold) {
 /// Releases all holds that this process only keeps.
 pub(crate) fn release_kept(holds: &Arc<Holds>) {
     let kept: Vec<_> = holds.schedule().holds().filter(|hold| hold.read(State::is_kept)).cloned().collect();
-    kept.iter().for_each(|hold| _ = holds.handle(hold, Event::Declined));
+    for hold in &kept {
+        holds.handle(hold, Event::Declined);
+    }
 }

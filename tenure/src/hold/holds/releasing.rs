@@ -5,11 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+
 use super::Holds;
-use super::first_attempts::FirstAttempt;
+use super::releases_under_way::ReleaseUnderWay;
+use super::schedule::Schedule;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, Trace};
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
+use crate::base::key::Key;
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::terms::Terms;
 use crate::record::{Op, Outcome, Release, Reply, Role};
@@ -25,58 +29,100 @@ const AT_ONCE: usize = 1_000;
 pub(crate) struct PendingRelease {
     pub(crate) terms: Arc<Terms>,
     pub(crate) op: Release,
-    /// When the store drops the request by itself.
+    /// When the request expires in the store without this release.
     pub(crate) expires: Moment,
-    /// The same if an operation for the request arrives late. After this time the release is not repeated.
+    /// When the request has expired even if one of its operations arrives late. After this time the release is not repeated.
     pub(crate) retry_until: Moment,
-    /// For how long the lock was held, if the release is to be reported.
-    pub(crate) held: Option<Duration>,
-    /// The span that it follows from.
-    pub(crate) after: Trace,
+    /// For how long the lock was held. `None` if the release is not to be reported.
+    pub(crate) held_for: Option<Duration>,
+    /// The span of the hold or the acquisition, from which the span of the release follows.
+    pub(crate) span: Trace,
     pub(crate) backoff: Backoff,
-    /// While this is set, the client's requests for the same lock wait for the release.
-    pub(crate) first_attempt: Option<FirstAttempt>,
+    /// It is set until the first attempt has ended. Meanwhile, the client's requests for the same lock wait for the release.
+    pub(crate) under_way: Option<ReleaseUnderWay>,
     /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become one.
     pub(crate) hold: Option<Arc<SharedHold>>,
 }
 
-/// Releases a hold that has ended. With `held`, the release is reported.
-pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held: Option<Duration>, after: Trace) {
-    let (terms, op, now) = (hold.shared.terms.clone(), hold.release_op(), holds.store.env.now());
-    let (deadline, may_be_renewed) = hold.shared.read(|state| (state.deadline(), state.may_be_renewed()));
-    // A renewal that got no reply may have been carried out. The deadline has a margin, and ends with `max_hold`.
-    let expires = if may_be_renewed || terms.max_hold.is_some() { now + terms.ttl } else { deadline + terms.ttl / 50 };
-    let (retry_until, backoff) = (now.max(deadline) + terms.ttl + terms.op_timeout, Backoff::default());
-    let hold = Some(hold.shared.clone());
-    release(holds, PendingRelease { terms, op, expires, retry_until, held, after, backoff, first_attempt: None, hold });
+impl PendingRelease {
+    fn key_and_op(&self) -> (Key, Op) {
+        (self.terms.key.clone(), Op::Release(self.op.clone()))
+    }
 }
 
-/// Begins a release. The store has it before this returns, unless many are under way. So the lock is free also if the
+/// Releases a hold that has ended. If `held_for` is given, the release is reported in `span`.
+pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Duration>, span: Trace) {
+    let terms = hold.shared.terms.clone();
+    let now = holds.store.env.now();
+    let (deadline, may_be_renewed) = hold.shared.read(|state| (state.deadline(), state.may_be_renewed()));
+    // Usually the store has the hold until the deadline, plus the margin for its clock. But a renewal that got no reply may have
+    // been carried out, and `max_hold` may have cut the deadline short.
+    let may_outlast_deadline = may_be_renewed || terms.max_hold.is_some();
+    let expires = if may_outlast_deadline { now + terms.ttl } else { deadline + terms.ttl / 50 };
+    let retry_until = now.max(deadline) + terms.ttl + terms.op_timeout;
+    let pending = PendingRelease {
+        terms,
+        op: hold.release_op(),
+        expires,
+        retry_until,
+        held_for,
+        span,
+        backoff: Backoff::default(),
+        under_way: None,
+        hold: Some(hold.shared.clone()),
+    };
+    release(holds, pending);
+}
+
+/// Releases a hold whose end was reported already, as lost or as passed on.
+pub(super) fn release_without_report(holds: &Arc<Holds>, hold: &Hold) {
+    release_hold(holds, hold, None, Trace::default());
+}
+
+/// Begins a release. It is sent before this returns, unless many are under way. So the lock is free also if the
 /// caller then blocks the runtime of the renewal task.
 pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
+    // After a fork, the request is the parent's.
     if holds.store.process.is_inherited() {
         return;
     }
-    release.first_attempt = Some(holds.first_attempts.begin(&release.terms.key, holds.store.executor()));
+    release.under_way = Some(holds.first_attempts.begin(&release.terms.key, holds.store.executor()));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
-    // The store may have more of it than the client knows, so each release gets one attempt.
-    schedule.releases_expire = schedule.releases_expire.max(release.expires).max(now + release.terms.op_timeout);
-    holds.ensure_running(&mut schedule);
+    // The store may have the request for longer than the client knows. So `all_released` always waits for one attempt.
+    let wait_until = release.expires.max(now + release.terms.op_timeout);
+    schedule.releases_expire = schedule.releases_expire.max(wait_until);
+    holds.ensure_task_runs(&mut schedule);
+    match runtime_to_send_at_once(&schedule) {
+        Some(runtime) => {
+            drop(schedule);
+            send_at_once(holds, release, &runtime);
+        }
+        None => {
+            schedule.add_release(now, release);
+            holds.wake_at(schedule, now);
+        }
+    }
+}
+
+/// The runtime of the renewal task, if the caller can begin a release in it. `None` if the release has to wait for that task.
+fn runtime_to_send_at_once(schedule: &Schedule) -> Option<Handle> {
+    let task = schedule.task.as_ref()?;
     // The task could not start if the present runtime is about to end. Then a request would panic.
-    let task = schedule.task.as_ref().filter(|task| !task.handle.is_finished() && env::can_start(task.executor));
-    let Some(runtime) = task.filter(|_| schedule.pending_releases <= AT_ONCE).map(|task| task.runtime.clone()) else {
-        schedule.add_release(now, release);
-        return holds.wake_at(schedule, now);
-    };
-    drop(schedule);
-    // The reply comes in the task's runtime: the present one may be blocked, or end before.
+    let is_usable = !task.handle.is_finished() && env::can_start(task.executor);
+    if is_usable && schedule.pending_releases <= AT_ONCE { Some(task.runtime.clone()) } else { None }
+}
+
+/// Sends a release on the caller's thread. The reply is awaited in `runtime`, because the caller's runtime may be blocked, or
+/// end before the reply comes.
+fn send_at_once(holds: &Arc<Holds>, release: PendingRelease, runtime: &Handle) {
     let _entered = runtime.enter();
-    let (holds, span) = (holds.clone(), span::releases([release.after.clone()].into_iter()));
+    let holds = holds.clone();
+    let span = span::releases(std::iter::once(release.span.clone()));
     let sending = async move {
         send(&holds, vec![release]).await;
-        // If it failed, it is planned again.
+        // A release that has failed is back in the schedule, so the renewal task has to wake for it.
         let schedule = holds.schedule();
         let due = schedule.next_due();
         holds.wake_at(schedule, due);
@@ -94,10 +140,10 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
             if schedule.pending_releases == 0 || left.is_zero() {
                 return;
             }
-            holds.ensure_running(&mut schedule);
+            holds.ensure_task_runs(&mut schedule);
             left
         };
-        // If the task's runtime ends meanwhile, the task has to run in this one.
+        // The runtime of the renewal task may end meanwhile. So this looks each second, and starts that task again if needed.
         holds.store.env.timeout(left.min(Duration::from_secs(1)), released).await;
     }
 }
@@ -110,13 +156,14 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
     while let Some(first) = unanswered.batch.first() {
         let operations = unanswered.batch.len();
         let plan = Plan { purpose: Purpose::Release, key: Some(&first.terms.key), operations, limit };
+        // The attempt says for how many releases the node has room. If it fails before that, it fails for all of them.
         let mut sent = operations;
-        let send = |room: usize| {
+        let send_some = |room: usize| {
             sent = room;
-            let op = |release: &PendingRelease| (release.terms.key.clone(), Op::Release(release.op.clone()));
-            store.apply_many(unanswered.batch[..room].iter().map(op).collect())
+            let ops = unanswered.batch[..room].iter().map(PendingRelease::key_and_op).collect();
+            store.apply_many(ops)
         };
-        let replies = match attempt::carry_out(store, plan, send).await.in_time(store) {
+        let replies = match attempt::carry_out(store, plan, send_some).await.in_time(store) {
             Ok(answer) => answer.value,
             Err(error) => vec![Err(error); sent],
         };
@@ -130,23 +177,27 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
     }
 }
 
+/// Handles the result of one attempt to release: plans the next attempt, or ends the release.
 pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
-    let (store, now) = (&holds.store, holds.store.env.now());
-    release.first_attempt = None;
-    // A missing right may be given back, and a certificate corrected.
-    let may_succeed = |error: &Error| error.is_transient() || error.is_denial();
-    if reply.as_ref().is_err_and(may_succeed) && now < release.retry_until {
+    let store = &holds.store;
+    let now = store.env.now();
+    // New requests for the lock only wait for the first attempt.
+    release.under_way = None;
+    // A denial may pass too: somebody may give back a missing right, or correct a certificate.
+    let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient() || error.is_denial());
+    if may_succeed_later && now < release.retry_until {
         let retry_at = now + release.backoff.failed(&store.env);
-        return holds.schedule().add_release(retry_at, release);
+        holds.schedule().add_release(retry_at, release);
+        return;
     }
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // It is no loss if the store lacked the hold, because an earlier attempt may have released it.
+    // The hold no longer limits the exit. If the store lacked it, that is no loss: an earlier attempt may have released it.
     if let Some(hold) = &release.hold {
         hold.exit_limit.lift();
     }
-    if let Some(held) = release.held {
-        let (terms, event) = (&release.terms, EventKind::Released { held, was_ours });
-        store.telemetry.report(&terms.key, terms.permits, &release.after, event);
+    if let Some(held) = release.held_for {
+        let event = EventKind::Released { held, was_ours };
+        store.telemetry.report(&release.terms.key, release.terms.permits, &release.span, event);
     }
     let mut schedule = holds.schedule();
     schedule.pending_releases -= 1;
@@ -156,7 +207,7 @@ pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result
     }
 }
 
-/// Releases that were sent. If the runtime ends before the replies come, the next one sends them again.
+/// Releases that were sent. If the runtime ends before the replies come, they go back to the schedule for the next renewal task.
 struct Unanswered<'a> {
     holds: &'a Holds,
     batch: Vec<PendingRelease>,

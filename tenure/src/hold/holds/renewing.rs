@@ -13,34 +13,59 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::Either;
 
 use super::{BATCH, Holds};
 use crate::base::backoff::Backoff;
-use crate::base::env::Moment;
+use crate::base::env::{Env, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::hold::hold::SharedHold;
-use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, State};
+use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, RenewalKind, State};
 use crate::record::{Op, Outcome, Renew, Reply};
+use crate::store::ClientStore;
 use crate::store::attempt::{self, Ending, Late, Plan, Purpose};
 use crate::telemetry::event::EventKind;
 
-/// For so many attempts of one hold, a late answer is awaited at the same time. The first may have gone to a dead connection.
+/// How many attempts of one hold await their late answers at once. One is not enough: it may have gone to a dead connection.
 const LATE_ATTEMPTS: u8 = 2;
-/// An answer that no hold needs any more keeps its connection open for no longer than this.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// The wait for a late answer keeps a connection open. So it checks at least this often whether a hold still needs the answer.
+const LONGEST_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delays after attempts without an answer. They are no longer than a quorum waits for its nodes, so that a renewal is usually under
 /// way when the store answers again.
 const AFTER_SILENCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+/// How many renewals are sent together after one failure.
+const RETRY_BATCH: usize = 10;
+
+/// A renewal that has begun.
+struct Renewal {
+    attempt: Attempt,
+    hold: Arc<SharedHold>,
+}
+
+/// The reply to each renewal of a batch, in the same order.
+type Replies = Vec<Result<Reply>>;
 
 /// Renews holds for which the renewal is due. It fails if none of them was renewed in time.
-pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
+pub(super) async fn send(holds: &Arc<Holds>, due: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
+    let limit = limit_of_batch(holds, &due, estimate);
+    let mut batch = Vec::with_capacity(due.len());
+    for hold in due {
+        let attempt = begin(holds, &hold, RenewalKind::Automatic);
+        batch.push(Renewal { attempt, hold });
+    }
+    renew(holds.clone(), batch, limit).await
+}
+
+/// After what time the renewals of these holds are repeated.
+fn limit_of_batch(holds: &Holds, batch: &[Arc<SharedHold>], estimate: Estimate) -> Duration {
     let now = holds.store.env.now();
-    let limit = batch.iter().map(|hold| limit(hold, estimate, now)).min().unwrap_or_default();
-    // On a store that is known to be slow, an early second attempt would only get in the way of the first.
-    let left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
-    let limit = holds.store.health.limit(limit, now).min(left / 2).max(limit);
-    renew(holds.clone(), batch.into_iter().map(|hold| (begin(holds, &hold, false), hold)).collect(), limit).await
+    let usual_limit = batch.iter().map(|hold| limit_of(hold, estimate, now)).min().unwrap_or_default();
+    let time_left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
+    // On a store that is known to be slow, an early second attempt would only get in the way of the first. So the limit grows
+    // there, up to half of the time that is left.
+    let grown_limit = holds.store.health.limit(usual_limit, now).min(time_left / 2);
+    grown_limit.max(usual_limit)
 }
 
 /// Renews a hold for a whole ttl, because the program has asked for that.
@@ -51,38 +76,35 @@ pub(super) async fn send(holds: &Arc<Holds>, batch: Vec<Arc<SharedHold>>, estima
 pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Result<()> {
     let store = &holds.store;
     let limit = store.health.limit(hold.terms.op_timeout, store.env.now());
-    let batch = vec![(begin(holds, hold, true), hold.clone())];
+    let attempt = begin(holds, hold, RenewalKind::Manual);
+    let batch = vec![Renewal { attempt, hold: hold.clone() }];
     store.start(renew(holds.clone(), batch, limit).boxed()).await
 }
 
-type Batch = Vec<(Attempt, Arc<SharedHold>)>;
-type Replies = Vec<Result<Reply>>;
-
-async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
+/// Sends a batch, and passes the result on to each of its holds.
+async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
-    let send = |_| match &batch[..] {
-        // A store may send it together with other operations, and answer it alone.
-        [(attempt, hold)] => {
-            let (store, key, op) = (store.inner.clone(), hold.terms.key.clone(), op(hold, attempt));
-            async move { Ok(vec![Ok(store.apply(&key, &op).await?)]) }.left_future()
-        }
-        _ => {
-            let ops = batch.iter().map(|(attempt, hold)| (hold.terms.key.clone(), op(hold, attempt)));
-            store.apply_many(ops.collect()).right_future()
-        }
-    };
+    // Renewals never wait for room, so the whole batch is sent.
+    let send = |_room| apply(store, &batch);
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => {
-            for ((attempt, hold), reply) in batch.iter().zip(replies(&holds, &batch, answer)) {
-                answered(&holds, hold, *attempt, &reply);
+            if answer.unanswered.is_some() {
+                count_as_sent_twice(&holds, &batch);
+            }
+            for (renewal, reply) in batch.iter().zip(answer.value) {
+                answered(&holds, &renewal.hold, renewal.attempt, &reply);
             }
             Ok(())
         }
-        Ending::Failed(error) => Err(failed(&holds, &batch, error)),
+        Ending::Failed(error) => {
+            fail_all(&holds, &batch, &error);
+            Err(error)
+        }
         Ending::Overdue { error, late } => {
-            let error = failed(&holds, &batch, error);
-            if let Some(overdue) = Overdue::new(batch) {
+            fail_all(&holds, &batch, &error);
+            if batch.iter().any(Renewal::may_await_late_answer) {
+                let overdue = Overdue::new(batch);
                 store.executor().spawn(overdue.use_late_answer(holds.clone(), late, limit));
             }
             Err(error)
@@ -90,59 +112,91 @@ async fn renew(holds: Arc<Holds>, batch: Batch, limit: Duration) -> Result<()> {
     }
 }
 
-/// The reply to each renewal of the batch.
-fn replies(holds: &Arc<Holds>, batch: &Batch, answer: attempt::Answer<Replies>) -> Replies {
-    // The renewals were sent twice, and the first ones may still arrive. So each hold begins one more, which never ends. Its release
-    // then leaves a tombstone.
-    if answer.unanswered.is_some() {
-        for (_, hold) in batch {
-            begin(holds, hold, false);
-        }
+/// Calls the store with the operations of a batch.
+fn apply(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<Replies>> + use<> {
+    // A store may send a single operation together with other operations, and answer it alone.
+    if let [renewal] = batch {
+        let store = store.inner.clone();
+        let key = renewal.hold.terms.key.clone();
+        let op = renewal.op();
+        return Either::Left(async move {
+            let reply = store.apply(&key, &op).await?;
+            Ok(vec![Ok(reply)])
+        });
     }
-    answer.value
+    let ops = batch.iter().map(|renewal| (renewal.hold.terms.key.clone(), renewal.op())).collect();
+    Either::Right(store.apply_many(ops))
 }
 
-/// Passes the error on to each hold, and returns it.
-fn failed(holds: &Arc<Holds>, batch: &Batch, error: Error) -> Error {
+/// The batch was sent twice, and the first copy may still reach the store. So each hold begins one more renewal, which is never
+/// answered. From then on, the hold knows that the store may have it for longer than its deadline says.
+fn count_as_sent_twice(holds: &Arc<Holds>, batch: &[Renewal]) {
+    for renewal in batch {
+        begin(holds, &renewal.hold, RenewalKind::Automatic);
+    }
+}
+
+/// Passes the error on to each hold.
+fn fail_all(holds: &Arc<Holds>, batch: &[Renewal], error: &Error) {
     let reply = Err(error.clone());
-    for (attempt, hold) in batch {
-        answered(holds, hold, *attempt, &reply);
+    for renewal in batch {
+        answered(holds, &renewal.hold, renewal.attempt, &reply);
     }
-    error
 }
 
-/// Renewals that have counted as failures, and whose answers may still come.
-struct Overdue(Batch);
+impl Renewal {
+    fn op(&self) -> Op {
+        Op::Renew(Renew { id: self.hold.id, ttl: self.attempt.ttl, fence: self.attempt.fence.get() })
+    }
+
+    /// False if its hold awaits [enough](LATE_ATTEMPTS) late answers already.
+    fn may_await_late_answer(&self) -> bool {
+        self.hold.late_attempts.load(Relaxed) < LATE_ATTEMPTS
+    }
+
+    /// Whether its answer could still save the hold.
+    fn is_needed(&self, env: &Env) -> bool {
+        self.hold.read(|state| state.needs_answer_to(&self.attempt, env.now()))
+    }
+}
+
+/// Renewals that have counted as failures, and whose answers may still come. Each counts as a late attempt of its hold until this
+/// is dropped.
+struct Overdue {
+    batch: Vec<Renewal>,
+}
 
 impl Overdue {
-    /// `None` if each of the holds awaits [enough](LATE_ATTEMPTS) late answers already.
-    fn new(batch: Batch) -> Option<Self> {
-        if batch.iter().all(|(_, hold)| hold.late_attempts.load(Relaxed) >= LATE_ATTEMPTS) {
-            return None;
+    fn new(batch: Vec<Renewal>) -> Self {
+        for renewal in &batch {
+            renewal.hold.late_attempts.fetch_add(1, Relaxed);
         }
-        for (_, hold) in &batch {
-            hold.late_attempts.fetch_add(1, Relaxed);
-        }
-        Some(Self(batch))
+        Self { batch }
     }
 
-    /// Waits for the answer while it can save a hold. It looks at that after each `pause`.
-    async fn use_late_answer(self, holds: Arc<Holds>, mut late: Late<Replies>, pause: Duration) {
+    /// Waits for the answer for as long as it could save a hold. `limit` is the time limit that the batch has missed.
+    async fn use_late_answer(self, holds: Arc<Holds>, mut late: Late<Replies>, limit: Duration) {
         let env = &holds.store.env;
-        let pause = pause.clamp(Duration::from_millis(1), LONGEST_PAUSE);
+        let check_interval = limit.clamp(Duration::from_millis(1), LONGEST_CHECK_INTERVAL);
         let answer = loop {
-            if !self.0.iter().any(|(attempt, hold)| hold.read(|state| state.needs(attempt, env.now()))) {
+            let is_needed = self.batch.iter().any(|renewal| renewal.is_needed(env));
+            if !is_needed {
                 return;
             }
-            match env.timeout(pause, &mut late).await {
+            match env.timeout(check_interval, &mut late).await {
                 Some(Ok(answer)) => break answer,
+                // The holds have counted these renewals as failures already.
                 Some(Err(_)) => return,
+                // No answer has come yet.
                 None => {}
             }
         };
-        for ((attempt, hold), reply) in self.0.iter().zip(replies(&holds, &self.0, answer)) {
+        if answer.unanswered.is_some() {
+            count_as_sent_twice(&holds, &self.batch);
+        }
+        for (renewal, reply) in self.batch.iter().zip(answer.value) {
             if reply.is_ok() {
-                answered(&holds, hold, *attempt, &reply);
+                answered(&holds, &renewal.hold, renewal.attempt, &reply);
             }
         }
     }
@@ -150,42 +204,25 @@ impl Overdue {
 
 impl Drop for Overdue {
     fn drop(&mut self) {
-        for (_, hold) in &self.0 {
-            hold.late_attempts.fetch_sub(1, Relaxed);
+        for renewal in &self.batch {
+            renewal.hold.late_attempts.fetch_sub(1, Relaxed);
         }
     }
 }
 
-pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, is_manual: bool) -> Attempt {
-    match holds.handle(hold, Event::RenewalBegun { is_manual }) {
+/// Tells a hold that a renewal is about to be sent.
+pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, kind: RenewalKind) -> Attempt {
+    match holds.handle(hold, Event::RenewalBegun(kind)) {
         Some(Decision::SendRenewal(attempt)) => attempt,
         other => unreachable!("a hold allows a renewal in every state, but decided {other:?}"),
     }
 }
 
-fn op(hold: &SharedHold, attempt: &Attempt) -> Op {
-    Op::Renew(Renew { id: hold.id, ttl: attempt.ttl, fence: attempt.fence.get() })
-}
-
 /// Passes the reply to a renewal on to its hold, and reports the result.
 pub(crate) fn answered(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Attempt, reply: &Result<Reply>) {
-    let store = &holds.store;
-    let answer = match reply {
-        Ok(reply @ Reply { outcome: Outcome::Held { waiting, .. }, .. }) => Answer::Held {
-            store_clock: ClockReading::of(reply, store.env.now()),
-            is_wanted: *waiting > 0,
-            estimate: store.health.estimate(),
-        },
-        Ok(_) => Answer::Gone,
-        // Somebody has replaced the record.
-        Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
-        Err(error) => {
-            let delays = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
-            let backoff = delays.after(hold.read(State::failures).into()).failed(&store.env);
-            Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
-        }
-    };
-    let event = match (holds.handle(hold, Event::RenewalAnswered(attempt, answer)), reply) {
+    let answer = answer_from(reply, hold, &holds.store);
+    let decision = holds.handle(hold, Event::RenewalAnswered(attempt, answer));
+    let event = match (decision, reply) {
         (Some(Decision::Renewed(remaining)), _) => EventKind::Renewed { remaining },
         (Some(Decision::Suspect(remaining)), Err(error)) => EventKind::Suspect { remaining, error: error.to_string() },
         _ => return,
@@ -193,27 +230,62 @@ pub(crate) fn answered(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Atte
     holds.report(hold, &hold.span(), event);
 }
 
-/// After what time the next renewal is repeated.
-fn limit(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
+/// What the reply to a renewal means for its hold.
+fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) -> Answer {
+    match reply {
+        Ok(reply) => match reply.outcome {
+            Outcome::Held { waiting, .. } => Answer::Held {
+                store_clock: ClockReading::of(reply, store.env.now()),
+                is_wanted: waiting > 0,
+                estimate: store.health.estimate(),
+            },
+            _ => Answer::Gone,
+        },
+        // Somebody has replaced the record with other data.
+        Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
+        Err(error) => {
+            let delays = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
+            let earlier_failures = u32::from(hold.read(State::failures));
+            let backoff = delays.after(earlier_failures).failed(&store.env);
+            Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
+        }
+    }
+}
+
+/// After what time the next renewal of this hold is repeated.
+fn limit_of(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
     hold.read(|state| estimate.limit(state.deadline() - now, state.failures(), hold.terms.op_timeout))
 }
 
-/// Groups renewals into batches with one time limit: up to a hundred, none of which has twice the limit of
-/// another. A renewal that failed is tried again with up to ten, and then alone, because another one of the batch may
-/// be the reason.
+/// Groups renewals into batches, and keeps their order. A batch has one time limit, so no renewal joins it that would have more
+/// than twice the limit of its first one.
 pub(super) fn batches(holds: Vec<Arc<SharedHold>>, estimate: Estimate, now: Moment) -> Vec<Vec<Arc<SharedHold>>> {
     let mut batches: Vec<Vec<Arc<SharedHold>>> = Vec::new();
-    let (mut size, mut longest) = (0, Duration::ZERO);
+    // These two describe the last batch.
+    let mut max_size = 0;
+    let mut max_limit = Duration::ZERO;
     for hold in holds {
-        let most = [BATCH, 10, 1][usize::from(hold.read(State::failures).min(2))];
-        let limit = limit(&hold, estimate, now);
+        let size_for_hold = batch_size(hold.read(State::failures));
+        let limit = limit_of(&hold, estimate, now);
+        let is_alike = size_for_hold == max_size && limit <= max_limit;
         match batches.last_mut() {
-            Some(batch) if most == size && batch.len() < size && limit <= longest => batch.push(hold),
+            Some(batch) if is_alike && batch.len() < max_size => batch.push(hold),
             _ => {
-                (size, longest) = (most, 2 * limit);
+                max_size = size_for_hold;
+                max_limit = 2 * limit;
                 batches.push(vec![hold]);
             }
         }
     }
     batches
+}
+
+/// How many renewals may be sent together after so many failures in a row. The batches shrink, because another renewal of the batch
+/// may be the reason for the failure.
+fn batch_size(failures: u8) -> usize {
+    match failures {
+        0 => BATCH,
+        1 => RETRY_BATCH,
+        _ => 1,
+    }
 }

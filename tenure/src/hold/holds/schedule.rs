@@ -20,10 +20,11 @@ const TOGETHER: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     /// Every hold, by when to look at it.
-    holds: BTreeMap<(Moment, u64), Arc<SharedHold>>,
+    holds: BTreeMap<ByTime, Arc<SharedHold>>,
     /// The same holds by request. The nodes of a quorum know a request by ids that differ in the first bytes.
     by_request: HashMap<RequestId, Arc<SharedHold>>,
-    releases: BTreeMap<(Moment, u64), PendingRelease>,
+    /// The releases that wait for the renewal task, by when to send them.
+    releases: BTreeMap<ByTime, PendingRelease>,
     /// What is due at each node, by [`Store::node_of`](crate::store::Store::node_of).
     nodes: BTreeMap<usize, Node>,
     last_serial: u64,
@@ -31,12 +32,19 @@ pub(crate) struct Schedule {
     pub(super) wanted_early: Option<RequestId>,
     /// How many releases are not answered yet, waiting or under way.
     pub(crate) pending_releases: usize,
-    /// When the store has dropped all that they release by itself.
+    /// By this time, everything that those releases are for has expired in the store anyway.
     pub(crate) releases_expire: Moment,
     /// When the task looks at the schedule next.
     pub(crate) wakes_at: Moment,
     pub(super) task: Option<Running>,
     pub(super) client_is_gone: bool,
+}
+
+/// The key of a map that is sorted by time. The serial number keeps entries with the same time apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ByTime {
+    time: Moment,
+    serial: u64,
 }
 
 /// The renewal task, and where it runs.
@@ -47,15 +55,25 @@ pub(super) struct Running {
     pub(super) runtime: Handle,
 }
 
+/// The operations that are due at one node, and wait for room there.
 #[derive(Debug, Default)]
 struct Node {
-    /// The retries and the other renewals that are due, by deadline.
-    renewals: [BTreeMap<(Moment, u64), Arc<SharedHold>>; 2],
+    /// The holds that are suspect, by deadline.
+    retries: BTreeMap<ByTime, Arc<SharedHold>>,
+    /// The other holds whose renewal is due, by deadline.
+    renewals: BTreeMap<ByTime, Arc<SharedHold>>,
     releases: VecDeque<PendingRelease>,
-    /// How many operations of each [`Kind`] are under way, except those that take too long.
-    under_way: [usize; 3],
+    under_way: UnderWay,
     /// When an operation ended last.
     heard_at: Moment,
+}
+
+/// How many operations of each [`Kind`] are under way at a node, except those that take too long.
+#[derive(Debug, Default)]
+struct UnderWay {
+    retries: usize,
+    renewals: usize,
+    releases: usize,
 }
 
 /// Each kind of operation has a window of its own, so that releases and retries never keep renewals from being sent.
@@ -75,6 +93,20 @@ pub(crate) struct Work {
     pub(crate) releases: Vec<PendingRelease>,
 }
 
+/// The result of an event for a hold.
+pub(super) struct Handled {
+    pub(super) decision: Option<Decision>,
+    /// When the renewal task has to look at the hold next; [`NEVER`] if the hold has ended.
+    pub(super) due: Moment,
+}
+
+/// What the renewal task does when it has sent all that is due.
+pub(crate) enum NextStep {
+    SleepUntil(Moment),
+    /// It will never have anything to do again.
+    End,
+}
+
 impl Schedule {
     pub(crate) fn next_serial(&mut self) -> u64 {
         self.last_serial += 1;
@@ -85,112 +117,148 @@ impl Schedule {
     pub(crate) fn add(&mut self, hold: &Arc<SharedHold>) -> Moment {
         self.by_request.insert(hold.id.without_attempt(), hold.clone());
         let look = hold.read(State::next_look).unwrap_or(NEVER);
-        self.holds.insert((look, hold.serial), hold.clone());
+        self.holds.insert(ByTime { time: look, serial: hold.serial }, hold.clone());
         look
     }
 
-    /// Has a hold handle an event, and moves it to where it belongs then. Returns that time with the decision.
-    pub(super) fn handle(
-        &mut self,
-        hold: &Arc<SharedHold>,
-        event: Event<'_>,
-        now: Moment,
-    ) -> (Option<Decision>, Moment) {
-        let (before, decision, after) =
-            hold.change(|state| (state.next_look(), state.handle(event, &hold.terms, now), state.next_look()));
-        // A guard without a lock has no entry.
-        let entry = before.filter(|_| before != after).and_then(|look| self.holds.remove(&(look, hold.serial)));
-        match (entry, after) {
-            (Some(entry), Some(look)) => _ = self.holds.insert((look, hold.serial), entry),
-            (Some(_), None) => _ = self.by_request.remove(&hold.id.without_attempt()),
-            (None, _) => {}
+    /// Passes an event to a hold, and moves the hold to the time at which it needs the next look.
+    pub(super) fn handle(&mut self, hold: &Arc<SharedHold>, event: Event<'_>, now: Moment) -> Handled {
+        let (old_look, decision, new_look) = hold.change(|state| {
+            let old_look = state.next_look();
+            let decision = state.handle(event, &hold.terms, now);
+            (old_look, decision, state.next_look())
+        });
+        if old_look != new_look
+            && let Some(old_look) = old_look
+        {
+            self.move_hold(hold, old_look, new_look);
         }
-        (decision, after.unwrap_or(NEVER))
+        Handled { decision, due: new_look.unwrap_or(NEVER) }
+    }
+
+    /// Moves a hold to another time. Without a `new_look` the hold has ended, and leaves the schedule.
+    fn move_hold(&mut self, hold: &SharedHold, old_look: Moment, new_look: Option<Moment>) {
+        let entry = self.holds.remove(&ByTime { time: old_look, serial: hold.serial });
+        // A guard without a lock has no entry.
+        let Some(entry) = entry else { return };
+        if let Some(new_look) = new_look {
+            self.holds.insert(ByTime { time: new_look, serial: hold.serial }, entry);
+        } else {
+            self.by_request.remove(&hold.id.without_attempt());
+        }
     }
 
     pub(crate) fn add_release(&mut self, due: Moment, release: PendingRelease) {
         let serial = self.next_serial();
-        self.releases.insert((due, serial), release);
+        self.releases.insert(ByTime { time: due, serial }, release);
     }
 
-    /// Moves what is due to its node. Returns the holds whose time has passed.
-    ///
-    /// A renewal that is due soon waits until another one is due. Otherwise renewals would be sent in ones and twos,
-    /// whenever the task wakes.
+    /// Moves the releases and renewals that are due to their nodes. Returns the holds that need no renewal because their time
+    /// has passed.
     pub(crate) fn take_due(&mut self, now: Moment, node_of: impl Fn(&Key) -> usize) -> Vec<Arc<SharedHold>> {
-        while let Some(entry) = self.releases.first_entry().filter(|entry| entry.key().0 <= now) {
-            let release = entry.remove();
-            self.nodes.entry(node_of(&release.terms.key)).or_default().releases.push_back(release);
+        while let Some(first) = self.releases.first_entry()
+            && first.key().time <= now
+        {
+            let release = first.remove();
+            let node = self.nodes.entry(node_of(&release.terms.key)).or_default();
+            node.releases.push_back(release);
         }
-        if self.holds.first_key_value().is_none_or(|((at, _), _)| *at > now) {
-            return Vec::new();
-        }
-        let soon = self.holds.range(..=(now + TOGETHER, u64::MAX));
-        let due = soon.filter(|((at, _), hold)| *at <= now || may_be_early(hold, *at, now));
-        let due: Vec<_> = due.map(|(_, hold)| hold.clone()).collect();
-        let mut over = Vec::new();
-        for hold in due {
+        let mut expired = Vec::new();
+        for hold in self.due_holds(now) {
             if !hold.read(|state| state.is_renewed_at(now)) {
-                over.push(hold);
+                expired.push(hold);
                 continue;
             }
             self.handle(&hold, Event::RenewalDue, now);
-            let (is_suspect, deadline) = hold.read(|state| (state.failures() > 0, state.deadline()));
+            let (failures, deadline) = hold.read(|state| (state.failures(), state.deadline()));
             let node = self.nodes.entry(node_of(&hold.terms.key)).or_default();
-            let kind = if is_suspect { Kind::Retries } else { Kind::Renewals };
-            node.renewals[kind as usize].insert((deadline, hold.serial), hold);
+            let waiting = if failures > 0 { &mut node.retries } else { &mut node.renewals };
+            waiting.insert(ByTime { time: deadline, serial: hold.serial }, hold);
         }
-        over
+        expired
+    }
+
+    /// The holds that need a look now, and with them those whose renewal is due soon.
+    ///
+    /// A renewal is only early if another hold is due. Otherwise renewals would be sent in ones and twos, whenever the task
+    /// wakes.
+    fn due_holds(&self, now: Moment) -> Vec<Arc<SharedHold>> {
+        let mut due = Vec::new();
+        if first_time(&self.holds) > now {
+            return due;
+        }
+        let soon = ByTime { time: now + TOGETHER, serial: u64::MAX };
+        for (look, hold) in self.holds.range(..=soon) {
+            if look.time <= now || may_be_early(hold, look.time, now) {
+                due.push(hold.clone());
+            }
+        }
+        due
     }
 
     /// Takes the most urgent operations that are due at each node, until `window` of each kind are under way there.
     /// They count as under way from here on.
     pub(crate) fn next_work(&mut self, window: usize) -> Vec<Work> {
-        self.nodes.retain(|_, node| node.under_way != [0; 3] || !node.is_idle());
-        let work = self.nodes.iter_mut().map(|(number, node)| node.next_work(*number, window));
-        work.filter(|work| work.retries.len() + work.renewals.len() + work.releases.len() > 0).collect()
+        self.nodes.retain(|_, node| node.has_work_under_way() || node.has_work_due());
+        let mut all_work = Vec::new();
+        for (number, node) in &mut self.nodes {
+            let work = node.take_work(*number, window);
+            if !work.is_empty() {
+                all_work.push(work);
+            }
+        }
+        all_work
     }
 
-    /// Operations at a node are no longer under way, or have been for too long to count. `ended`: when they ended.
-    pub(super) fn make_room(&mut self, node: usize, kind: Kind, operations: usize, ended: Option<Moment>) {
+    /// So many operations at a node are no longer under way, or have been under way for too long to count.
+    pub(super) fn make_room(&mut self, node: usize, kind: Kind, operations: usize) {
         let Some(node) = self.nodes.get_mut(&node) else { return };
-        // A task that was replaced ends its operations after `resume` has forgotten them.
-        node.under_way[kind as usize] = node.under_way[kind as usize].saturating_sub(operations);
-        node.heard_at = ended.unwrap_or(node.heard_at);
+        let under_way = match kind {
+            Kind::Retries => &mut node.under_way.retries,
+            Kind::Renewals => &mut node.under_way.renewals,
+            Kind::Releases => &mut node.under_way.releases,
+        };
+        // The count may be too small: a task that was replaced ends its operations after `resume` has forgotten them.
+        *under_way = under_way.saturating_sub(operations);
     }
 
     /// The nodes at which a renewal still waits for room, although two fifths of its ttl have passed.
-    pub(super) fn behind(&self, now: Moment) -> Vec<usize> {
-        let is_behind = |node: &Node| {
-            let first = node.renewals[Kind::Renewals as usize].first_key_value();
-            first.is_some_and(|((deadline, _), hold)| *deadline - now < hold.terms.ttl * 3 / 5)
-        };
-        self.nodes.iter().filter(|(_, node)| is_behind(node)).map(|(number, _)| *number).collect()
+    pub(super) fn nodes_behind(&self, now: Moment) -> Vec<usize> {
+        self.nodes.iter().filter(|(_, node)| node.is_behind(now)).map(|(number, _)| *number).collect()
     }
 
+    /// When an operation at that node ended last.
     pub(crate) fn heard_at(&self, node: usize) -> Moment {
         self.nodes.get(&node).map_or(Moment::default(), |node| node.heard_at)
     }
 
-    /// When something is due next.
-    pub(crate) fn next_due(&self) -> Moment {
-        let (hold, release) = (self.holds.first_key_value(), self.releases.first_key_value());
-        let (hold, release) = (hold.map_or(NEVER, |((at, _), _)| *at), release.map_or(NEVER, |((at, _), _)| *at));
-        hold.min(release)
+    pub(super) fn set_heard_at(&mut self, node: usize, now: Moment) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.heard_at = now;
+        }
     }
 
-    /// Until when the renewal task has nothing to do. `None` if it never will have, and ends.
-    pub(crate) fn plan_sleep(&mut self, is_idle: bool, now: Moment) -> Option<Moment> {
-        let is_empty = self.holds.is_empty() && self.releases.is_empty() && self.nodes.values().all(Node::is_idle);
-        if self.client_is_gone && is_empty && is_idle {
+    /// When something is due next.
+    pub(crate) fn next_due(&self) -> Moment {
+        first_time(&self.holds).min(first_time(&self.releases))
+    }
+
+    /// Decides until when the renewal task sleeps, or that it ends. `is_task_idle` says that the task awaits no reply.
+    pub(crate) fn plan_sleep(&mut self, is_task_idle: bool, now: Moment) -> NextStep {
+        if self.client_is_gone && is_task_idle && self.is_empty() {
             self.task = None;
-            return None;
+            return NextStep::End;
         }
-        // If a hold ended before its renewal, the time planned for that stays. Then the next hold, which is renewed
-        // later, does not have to wake the task.
+        // If a hold ended before its renewal, the task still wakes at the time that was planned for that renewal. Then the next
+        // hold, which is renewed later, does not have to wake the task.
         let due = self.next_due();
         self.wakes_at = if self.wakes_at > now { due.min(self.wakes_at) } else { due };
-        Some(self.wakes_at)
+        NextStep::SleepUntil(self.wakes_at)
+    }
+
+    fn is_empty(&self) -> bool {
+        let has_work_due = self.nodes.values().any(Node::has_work_due);
+        self.holds.is_empty() && self.releases.is_empty() && !has_work_due
     }
 
     pub(crate) fn holds(&self) -> impl ExactSizeIterator<Item = &Arc<SharedHold>> {
@@ -203,32 +271,74 @@ impl Schedule {
 
     /// Makes every renewal due that was under way: the task that would have seen the replies has ended.
     pub(crate) fn resume(&mut self, now: Moment) {
-        self.nodes.values_mut().for_each(|node| node.under_way = [0; 3]);
+        for node in self.nodes.values_mut() {
+            node.under_way = UnderWay::default();
+        }
         let holds: Vec<_> = self.holds.values().cloned().collect();
-        holds.iter().for_each(|hold| _ = self.handle(hold, Event::Interrupted, now));
+        for hold in &holds {
+            self.handle(hold, Event::Interrupted, now);
+        }
     }
 }
 
 impl Node {
-    fn is_idle(&self) -> bool {
-        self.renewals.iter().all(BTreeMap::is_empty) && self.releases.is_empty()
+    fn has_work_due(&self) -> bool {
+        self.retries.len() + self.renewals.len() + self.releases.len() > 0
     }
 
-    fn next_work(&mut self, number: usize, window: usize) -> Work {
-        let room = self.under_way.map(|count| window.saturating_sub(count));
-        let [retries, renewals] = [Kind::Retries as usize, Kind::Renewals as usize].map(|kind| {
-            let due = std::iter::from_fn(|| self.renewals[kind].pop_first()).map(|(_, hold)| hold);
-            let due: Vec<_> = due.filter(|hold| hold.read(State::awaits_renewal)).take(room[kind]).collect();
-            self.under_way[kind] += due.len();
-            due
-        });
-        let releases: Vec<_> = self.releases.drain(..room[Kind::Releases as usize].min(self.releases.len())).collect();
-        self.under_way[Kind::Releases as usize] += releases.len();
+    fn has_work_under_way(&self) -> bool {
+        self.under_way.retries + self.under_way.renewals + self.under_way.releases > 0
+    }
+
+    /// Whether the most urgent renewal has less than three fifths of its ttl left.
+    fn is_behind(&self, now: Moment) -> bool {
+        let Some((deadline, hold)) = self.renewals.first_key_value() else { return false };
+        let time_left = deadline.time - now;
+        time_left < hold.terms.ttl * 3 / 5
+    }
+
+    /// Takes as many operations of each kind as the `window` has room for. `number` is that of this node.
+    fn take_work(&mut self, number: usize, window: usize) -> Work {
+        let retries = take_most_urgent(&mut self.retries, window.saturating_sub(self.under_way.retries));
+        self.under_way.retries += retries.len();
+
+        let renewals = take_most_urgent(&mut self.renewals, window.saturating_sub(self.under_way.renewals));
+        self.under_way.renewals += renewals.len();
+
+        let room_for_releases = window.saturating_sub(self.under_way.releases);
+        let count = room_for_releases.min(self.releases.len());
+        let releases = self.releases.drain(..count).collect();
+        self.under_way.releases += count;
+
         Work { node: number, retries, renewals, releases }
     }
 }
 
+impl Work {
+    fn is_empty(&self) -> bool {
+        self.retries.is_empty() && self.renewals.is_empty() && self.releases.is_empty()
+    }
+}
+
+/// Takes up to `room` holds, beginning with the earliest deadline. It discards those that need no renewal any more.
+fn take_most_urgent(due: &mut BTreeMap<ByTime, Arc<SharedHold>>, room: usize) -> Vec<Arc<SharedHold>> {
+    let mut taken = Vec::new();
+    while taken.len() < room {
+        let Some((_, hold)) = due.pop_first() else { break };
+        if hold.read(State::awaits_renewal) {
+            taken.push(hold);
+        }
+    }
+    taken
+}
+
+/// The earliest time in a map; [`NEVER`] if it is empty.
+fn first_time<T>(map: &BTreeMap<ByTime, T>) -> Moment {
+    map.first_key_value().map_or(NEVER, |(key, _)| key.time)
+}
+
 /// Whether a renewal that is planned for `look` may be sent now already. A retry may not.
 fn may_be_early(hold: &SharedHold, look: Moment, now: Moment) -> bool {
-    look - now <= hold.terms.renewed_early() && hold.read(|state| state.is_renewed_at(look) && state.failures() == 0)
+    let is_due_soon = look - now <= hold.terms.renewal_leeway();
+    is_due_soon && hold.read(|state| state.is_renewed_at(look) && state.failures() == 0)
 }

@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::schedule::{Kind, Work};
+use super::schedule::{Kind, NextStep, Work};
 use super::{BATCH, Holds, releasing, renewing};
 use crate::base::env::NEVER;
 use crate::base::health::Estimate;
@@ -33,39 +33,45 @@ const AFTER_PANIC: Duration = Duration::from_millis(100);
 /// take all the time of the thread, and holds at other nodes would be lost.
 const AFTER_FAILED_RETRY: Duration = Duration::from_secs(1);
 
+/// The batches that the task has sent, and whose replies it awaits.
+type UnderWay<'a> = FuturesUnordered<BoxFuture<'a, ()>>;
+
 /// A store, a tracing subscriber or a metrics recorder of the program may panic here. The holds are renewed anyway.
 pub(super) async fn run(holds: Arc<Holds>) {
     let env = &holds.store.env;
-    while AssertUnwindSafe(send_what_is_due(&holds)).catch_unwind().await.is_err() {
+    loop {
+        let has_panicked = AssertUnwindSafe(send_what_is_due(&holds)).catch_unwind().await.is_err();
+        if !has_panicked {
+            return;
+        }
         env.sleep(AFTER_PANIC).await;
         holds.schedule().resume(env.now());
     }
 }
 
+/// Returns when the client is gone and nothing is left to do.
 async fn send_what_is_due(holds: &Arc<Holds>) {
     let store = &holds.store;
-    let mut under_way: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
+    let mut under_way = UnderWay::new();
     loop {
-        let over = holds.schedule().take_due(store.env.now(), |key| store.inner.node_of(key));
-        over.iter().for_each(|hold| _ = holds.handle(hold, Event::TimePassed));
-        let (work, estimate) = (holds.schedule().next_work(store.properties.load.renewals), store.health.estimate());
-        let behind = holds.schedule().behind(store.env.now());
-        behind.into_iter().for_each(|node| store.pause_requests(node, 2 * estimate.silence));
-        for Work { node, retries, renewals, mut releases } in work {
-            for (kind, due) in [(Kind::Retries, retries), (Kind::Renewals, renewals)] {
-                for batch in renewing::batches(due, estimate, store.env.now()) {
-                    under_way.push(Box::pin(Slot { holds, node, kind, size: batch.len() }.renew(batch, estimate)));
-                }
-            }
-            while !releases.is_empty() {
-                let batch: Vec<_> = releases.drain(..releases.len().min(BATCH)).collect();
-                let mut slot = Slot { holds, node, kind: Kind::Releases, size: batch.len() };
-                let span = span::releases(batch.iter().map(|release| release.after.clone()));
-                let release = span.around(releasing::send(holds, batch));
-                under_way.push(Box::pin(async move { slot.run(release, estimate.silence).await }));
-            }
+        let expired = holds.schedule().take_due(store.env.now(), |key| store.inner.node_of(key));
+        for hold in &expired {
+            holds.handle(hold, Event::TimePassed);
         }
-        let Some(wakes_at) = holds.schedule().plan_sleep(under_way.is_empty(), store.env.now()) else { return };
+
+        let all_work = holds.schedule().next_work(store.properties.load.renewals);
+        let estimate = store.health.estimate();
+        // New requests pause at a node that cannot keep up with the renewals.
+        let nodes_behind = holds.schedule().nodes_behind(store.env.now());
+        for node in nodes_behind {
+            store.pause_requests(node, 2 * estimate.silence);
+        }
+        for work in all_work {
+            add_batches(holds, work, estimate, &mut under_way);
+        }
+
+        let next_step = holds.schedule().plan_sleep(under_way.is_empty(), store.env.now());
+        let NextStep::SleepUntil(wakes_at) = next_step else { return };
         tokio::select! {
             biased;
             Some(()) = under_way.next() => {}
@@ -75,45 +81,76 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
     }
 }
 
-/// Limits the operations that are under way at one node. A batch no longer counts when it ends, or when the node has
-/// sent no reply for some time: operations that hang must not keep others from being sent.
-struct Slot<'a> {
+/// Splits the work of one node into batches. Each batch is sent as soon as `under_way` is polled.
+fn add_batches<'a>(holds: &'a Arc<Holds>, work: Work, estimate: Estimate, under_way: &mut UnderWay<'a>) {
+    let Work { node, retries, renewals, mut releases } = work;
+    for (kind, due) in [(Kind::Retries, retries), (Kind::Renewals, renewals)] {
+        for batch in renewing::batches(due, estimate, holds.store.env.now()) {
+            let room = Room { holds, node, kind, operations: batch.len() };
+            under_way.push(Box::pin(room.renew(batch, estimate)));
+        }
+    }
+    while !releases.is_empty() {
+        let operations = releases.len().min(BATCH);
+        let batch: Vec<_> = releases.drain(..operations).collect();
+        let mut room = Room { holds, node, kind: Kind::Releases, operations };
+        let span = span::releases(batch.iter().map(|release| release.span.clone()));
+        let sending = span.around(releasing::send(holds, batch));
+        under_way.push(Box::pin(async move { room.run(sending, estimate.silence).await }));
+    }
+}
+
+/// The room that one batch takes among the operations under way at its node. The room is free again when this is dropped, or
+/// when the node has sent no reply for some time: operations that hang must not keep others from being sent.
+struct Room<'a> {
     holds: &'a Arc<Holds>,
     node: usize,
     kind: Kind,
-    size: usize,
+    /// For how many operations it takes room. It is zero once the room was given up.
+    operations: usize,
 }
 
-impl Slot<'_> {
+impl Room<'_> {
     async fn renew(mut self, batch: Vec<Arc<SharedHold>>, estimate: Estimate) {
-        let pause = batch.iter().map(|hold| hold.terms.ttl / 10).fold(AFTER_FAILED_RETRY, Duration::min);
+        let shortest_ttl = batch.iter().map(|hold| hold.terms.ttl).min().unwrap_or(Duration::MAX);
+        let pause = AFTER_FAILED_RETRY.min(shortest_ttl / 10);
         let span = span::renewals(batch.iter().map(|hold| hold.span()));
-        let renewed = self.run(span.around(renewing::send(self.holds, batch, estimate)), estimate.silence).await;
-        if renewed.is_err() && self.kind == Kind::Retries && self.size > 0 {
+        let sending = span.around(renewing::send(self.holds, batch, estimate));
+        let result = self.run(sending, estimate.silence).await;
+        // A retry that has failed keeps its room for a moment; see `AFTER_FAILED_RETRY`.
+        let is_failed_retry = result.is_err() && self.kind == Kind::Retries;
+        if is_failed_retry && self.operations > 0 {
             self.holds.store.env.sleep(pause).await;
         }
     }
 
+    /// Awaits a batch. If no operation at its node ends for as long as `silence`, the batch gives up its room and goes on.
     async fn run<T>(&mut self, batch: impl Future<Output = T>, silence: Duration) -> T {
-        let (holds, env) = (self.holds, &self.holds.store.env);
-        let (mut batch, sent) = (pin!(batch), env.now());
+        let holds = self.holds;
+        let env = &holds.store.env;
+        let mut batch = pin!(batch);
+        let sent = env.now();
         loop {
-            let left = (holds.schedule().heard_at(self.node).max(sent) + silence) - env.now();
-            if left.is_zero() {
+            let silent_since = holds.schedule().heard_at(self.node).max(sent);
+            let time_left = (silent_since + silence) - env.now();
+            if time_left.is_zero() {
                 break;
             }
-            if let Some(result) = env.timeout(left, &mut batch).await {
+            if let Some(result) = env.timeout(time_left, &mut batch).await {
                 return result;
             }
         }
-        holds.schedule().make_room(self.node, self.kind, std::mem::take(&mut self.size), None);
+        holds.schedule().make_room(self.node, self.kind, self.operations);
+        self.operations = 0;
         holds.wake.notify_one();
         batch.await
     }
 }
 
-impl Drop for Slot<'_> {
+impl Drop for Room<'_> {
     fn drop(&mut self) {
-        self.holds.schedule().make_room(self.node, self.kind, self.size, Some(self.holds.store.env.now()));
+        let mut schedule = self.holds.schedule();
+        schedule.make_room(self.node, self.kind, self.operations);
+        schedule.set_heard_at(self.node, self.holds.store.env.now());
     }
 }

@@ -12,7 +12,7 @@ use super::Event::{
     Accepted, Broken, CommitAnswered, CommitBegun, Declined, Finished, Gone, Interrupted, Kept, RenewalAnswered,
     RenewalBegun, RenewalDue, TimePassed, Wanted,
 };
-use super::{Answer, Attempt, ClockReading, Decision, End, Event, Granted, State, User};
+use super::{Answer, Attempt, ClockReading, Decision, End, Event, Granted, RenewalKind, State, User};
 use crate::base::env::Moment;
 use crate::base::health::Estimate;
 use crate::base::key::Key;
@@ -25,7 +25,7 @@ type Row<'a> = (u64, Event<'a>, Option<Decision>, &'a str);
 
 const TTL: Duration = seconds(30);
 const FENCE: u64 = 1_000_000;
-const BEGUN: Event<'_> = RenewalBegun { is_manual: false };
+const BEGUN: Event<'_> = RenewalBegun(RenewalKind::Automatic);
 const OFFERED: Event<'_> = Event::Offered { accept_within: seconds(3) };
 
 const fn seconds(seconds: u64) -> Duration {
@@ -37,8 +37,15 @@ fn second(second: u64) -> Moment {
 }
 
 fn terms() -> Terms {
-    let (key, permits, renewal) = (Key::new("a").unwrap(), Permits::EXCLUSIVE, Renewal::Adaptive);
-    Terms { key, permits, ttl: TTL, max_hold: None, renewal, op_timeout: seconds(2), keep_for: Duration::ZERO }
+    Terms {
+        key: Key::new("a").unwrap(),
+        permits: Permits::EXCLUSIVE,
+        ttl: TTL,
+        max_hold: None,
+        renewal: Renewal::Adaptive,
+        op_timeout: seconds(2),
+        keep_for: Duration::ZERO,
+    }
 }
 
 /// The time from second `now` to the deadline of a renewal that was sent at second `sent`.
@@ -76,17 +83,22 @@ fn picture(state: &State) -> String {
         (None, User::Task) if state.failures > 0 => "suspect",
         (None, User::Task) => "held",
     };
-    let [look, deadline] = [state.next_look().unwrap(), state.deadline].map(|time| (time - second(0)).as_secs());
+    let look = (state.next_look().unwrap() - second(0)).as_secs();
+    let deadline = (state.deadline - second(0)).as_secs();
     format!("{name} {look} {deadline}")
 }
 
 #[track_caller]
 fn play<const N: usize>(terms: &Terms, rows: [Row<'_>; N]) -> State {
-    let (id, fence, now) = (RequestId::new(1), Fence::new(FENCE), second(0));
-    let (deadline, store_clock) =
-        (certain_until(now, terms.ttl_after(Duration::ZERO)), ClockReading { now: FENCE, at: now });
-    let granted =
-        Granted { id, fence, now, deadline, ambiguous: false, store_clock: Some(store_clock), is_wanted: false };
+    let granted = Granted {
+        id: RequestId::new(1),
+        fence: Fence::new(FENCE),
+        now: second(0),
+        deadline: certain_until(second(0), terms.ttl_after(Duration::ZERO)),
+        ambiguous: false,
+        store_clock: Some(ClockReading { now: FENCE, at: second(0) }),
+        is_wanted: false,
+    };
     let mut state = State::new(&granted, terms, Estimate::default());
     for (row, (now, event, decision, after)) in rows.into_iter().enumerate() {
         let decided = state.handle(event, terms, second(now));
@@ -206,7 +218,7 @@ fn a_hold_is_passed_on_until_no_task_accepts_it() {
             (6, Accepted, None, "released"),
         ],
     );
-    assert_eq!(state.user(), (Fence::new(FENCE + 2), second(3)));
+    assert_eq!((state.fence(), state.since()), (Fence::new(FENCE + 2), second(3)));
     play(&terms(), [(1, OFFERED, passed_on(1, 1), "offered 4 29"), (2, Declined, Some(Unused), "released")]);
 }
 
