@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::base::env::Env;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct Closing {
@@ -25,30 +25,29 @@ impl Closing {
     /// Makes `close` wait for some work, but for no longer than `limit`: the work might never be polled again, or call
     /// `close` itself.
     pub(crate) fn wait_for(&self, limit: Duration) -> Unfinished<'_> {
-        self.limits().push(limit);
+        self.limits.lock().push(limit);
         Unfinished { closing: self, limit }
     }
 
+    /// Waits until all work has finished, or until the longest limit of the unfinished work has passed.
     pub(super) async fn until_finished(&self, env: &Env) {
         let begun = env.now();
         loop {
             let finished = self.finished.notified();
-            let left = (begun + self.limits().iter().copied().max().unwrap_or_default()) - env.now();
+            // It is zero when no work is left.
+            let longest_limit = self.limits.lock().iter().copied().max().unwrap_or_default();
+            let left = (begun + longest_limit) - env.now();
             if left.is_zero() {
                 return;
             }
             env.timeout(left, finished).await;
         }
     }
-
-    fn limits(&self) -> MutexGuard<'_, Vec<Duration>> {
-        self.limits.lock()
-    }
 }
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        let mut limits = self.closing.limits();
+        let mut limits = self.closing.limits.lock();
         if let Some(at) = limits.iter().position(|limit| *limit == self.limit) {
             limits.swap_remove(at);
         }

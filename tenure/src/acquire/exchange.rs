@@ -15,20 +15,22 @@ use crate::record::{Op, Reply};
 use crate::store::ClientStore;
 use crate::store::attempt::{self, Answer, Ending, Plan, Purpose};
 
-/// The limit of a queued request is never shorter because of its `queue_ttl`. No connection is replaced much sooner.
+/// A short `queue_ttl` does not push the limit of a queued request below this. Asking again sooner would not help, because no
+/// dead connection is replaced much sooner.
 const SHORTEST_QUEUED_LIMIT: Duration = Duration::from_millis(1_500);
 
 pub(super) struct Exchange {
     pub(super) progress: Started<Progress>,
-    /// When the operation was sent; [`NEVER`] if it was cancelled before.
+    /// When the operation was first sent; [`NEVER`] if it was cancelled before that. Sending and cancelling both try to set it,
+    /// and the first one wins.
     sent: Arc<OnceLock<Moment>>,
-    /// Over the program's connection, it only goes on while this runtime does.
+    /// The runtime in which the exchange began. Over a connection of the program, the exchange ends with that runtime.
     pub(super) runtime: Option<runtime::Id>,
 }
 
 pub(super) enum Progress {
     Replied(Answer<Replied>),
-    /// The limit has passed. The operation goes on without a poll, for as long as its grant would be of use.
+    /// The limit has passed. The operation goes on in the background, for as long as its grant would be of use.
     Overdue {
         error: Error,
         late: Started<Answer<Replied>>,
@@ -44,7 +46,7 @@ pub(super) struct Replied {
 
 impl Exchange {
     pub(super) fn begin(holds: &Arc<Holds>, request: &Arc<Request>, purpose: Purpose, op: Op) -> Self {
-        let sent = Arc::<OnceLock<_>>::default();
+        let sent = Arc::new(OnceLock::new());
         let progress = holds.store.start(run(holds.clone(), request.clone(), purpose, op, sent.clone()));
         Self { progress, sent, runtime: env::runtime_id() }
     }
@@ -56,10 +58,12 @@ impl Exchange {
 
     /// Ends it. Returns whether the operation was sent: otherwise it never will be.
     pub(super) fn cancel(self) -> bool {
-        self.sent.set(NEVER).is_err()
+        let is_cancelled_in_time = self.sent.set(NEVER).is_ok();
+        !is_cancelled_in_time
     }
 }
 
+/// Carries out the attempt. `first_sent` is shared with the [`Exchange`].
 async fn run(
     holds: Arc<Holds>,
     request: Arc<Request>,
@@ -70,27 +74,31 @@ async fn run(
     let store = &holds.store;
     let limit = limit(store, &request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
-    let send = |_| {
+    // This is called once there is room for the operation, and once more if the connection hangs up.
+    let send = |_room| {
         let now = store.env.now();
-        let first_sent = *first_sent.get_or_init(|| now);
-        let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
+        let first_sent_at = *first_sent.get_or_init(|| now);
         // The exchange may have been cancelled while it waited for room.
-        sending.reply(first_sent == NEVER)
+        let is_cancelled = first_sent_at == NEVER;
+        let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
+        sending.reply(is_cancelled)
     };
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => Ok(Progress::Replied(answer)),
         Ending::Failed(error) => Err(error),
         Ending::Overdue { error, late } => {
             let env = store.env.clone();
-            let left = request.terms.latest_answer().max(request.terms.op_timeout).saturating_sub(limit);
+            let whole_wait = request.terms.latest_answer().max(request.terms.op_timeout);
+            let rest_of_wait = whole_wait.saturating_sub(limit);
             let too_late = Err(error.clone());
-            let late = store.start(async move { env.timeout(left, late).await.unwrap_or(too_late) });
+            let late = store.start(async move { env.timeout(rest_of_wait, late).await.unwrap_or(too_late) });
             Ok(Progress::Overdue { error, late })
         }
     }
 }
 
-/// A waiter whose connection has died has to ask again before its entry in the store's queue expires.
+/// How long the answer may take. A waiter whose connection has died has to ask again before its entry in the store's queue expires,
+/// so it may get less than the `op_timeout`.
 fn limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Duration {
     if purpose != Purpose::QueuedRequest {
         return request.terms.op_timeout;
@@ -99,6 +107,7 @@ fn limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Duration {
     store.health.limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
 }
 
+/// One operation on its way to the store.
 struct Sending {
     holds: Arc<Holds>,
     request: Arc<Request>,
@@ -108,20 +117,26 @@ struct Sending {
 }
 
 impl Sending {
+    /// Sends the operation, and waits for its reply. A cancelled one sends nothing, and waits until it is dropped.
     async fn reply(mut self, is_cancelled: bool) -> Result<Replied> {
         if is_cancelled {
             return std::future::pending().await;
         }
-        let Self { holds, request, purpose, op, sent } = &mut self;
-        let queue_ttl = if let Op::Acquire(op) = op { op.queue_ttl } else { Duration::ZERO };
+        let store = &self.holds.store;
+        let key = self.request.key();
+        let queue_ttl = if let Op::Acquire(acquire) = &self.op { acquire.queue_ttl } else { Duration::ZERO };
         // A new request must not overtake this client's releases of the lock. A queued one has its position already.
-        let releases = if *purpose == Purpose::Request { holds.first_attempts.answered(request.key()) } else { None };
-        let reply = match releases {
-            None => holds.store.inner.apply(request.key(), op).await?,
-            Some(releases) => {
-                apply_behind(releases, &holds.store, request, op, !queue_ttl.is_zero(), sent).boxed().await?
+        let is_new = self.purpose == Purpose::Request;
+        let own_releases = if is_new { self.holds.first_attempts.answered(key) } else { None };
+        let reply = match own_releases {
+            None => store.inner.apply(key, &self.op).await?,
+            Some(own_releases) => {
+                let is_queued_if_busy = !queue_ttl.is_zero();
+                apply_behind(own_releases, store, &self.request, &self.op, is_queued_if_busy, &mut self.sent)
+                    .boxed()
+                    .await?
             }
         };
-        Ok(Replied { reply, sent: *sent, queue_ttl })
+        Ok(Replied { reply, sent: self.sent, queue_ttl })
     }
 }

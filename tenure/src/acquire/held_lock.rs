@@ -9,12 +9,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_fence::Fence;
+
 use crate::acquire::ClientCore;
 use crate::base::env::{NEVER, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::base::loss::Loss;
-use crate::hold::hold::Hold;
+use crate::hold::hold::{Hold, NO_SERIAL};
 use crate::hold::holds::releasing;
 use crate::hold::state::Granted;
 use crate::hold::terms::Terms;
@@ -22,7 +24,6 @@ use crate::record::{Op, Outcome, Owner, Reply, RequestId, Role};
 use crate::store::ask;
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
-use tenure_fence::Fence;
 
 /// A granted lock in the hands of one guard. Dropping it releases the lock in the background.
 #[derive(Debug)]
@@ -55,18 +56,31 @@ impl HeldLock {
     /// A guard without a lock, as a fallback handler may choose: nothing is renewed or released.
     pub(crate) fn unlocked(client: Arc<ClientCore>, terms: Arc<Terms>) -> Self {
         let env = &client.store.env;
-        let (id, now, fence) = (RequestId::new(env.bits()), env.now(), Fence::NONE);
-        let granted =
-            Granted { id, fence, now, deadline: NEVER, ambiguous: false, store_clock: None, is_wanted: false };
-        let hold = Hold::new(env, terms, granted, Estimate::default(), 0, Duration::ZERO);
-        Self::new(client, None, hold, None)
+        let granted = Granted {
+            id: RequestId::new(env.bits()),
+            fence: Fence::NONE,
+            now: env.now(),
+            deadline: NEVER,
+            ambiguous: false,
+            store_clock: None,
+            is_wanted: false,
+        };
+        let pass_for = Duration::ZERO;
+        let hold = Hold::new(env, terms, granted, Estimate::default(), NO_SERIAL, pass_for);
+        Self { client, owner: None, hold, task: None, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
     /// The same hold, for a guard that never releases it. That guard sees the end of the hold when this one is released.
     pub(crate) fn view(&self) -> Self {
-        let mut view = Self::new(self.client.clone(), self.owner.clone(), self.hold.clone(), None);
-        view.stage = Stage::Released;
-        view
+        Self {
+            client: self.client.clone(),
+            owner: self.owner.clone(),
+            hold: self.hold.clone(),
+            task: None,
+            stage: Stage::Released,
+            lost: None,
+            span: Trace::default(),
+        }
     }
 
     pub(crate) fn is_unlocked(&self) -> bool {
@@ -80,34 +94,41 @@ impl HeldLock {
     /// Releases the lock. If it fails, or its future is dropped, the release goes on in the background.
     pub(crate) async fn release(mut self) -> Result<()> {
         self.client.store.process.check()?;
-        let Some(op) = self.begin_release() else { return self.result() };
-        let (store, terms) = (&self.client.store, &self.hold.shared.terms);
+        let Some(op) = self.begin_release() else { return self.check_not_lost() };
+        let terms = &self.hold.shared.terms;
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
-        let reply = span.around(ask::release(store, &terms.key, op, terms.op_timeout)).await;
+        let reply = span.around(ask::release(&self.client.store, &terms.key, op, terms.op_timeout)).await;
         self.end_release(reply)
     }
 
-    /// Ends the hold here. Returns the operation that releases it in the store, unless another guard or task has it
-    /// now.
+    /// Ends the hold for this guard. Returns the operation that releases it in the store; `None` if nothing has to be sent.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
         // After a fork, the lock is the parent's.
         if self.stage == Stage::Released || self.client.store.process.is_inherited() {
             return None;
         }
         let client = &self.client;
+        // This stays unless the end of this function finds that the store has to release the hold.
         self.stage = Stage::Released;
-        if !client.sharing.leave(self.owner.as_ref(), &self.hold) {
+        let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
+        if !was_last_guard {
+            // Other guards keep the hold, so the store is not asked whether the hold was still ours.
             self.lost = client.holds.loss(&self.hold);
-            self.report(true);
+            let was_ours = true;
+            self.report(was_ours);
             return None;
         }
-        if self.task.is_some_and(|task| client.queue.release(&client.holds, task, &self.hold)) {
-            return None;
+        if let Some(task) = self.task {
+            let stays_in_process = client.queue.release(&client.holds, task, &self.hold);
+            if stays_in_process {
+                return None;
+            }
         }
         match client.holds.finish(&self.hold) {
             Ok(span) => self.span = span,
             Err(loss) => self.lost = Some(loss),
         }
+        // A guard without a lock has nothing in the store.
         if self.is_unlocked() {
             self.hold.shared.exit_limit.lift();
             return None;
@@ -122,27 +143,36 @@ impl HeldLock {
     ///
     /// [`ErrorKind::Lost`] if the hold was over before; else that of the store.
     pub(crate) fn end_release(&mut self, reply: Result<Reply>) -> Result<()> {
-        if reply.is_err() {
-            // An earlier loss matters more than a store that is away.
-            self.result()?;
-        }
-        let was_ours = reply?.outcome == Outcome::NotHeld { was: Role::Holder };
+        let reply = match reply {
+            Ok(reply) => reply,
+            Err(store_error) => {
+                // An earlier loss matters more than a store that is away.
+                self.check_not_lost()?;
+                return Err(store_error);
+            }
+        };
+        let was_ours = reply.outcome == Outcome::NotHeld { was: Role::Holder };
         self.stage = Stage::Released;
         self.report(was_ours);
         if was_ours {
             self.hold.shared.exit_limit.lift();
         } else {
-            self.lost.get_or_insert(Loss::Gone);
+            if self.lost.is_none() {
+                self.lost = Some(Loss::Gone);
+            }
             self.hold.shared.exit_limit.note_loss();
         }
-        self.result()
+        self.check_not_lost()
     }
 
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the hold was lost before it was released.
-    pub(crate) fn result(&self) -> Result<()> {
-        self.lost.map_or(Ok(()), |loss| Err(self.lost_error(loss)))
+    fn check_not_lost(&self) -> Result<()> {
+        match self.lost {
+            Some(loss) => Err(self.lost_error(loss)),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn lost_error(&self, loss: Loss) -> Error {
@@ -174,10 +204,11 @@ impl Drop for HeldLock {
         if self.stage == Stage::Held {
             self.begin_release();
         }
-        // One that ended by `max_hold` is being released already.
+        // A hold that ended by `max_hold` is being released already.
         if self.stage == Stage::Ended && self.lost != Some(Loss::MaxHold) {
-            let held = self.lost.is_none().then(|| self.held_for());
-            releasing::release_hold(&self.client.holds, &self.hold, held, self.span.clone());
+            // The release is only reported if no loss was reported before.
+            let held_for = if self.lost.is_none() { Some(self.held_for()) } else { None };
+            releasing::release_hold(&self.client.holds, &self.hold, held_for, self.span.clone());
         }
     }
 }

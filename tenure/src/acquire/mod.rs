@@ -59,7 +59,8 @@ pub(crate) struct ClientCore {
 
 impl ClientCore {
     pub(crate) fn new(store: ClientStore) -> Self {
-        let (store, queue) = (Arc::new(store), Arc::<LocalQueue>::default());
+        let store = Arc::new(store);
+        let queue = Arc::new(LocalQueue::default());
         let holds = Holds::new(store.clone(), queue.clone());
         Self {
             store,
@@ -76,22 +77,25 @@ impl ClientCore {
     /// [`ErrorKind::Closed`] after [`close`](Self::close), and [`ErrorKind::Unsupported`] after a fork.
     pub(crate) fn check_open(&self) -> Result<()> {
         self.store.process.check()?;
-        match self.holds.is_closed() {
-            false => Ok(()),
-            true => Err(Error::new(ErrorKind::Closed, "this client was closed: open another")),
+        if self.holds.is_closed() {
+            return Err(Error::new(ErrorKind::Closed, "this client was closed: open another"));
         }
+        Ok(())
     }
 
     /// Completes when [`close`](Self::close) has been called.
     pub(crate) async fn closed(&self) {
+        // It listens before it checks, so that it cannot miss a `close` in between.
         let closing = self.closing.begun.notified();
         if self.check_open().is_ok() {
             closing.await;
         }
     }
 
-    /// Acquires nothing more from now on, and waits for all that the end of the process would cut off.
+    /// Acquires nothing more from now on. Then it waits for the work that the end of the process would cut off: leaders, jobs,
+    /// releases and events.
     pub(crate) async fn close(&self) {
+        // After a fork, the holds and the connections are the parent's.
         if self.store.process.is_inherited() {
             return;
         }
@@ -108,8 +112,9 @@ impl ClientCore {
 impl Drop for ClientCore {
     fn drop(&mut self) {
         if self.store.process.is_inherited() {
-            // Dropping the store would close the parent's connections.
-            return std::mem::forget(self.holds.clone());
+            // After a fork, dropping the store would close the parent's connections. A leaked reference keeps the store alive.
+            std::mem::forget(self.holds.clone());
+            return;
         }
         passing::release_kept(&self.holds);
         self.holds.client_is_gone();

@@ -6,12 +6,10 @@ use crate::base::error::Result;
 use crate::record::{Op, Outcome, Reply};
 use crate::store::ClientStore;
 
-/// Asks for a lock while `releases` of this client are on their way to it, which the request may overtake.
+/// Asks for a lock while releases of this client are on their way to it. `releases` completes when they are answered.
 ///
-/// Usually it does not, or it is queued and granted a moment later. So it is sent at once, and sent again behind the
-/// releases only if the answer would end the acquisition. But an owner that may enter the lock again waits first: it
-/// would get the fence of its old hold. Releases get a third of the `op_timeout`, so that all of this fits into that
-/// time.
+/// The request may overtake them. Usually it does not, or it is queued and granted a moment later. So it is sent at once,
+/// and sent again behind the releases only if the answer would end the acquisition.
 ///
 /// It moves `sent` to the time at which it sends the operation whose reply it returns, because a hold counts from then.
 pub(super) async fn apply_behind(
@@ -19,26 +17,39 @@ pub(super) async fn apply_behind(
     store: &ClientStore,
     request: &Request,
     op: &Op,
-    waits: bool,
+    is_queued_if_busy: bool,
     sent: &mut Moment,
 ) -> Result<Reply> {
-    let (env, key, limit) = (&store.env, request.key(), request.terms.op_timeout);
-    let wait_until = env.now() + limit / 3;
-    let ends_if_busy = !waits || request.retries.is_some();
-    // A quorum has no queue of its own. There, what a refused attempt leaves at a slow node could refuse the next one.
-    if request.may_reenter || (ends_if_busy && !store.properties.has_queue) {
-        env.timeout(limit / 3, releases).await;
+    let env = &store.env;
+    let key = request.key();
+    // The releases get a third of the `op_timeout`, so that they and two operations fit into that time.
+    let time_for_releases = request.terms.op_timeout / 3;
+    let wait_until = env.now() + time_for_releases;
+    let may_end_if_busy = !is_queued_if_busy || request.retries.is_some();
+
+    // Two kinds of requests wait before they ask. An owner that may enter the lock again would get the fence of its old hold.
+    // And on a quorum, which has no queue of its own, a refused attempt can stay at a slow node and block the next one.
+    let could_block_itself = may_end_if_busy && !store.properties.has_queue;
+    if request.may_reenter || could_block_itself {
+        env.timeout(time_for_releases, releases).await;
         *sent = env.now();
         return store.inner.apply(key, op).await;
     }
+
     let first = store.inner.apply(key, op).await?;
-    let is_final = match first.outcome {
-        Outcome::Busy { .. } => ends_if_busy,
-        outcome => matches!(outcome, Outcome::Refused(_)),
+    let would_end_acquisition = match first.outcome {
+        Outcome::Busy { .. } => may_end_if_busy,
+        Outcome::Refused(_) => true,
+        Outcome::Held { .. } | Outcome::NotHeld { .. } => false,
     };
-    if !is_final || env.now() >= wait_until || env.timeout(wait_until - env.now(), releases).await.is_none() {
+    if !would_end_acquisition || env.now() >= wait_until {
         return Ok(first);
     }
+    let are_releases_answered = env.timeout(wait_until - env.now(), releases).await.is_some();
+    if !are_releases_answered {
+        return Ok(first);
+    }
+
     let sent_again = env.now();
     match store.inner.apply(key, op).await {
         // The store has done nothing, so the first answer stands.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::acquire::request::Request;
 use crate::base::env::{Moment, Trace};
-use crate::base::error::ErrorKind;
+use crate::base::error::Error;
 use crate::hold::hold::Hold;
 use crate::store::ClientStore;
 use crate::telemetry::event::EventKind;
@@ -22,7 +22,8 @@ pub(crate) struct Report<'a> {
 
 impl<'a> Report<'a> {
     pub(crate) fn begin(store: &'a ClientStore, request: &'a Request) -> Self {
-        let (begun, span) = (store.env.now(), LockSpan::begin(request.key(), request.terms.permits, store.kind));
+        let begun = store.env.now();
+        let span = LockSpan::begin(request.key(), request.terms.permits, store.kind);
         Self { store, request, begun, is_waiting: false, is_over: false, span }
     }
 
@@ -32,8 +33,9 @@ impl<'a> Report<'a> {
 
     /// Reports that the task waits. Only the first call counts.
     pub(crate) fn waiting(&mut self, ahead: u32) {
-        if !std::mem::replace(&mut self.is_waiting, true) {
-            self.count_waiting(1);
+        if !self.is_waiting {
+            self.is_waiting = true;
+            self.add_to_waiting_gauge(1);
             self.event(EventKind::Waiting { ahead });
         }
     }
@@ -43,9 +45,13 @@ impl<'a> Report<'a> {
         hold.shared.begin_span(|| self.span.hold(self.request.key(), self.request.terms.permits, hold.fence));
     }
 
-    /// Without an error, the lock was busy and the task did not want to wait.
-    pub(crate) fn not_acquired(&mut self, error: Option<ErrorKind>) {
-        self.end(EventKind::NotAcquired { waited: self.waited(), error });
+    /// Reports that the lock was busy, and the task did not want to wait.
+    pub(crate) fn busy(&mut self) {
+        self.end(EventKind::NotAcquired { waited: self.waited(), error: None });
+    }
+
+    pub(crate) fn failed(&mut self, error: &Error) {
+        self.end(EventKind::NotAcquired { waited: self.waited(), error: Some(error.kind()) });
     }
 
     /// Reports that the future was dropped, unless another end was reported.
@@ -61,13 +67,14 @@ impl<'a> Report<'a> {
 
     fn end(&mut self, event: EventKind) {
         self.is_over = true;
-        if std::mem::take(&mut self.is_waiting) {
-            self.count_waiting(-1);
+        if self.is_waiting {
+            self.is_waiting = false;
+            self.add_to_waiting_gauge(-1);
         }
         self.event(event);
     }
 
-    fn count_waiting(&self, change: i64) {
+    fn add_to_waiting_gauge(&self, change: i64) {
         self.store.telemetry.add(self.request.key(), self.request.terms.permits, Gauge::Waiting, change);
     }
 

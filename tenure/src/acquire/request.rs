@@ -18,7 +18,8 @@ use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 pub(crate) struct Request {
     pub(crate) terms: Arc<Terms>,
     pub(crate) owner: Option<Owner>,
-    /// The owner may have other requests. That of a lease has none, unless the user has named it.
+    /// The owner may have other requests for the lock. This is false for the random owner that a lease gets if the user has
+    /// named none.
     pub(crate) may_reenter: bool,
     /// How many requests the owner may have at once.
     pub(crate) reentry_limit: u32,
@@ -40,6 +41,14 @@ pub(crate) struct Retries(pub(crate) Arc<dyn Fn() -> Delays + Send + Sync>);
 
 pub(crate) type Delays = Box<dyn Iterator<Item = Duration> + Send>;
 
+impl Retries {
+    /// The delays for a new wait.
+    pub(crate) fn delays(&self) -> Delays {
+        let Self(make_delays) = self;
+        make_delays()
+    }
+}
+
 impl Request {
     pub(crate) fn key(&self) -> &Key {
         &self.terms.key
@@ -60,32 +69,34 @@ impl Request {
         })
     }
 
-    /// A task that asks the store at `then` counts as abandoned after this time.
-    pub(crate) fn asks_until(&self, then: Moment) -> Moment {
-        then + self.terms.op_timeout + self.queue_ttl
+    /// When a task that asks the store at `asks_at` counts as abandoned, unless the local queue hears of it again.
+    pub(crate) fn abandoned_at(&self, asks_at: Moment) -> Moment {
+        asks_at + self.terms.op_timeout + self.queue_ttl
     }
 
-    /// Whether a hold for one request serves the other as well.
+    /// Whether a hold for one request serves the other as well. The callers compare the key and the permits.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        let of_the_hold = |request: &Self| {
-            // These decide only how a task waits.
-            let Self {
-                terms,
-                meta,
-                owner: _,
-                may_reenter: _,
-                reentry_limit: _,
-                queue_ttl: _,
-                retries: _,
-                local_queue: _,
-                may_pass_on: _,
-                may_be_kept: _,
-            } = request;
-            // The callers compare the key and the permits.
-            let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for } = &**terms;
-            (*ttl, *max_hold, *renewal, *op_timeout, *keep_for, meta.clone())
-        };
-        std::ptr::eq(self, other) || of_the_hold(self) == of_the_hold(other)
+        std::ptr::eq(self, other) || self.options_of_the_hold() == other.options_of_the_hold()
+    }
+
+    /// The values that [`is_like`](Self::is_like) compares. The patterns name every field, so that a new option does not
+    /// compile until somebody has decided whether it belongs here.
+    fn options_of_the_hold(&self) -> impl PartialEq + '_ {
+        let Self {
+            terms,
+            meta,
+            // These only decide how a task waits.
+            owner: _,
+            may_reenter: _,
+            reentry_limit: _,
+            queue_ttl: _,
+            retries: _,
+            local_queue: _,
+            may_pass_on: _,
+            may_be_kept: _,
+        } = self;
+        let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for } = terms.as_ref();
+        (ttl, max_hold, renewal, op_timeout, keep_for, meta)
     }
 
     /// Whether one task may inherit the request that the other has sent to the store.
@@ -94,7 +105,7 @@ impl Request {
         is_same_owner && self.terms.permits == other.terms.permits && self.is_like(other)
     }
 
-    /// Whether guards may share one hold: one that is renewed, and does not end by `max_hold` under the others.
+    /// Whether guards may share one hold. It has to be renewed and have no `max_hold`, or it would end too soon for a later guard.
     pub(crate) fn can_be_shared(&self) -> bool {
         self.terms.renewal != Renewal::Off && self.terms.max_hold.is_none()
     }
@@ -102,38 +113,39 @@ impl Request {
     /// The error for a request that the store refused.
     pub(crate) fn refused(&self, refusal: Refusal) -> Error {
         let key = self.key();
-        let kind_of = |limit| match limit {
-            Permits::ALL => "a mutex or reader-writer lock".to_owned(),
-            limit => format!("a semaphore of {limit}"),
-        };
-        let (kind, message) = match refusal {
+        match refusal {
             Refusal::LimitMismatch { limit } => {
-                let (theirs, ours) = (kind_of(limit), kind_of(self.terms.permits.limit()));
+                let theirs = kind_of_lock(limit);
+                let ours = kind_of_lock(self.terms.permits.limit());
                 let message = format!("the lock {key:?} is in use as {theirs}, and cannot be {ours} meanwhile");
-                (ErrorKind::Mismatch, message)
+                Error::new(ErrorKind::Mismatch, message)
             }
             Refusal::Deadlock => {
-                let message =
-                    "another owner holds it and waits for more of it, as this one would: release, and ask again";
-                (ErrorKind::Deadlock, format!("the lock {key:?}: {message}"))
+                let why = "another owner holds it and waits for more of it, as this one would: release, and ask again";
+                Error::new(ErrorKind::Deadlock, format!("the lock {key:?}: {why}"))
             }
             Refusal::OwnerLimit => {
-                let (owner, limit) = (self.owner.as_ref().map_or("", Owner::as_str), self.reentry_limit);
+                let owner = self.owner.as_ref().map_or("", Owner::as_str);
+                let limit = self.reentry_limit;
                 let message =
                     format!("the owner {owner:?} has {limit} requests for the lock {key:?}, as many as it may");
-                (ErrorKind::ReentryLimit, message)
+                Error::new(ErrorKind::ReentryLimit, message)
             }
             Refusal::Full => {
                 let why = format!("has {} holders and waiters, as many as a lock can have", Record::MAX_REQUESTS);
                 let advice = "Try again later, or let the tasks of each process share one client";
-                (ErrorKind::Overloaded, format!("the lock {key:?} {why}. {advice}"))
+                Error::new(ErrorKind::Overloaded, format!("the lock {key:?} {why}. {advice}"))
             }
             Refusal::AlreadyReleased => {
-                (ErrorKind::Lost, format!("this request for the lock {key:?} was released or broken"))
+                Error::new(ErrorKind::Lost, format!("this request for the lock {key:?} was released or broken"))
             }
-        };
-        Error::new(kind, message)
+        }
     }
+}
+
+/// The words for a lock that has so many permits.
+fn kind_of_lock(limit: u32) -> String {
+    if limit == Permits::ALL { "a mutex or reader-writer lock".to_owned() } else { format!("a semaphore of {limit}") }
 }
 
 impl fmt::Debug for Retries {

@@ -11,23 +11,31 @@ use crate::acquire::request::Request;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::sync::modelled::{Mutex, MutexGuard};
+use crate::base::sync::modelled::Mutex;
 use crate::hold::hold::{Hold, HoldState};
 use crate::record::{Owner, Permits, Refusal};
 
 /// So many readers of a process get a hold and a fence of their own.
 pub(super) const FEW_READERS: usize = 8;
-/// For how long after its grant further readers may share a hold, if that is a small part of its ttl. Then the next
-/// reader asks the store, because a writer may be waiting.
+/// For how long after its grant further readers may share a hold at most. Then the next reader asks the store, because a
+/// writer may be waiting.
 const OPEN_TO_READERS: Duration = Duration::from_millis(100);
 
 /// The holds that guards may share.
 #[derive(Debug, Default)]
-pub(crate) struct Sharing(Mutex<Holds>);
+pub(crate) struct Sharing {
+    /// The holds of each group, in the order of their grants.
+    groups: Mutex<HashMap<Group, Vec<Entry>>>,
+}
 
-/// By lock and owner, in the order of their grants. Those without an owner are of readers.
-type Holds = HashMap<(Key, Option<Owner>), Vec<Entry>>;
+/// The requests for one lock that may share holds: those of one owner, or those of the readers without an owner.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Group {
+    key: Key,
+    owner: Option<Owner>,
+}
 
+/// A hold, the request for which it was granted, and the number of guards that share it.
 #[derive(Debug)]
 struct Entry {
     request: Arc<Request>,
@@ -43,77 +51,105 @@ impl Sharing {
     /// [`ReentryLimit`](crate::ErrorKind::ReentryLimit) if the owner has as many guards as it may have.
     pub(crate) fn enter(&self, request: &Request, begun: Moment, now: Moment) -> Result<Option<Hold>> {
         let Some(group) = group_of(request) else { return Ok(None) };
-        let mut holds = self.lock();
-        let Some(entries) = holds.get_mut(&group) else { return Ok(None) };
-        if request.owner.is_none() {
-            let is_crowd = entries.len() >= FEW_READERS;
-            let latest = entries.last_mut().filter(|entry| is_crowd && entry.admits_reader(begun, now));
-            let hold = latest.and_then(|entry| entry.enter(request, now));
-            return Ok(hold.map(|hold| Hold { since: now, ..hold }));
+        let mut groups = self.groups.lock();
+        let Some(entries) = groups.get_mut(&group) else { return Ok(None) };
+        if request.owner.is_some() {
+            enter_as_owner(entries, request, now)
+        } else {
+            Ok(enter_as_reader(entries, request, begun, now))
         }
-        let guards: u32 = entries.iter().filter(|entry| entry.hold.is_held(now)).map(|entry| entry.guards).sum();
-        if guards >= request.reentry_limit {
-            return Err(request.refused(Refusal::OwnerLimit));
-        }
-        Ok(entries.iter_mut().find_map(|entry| entry.enter(request, now)))
     }
 
     /// Whether the owner of this request certainly holds the lock.
     pub(crate) fn is_held(&self, request: &Request, now: Moment) -> bool {
-        let Some(group) = group_of(request).filter(|_| request.owner.is_some()) else { return false };
-        self.lock().get(&group).is_some_and(|entries| entries.iter().any(|entry| entry.hold.is_held(now)))
+        let Some(owner) = &request.owner else { return false };
+        let group = Group { key: request.key().clone(), owner: Some(owner.clone()) };
+        let groups = self.groups.lock();
+        let Some(entries) = groups.get(&group) else { return false };
+        entries.iter().any(|entry| entry.hold.is_held(now))
     }
 
     /// Lets later guards share a hold that the store granted.
     pub(crate) fn share(&self, request: &Arc<Request>, hold: &Hold) {
         let Some(group) = group_of(request) else { return };
         let entry = Entry { request: request.clone(), hold: hold.clone(), guards: 1 };
-        self.lock().entry(group).or_insert_with(|| Vec::with_capacity(1)).push(entry);
+        self.groups.lock().entry(group).or_insert_with(|| Vec::with_capacity(1)).push(entry);
     }
 
-    /// Removes a guard. False if other guards keep the hold.
+    /// Removes a guard. Returns whether it was the last guard of its hold, as it is for each hold that is not shared.
     pub(crate) fn leave(&self, owner: Option<&Owner>, hold: &Hold) -> bool {
-        if owner.is_none() && hold.shared.terms.permits != Permits::SHARED {
+        let may_be_shared = owner.is_some() || hold.shared.terms.permits == Permits::SHARED;
+        if !may_be_shared {
             return true;
         }
-        let (mut holds, group) = (self.lock(), (hold.key().clone(), owner.cloned()));
-        let Some(entries) = holds.get_mut(&group) else { return true };
-        let Some(at) = entries.iter().position(|entry| entry.hold.is_same(hold)) else { return true };
-        entries[at].guards -= 1;
-        if entries[at].guards > 0 {
+        let mut groups = self.groups.lock();
+        let group = Group { key: hold.key().clone(), owner: owner.cloned() };
+        let Some(entries) = groups.get_mut(&group) else { return true };
+        let Some(index) = entries.iter().position(|entry| entry.hold.is_same(hold)) else { return true };
+        entries[index].guards -= 1;
+        if entries[index].guards > 0 {
             return false;
         }
-        entries.remove(at);
+        entries.remove(index);
         if entries.is_empty() {
-            holds.remove(&group);
+            groups.remove(&group);
         }
         true
     }
+}
 
-    fn lock(&self) -> MutexGuard<'_, Holds> {
-        self.0.lock()
+/// With whom a request may share a hold; `None` if it shares with nobody.
+fn group_of(request: &Request) -> Option<Group> {
+    let is_reader = request.terms.permits == Permits::SHARED && request.local_queue;
+    if is_reader || request.owner.is_some() {
+        Some(Group { key: request.key().clone(), owner: request.owner.clone() })
+    } else {
+        None
     }
 }
 
-/// With whom a request may share a hold.
-fn group_of(request: &Request) -> Option<(Key, Option<Owner>)> {
-    let is_reader = request.terms.permits == Permits::SHARED && request.local_queue;
-    (is_reader || request.owner.is_some()).then(|| (request.key().clone(), request.owner.clone()))
+/// An owner shares the first of its holds that serves the request.
+fn enter_as_owner(entries: &mut [Entry], request: &Request, now: Moment) -> Result<Option<Hold>> {
+    let guards: u32 = entries.iter().filter(|entry| entry.hold.is_held(now)).map(|entry| entry.guards).sum();
+    if guards >= request.reentry_limit {
+        return Err(request.refused(Refusal::OwnerLimit));
+    }
+    let Some(entry) = entries.iter_mut().find(|entry| entry.serves(request, now)) else { return Ok(None) };
+    entry.guards += 1;
+    Ok(Some(entry.hold.clone()))
+}
+
+/// A reader shares the latest hold, but only once the first few readers have holds of their own.
+fn enter_as_reader(entries: &mut [Entry], request: &Request, begun: Moment, now: Moment) -> Option<Hold> {
+    if entries.len() < FEW_READERS {
+        return None;
+    }
+    let latest = entries.last_mut()?;
+    let may_share = latest.admits_reader(begun, now) && latest.serves(request, now);
+    if !may_share {
+        return None;
+    }
+    latest.guards += 1;
+    Some(Hold { since: now, ..latest.hold.clone() })
 }
 
 impl Entry {
-    fn enter(&mut self, request: &Request, now: Moment) -> Option<Hold> {
+    /// Whether the hold is what the request asks for, and neither suspect nor lost.
+    fn serves(&self, request: &Request, now: Moment) -> bool {
         let is_same = self.request.terms.permits == request.terms.permits && self.request.is_like(request);
-        (is_same && request.can_be_shared() && self.hold.state(now) == HoldState::Held).then(|| {
-            self.guards += 1;
-            self.hold.clone()
-        })
+        is_same && request.can_be_shared() && self.hold.state(now) == HoldState::Held
     }
 
-    /// If others are queued in the store, only readers that waited for this grant may share it.
+    /// Whether a reader that has waited since `begun` comes in time to share the hold.
     fn admits_reader(&self, begun: Moment, now: Moment) -> bool {
-        let is_open = now - self.hold.since < OPEN_TO_READERS.min(self.request.terms.ttl / 20);
-        is_open && (begun < self.hold.since || !self.hold.shared.is_wanted())
+        // Only a small part of the ttl may be used up.
+        let open_for = OPEN_TO_READERS.min(self.request.terms.ttl / 20);
+        if now - self.hold.since >= open_for {
+            return false;
+        }
+        // If others are queued in the store, only readers that waited for this grant may share it.
+        let has_waited_for_grant = begun < self.hold.since;
+        has_waited_for_grant || !self.hold.shared.is_wanted()
     }
 }
 

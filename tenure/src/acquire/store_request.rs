@@ -35,7 +35,7 @@ use crate::base::margin::certain_until;
 use crate::hold::holds::Holds;
 use crate::hold::holds::releasing::{self, PendingRelease};
 use crate::hold::state::{ClockReading, Granted};
-use crate::record::{Op, Outcome, Release, RequestId};
+use crate::record::{Op, Outcome, Release, Reply, RequestId};
 use crate::store::Watch;
 use crate::store::attempt::{self, Purpose};
 
@@ -56,8 +56,9 @@ pub(crate) struct StoreRequest {
     is_ambiguous: bool,
     /// When the first operation was sent that got no reply, unless a reply has come since.
     unanswered_since: Option<Moment>,
+    /// It sends only releases, because no operation has got a reply for too long.
     is_withdrawn: bool,
-    /// The oldest operation whose reply is overdue.
+    /// The oldest operation whose reply is overdue; `Gone` if there is none.
     late: MaybeDone<Started<attempt::Answer<Replied>>>,
     /// A notification ended its last rest.
     pub(crate) was_notified: bool,
@@ -130,91 +131,140 @@ impl StoreRequest {
             answer = self.send_and_receive(if_busy) => return answer,
             () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
+        // The task's time is over. An operation that still waits for room says nothing about the store.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
-        Ok(attempt::cut_off(&self.holds.store, sent).map_or(Answer::TimedOut, Answer::Failed))
+        // The store is only to blame if a working store would have answered by now.
+        match attempt::cut_off(&self.holds.store, sent) {
+            Some(error) => Ok(Answer::Failed(error)),
+            None => Ok(Answer::TimedOut),
+        }
     }
 
     async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
         loop {
-            let is_overdue = !matches!(self.late, MaybeDone::Gone);
-            let result = match (Pin::new(&mut self.late).take_output(), &mut self.state) {
-                // Its timeout has counted as the failure.
-                (Some(Err(error)), _) if error.is_transient() => continue,
-                (Some(late), _) => late,
-                (None, State::Sent(exchange)) => {
-                    let progress = tokio::select! {
-                        biased;
-                        () = &mut self.late, if is_overdue => continue,
-                        progress = &mut exchange.progress => progress,
-                    };
-                    self.sent = exchange.sent().unwrap_or(self.sent);
-                    self.state = State::Due;
-                    match progress {
-                        Ok(Progress::Replied(answer)) => Ok(answer),
-                        Ok(Progress::Overdue { error, late }) => {
-                            if !is_overdue {
-                                self.late = maybe_done(late);
-                            }
-                            Err(error)
-                        }
-                        Err(error) => Err(error),
-                    }
-                }
-                (None, _) => {
-                    self.send(if_busy);
-                    continue;
-                }
-            };
-            if !(self.is_withdrawn && result.is_ok()) {
+            let result = self.next_result(if_busy).await;
+            // A withdrawn request sends only releases, so any reply says that the store has released it.
+            let is_released = self.is_withdrawn && result.is_ok();
+            if !is_released {
                 return self.answer(result);
             }
-            // The store has released it, so nothing is left for `drop`.
-            self.stop(State::Over);
-            (self.ahead, self.is_ambiguous) = (None, false);
-            *self = Self::new(self.holds.clone(), self.request.clone(), self.begun, self.span.clone());
+            self.begin_again();
         }
     }
 
-    fn send(&mut self, if_busy: IfBusy) {
-        let (store, Request { terms, queue_ttl, .. }) = (&self.holds.store, &*self.request);
-        self.sent = store.env.now();
-        let withdraw_after = terms.latest_answer().max(*queue_ttl).max(2 * terms.op_timeout);
-        if !self.is_withdrawn && self.unanswered_since.is_some_and(|since| self.sent - since > withdraw_after) {
-            (self.is_withdrawn, self.late) = (true, MaybeDone::Gone);
-        }
-        if if_busy == IfBusy::Queue {
-            // It listens before it asks, because a grant may be notified before the reply arrives.
-            self.notifications.get_or_insert_with(|| store.inner.watch(&terms.key, self.id));
-        }
-        let op = match if_busy {
-            _ if self.is_withdrawn => {
-                Op::Release(Release { id: self.id, tombstone: terms.ttl.max(*queue_ttl), fence: 0 })
+    /// Waits for the result of the present operation, or for the late reply to an earlier one. If no operation is under way,
+    /// it sends one.
+    async fn next_result(&mut self, if_busy: IfBusy) -> Result<attempt::Answer<Replied>> {
+        loop {
+            match Pin::new(&mut self.late).take_output() {
+                // That operation has counted as a failure already, when it became overdue.
+                Some(Err(error)) if error.is_transient() => {}
+                Some(late_result) => return late_result,
+                None => {}
             }
-            IfBusy::Leave => self.request.op(self.id, Duration::ZERO),
-            IfBusy::Queue => self.request.op(self.id, self.queue_ttl()),
-        };
+            let awaits_late_reply = self.awaits_late_reply();
+            let State::Sent(exchange) = &mut self.state else {
+                self.send(if_busy);
+                continue;
+            };
+            tokio::select! {
+                biased;
+                // `self.late` keeps its result, and the next round of the loop takes it.
+                () = &mut self.late, if awaits_late_reply => {}
+                progress = &mut exchange.progress => return self.end_exchange(progress),
+            }
+        }
+    }
+
+    /// Returns the result of the present operation. If the operation is overdue, its reply may still come as a late one.
+    fn end_exchange(&mut self, progress: Result<Progress>) -> Result<attempt::Answer<Replied>> {
+        if let Some(sent) = self.under_way_since() {
+            self.sent = sent;
+        }
+        self.state = State::Due;
+        match progress? {
+            Progress::Replied(answer) => Ok(answer),
+            Progress::Overdue { error, late } => {
+                // Only the oldest overdue operation is awaited.
+                if !self.awaits_late_reply() {
+                    self.late = maybe_done(late);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Replaces a request that the store has released by one with a new id.
+    fn begin_again(&mut self) {
+        // The old request is dropped below, and must not be released once more.
+        self.stop(State::Over);
+        self.ahead = None;
+        self.is_ambiguous = false;
+        *self = Self::new(self.holds.clone(), self.request.clone(), self.begun, self.span.clone());
+    }
+
+    fn send(&mut self, if_busy: IfBusy) {
+        let store = &self.holds.store;
+        self.sent = store.env.now();
+        if !self.is_withdrawn && self.is_unanswered_for_too_long() {
+            self.is_withdrawn = true;
+            self.late = MaybeDone::Gone;
+        }
+        // The request listens before it asks, because the notification of a grant may arrive before the reply.
+        if if_busy == IfBusy::Queue && self.notifications.is_none() {
+            self.notifications = Some(store.inner.watch(self.request.key(), self.id));
+        }
+        let op = self.next_op(if_busy);
         let purpose = if self.is_queued() { Purpose::QueuedRequest } else { Purpose::Request };
         self.state = State::Sent(Exchange::begin(&self.holds, &self.request, purpose, op));
     }
 
-    /// Waits until it is time to ask again, at the latest until `latest`.
+    fn next_op(&self, if_busy: IfBusy) -> Op {
+        if self.is_withdrawn {
+            return Op::Release(Release { id: self.id, tombstone: self.longest_stay(), fence: 0 });
+        }
+        match if_busy {
+            // With a `queue_ttl` of zero, the store does not queue the request.
+            IfBusy::Leave => self.request.op(self.id, Duration::ZERO),
+            IfBusy::Queue => self.request.op(self.id, self.queue_ttl()),
+        }
+    }
+
+    /// Whether the request has to be withdrawn, because its operations may be keeping a lock that nobody uses.
+    fn is_unanswered_for_too_long(&self) -> bool {
+        let Some(unanswered_since) = self.unanswered_since else { return false };
+        let terms = &self.request.terms;
+        let limit = terms.latest_answer().max(self.request.queue_ttl).max(2 * terms.op_timeout);
+        self.sent - unanswered_since > limit
+    }
+
+    /// For how long one operation can keep the request in the store, as a holder or as a waiter.
+    fn longest_stay(&self) -> Duration {
+        self.request.terms.ttl.max(self.request.queue_ttl)
+    }
+
+    /// Waits until it is time to ask again, at the latest until `latest`. A notification or a late reply ends the rest sooner.
     ///
     /// # Cancel safety
     ///
     /// No notification is lost.
     pub(crate) async fn rest(&mut self, latest: Moment) {
-        if let (State::Resting { until }, Some(notifications)) = (&self.state, &mut self.notifications) {
+        let State::Resting { until } = self.state else { return };
+        let awaits_late_reply = self.awaits_late_reply();
+        if let Some(notifications) = &mut self.notifications {
             self.was_notified = tokio::select! {
                 biased;
                 _ = notifications.next() => true,
-                () = &mut self.late, if !matches!(self.late, MaybeDone::Gone) => false,
-                () = self.holds.store.env.sleep_until(latest.min(*until)) => false,
+                () = &mut self.late, if awaits_late_reply => false,
+                () = self.holds.store.env.sleep_until(latest.min(until)) => false,
             };
         }
-        if self.rests_until().is_some() {
-            self.state = State::Due;
-        }
+        self.state = State::Due;
+    }
+
+    fn awaits_late_reply(&self) -> bool {
+        !matches!(self.late, MaybeDone::Gone)
     }
 
     pub(crate) fn rests_until(&self) -> Option<Moment> {
@@ -225,11 +275,13 @@ impl StoreRequest {
         if let State::Sent(exchange) = &self.state { exchange.sent() } else { None }
     }
 
-    /// Ends the operations that are under way.
+    /// Ends the operations that are under way, and goes to the state `next`.
     fn stop(&mut self, next: State) {
         self.late = MaybeDone::Gone;
-        if let State::Sent(exchange) = std::mem::replace(&mut self.state, next) {
-            self.is_ambiguous |= exchange.cancel();
+        let old_state = std::mem::replace(&mut self.state, next);
+        if let State::Sent(exchange) = old_state {
+            let was_sent = exchange.cancel();
+            self.is_ambiguous |= was_sent;
         }
     }
 
@@ -240,49 +292,48 @@ impl StoreRequest {
 
     /// Whether the store may have an entry for it, so that another task can inherit it.
     pub(crate) fn is_open(&self) -> bool {
-        !matches!(self.state, State::Over)
-            && (self.ahead.is_some() || self.is_ambiguous || self.under_way_since().is_some())
+        if matches!(self.state, State::Over) {
+            return false;
+        }
+        self.is_queued() || self.is_ambiguous || self.under_way_since().is_some()
     }
 
     /// Another task inherits it.
     pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Trace) {
-        (self.request, self.span) = (request, span);
-        if matches!(&self.state, State::Sent(exchange) if exchange.runtime != env::runtime_id()) {
+        self.request = request;
+        self.span = span;
+        // An operation that was begun in another runtime may stop with that runtime. So the new task sends one of its own.
+        if let State::Sent(exchange) = &self.state
+            && exchange.runtime != env::runtime_id()
+        {
             self.stop(State::Due);
         }
     }
 
+    /// Changes the state according to the result of an operation, and says what that result means for the task.
     fn answer(&mut self, result: Result<attempt::Answer<Replied>>) -> Result<Answer> {
         let now = self.holds.store.env.now();
         match result {
             Err(error) if error.is_transient() => return Ok(self.failed(error, now)),
+            // The request is over, unless one of the cases below gives it another state.
             _ => self.stop(State::Over),
         }
         let attempt::Answer { value: Replied { reply, sent, queue_ttl }, unanswered } = result?;
-        let key = self.request.key();
         self.sent = sent;
         self.is_ambiguous |= unanswered.is_some();
         match reply.outcome {
-            Outcome::Held { fence, waiting, .. } => {
-                // The time counts from when the request was sent: the store cannot have granted it earlier.
-                let deadline = certain_until(self.sent, self.request.terms.ttl_after(Duration::ZERO));
-                if deadline <= now {
-                    // As if there had been no reply: what the store may still have is released.
-                    let message = format!("the store took longer than the ttl to grant the lock {key:?}");
-                    return Ok(self.failed(Error::new(ErrorKind::NoReply, message), now));
-                }
-                // From here on the hold has to release it.
-                self.ahead = None;
-                let (id, ambiguous) = (self.id, std::mem::take(&mut self.is_ambiguous));
-                let (fence, store_clock, is_wanted) = (Fence::new(fence), ClockReading::of(&reply, now), waiting > 0);
-                Ok(Answer::Granted(Granted { id, fence, now, deadline, ambiguous, store_clock, is_wanted }))
-            }
+            Outcome::Held { fence, waiting, .. } => Ok(self.granted(&reply, Fence::new(fence), waiting, now)),
             Outcome::Busy { ahead, retry_in } => {
-                (self.backoff, self.unanswered_since) = (Backoff::default(), None);
-                (self.ahead, self.state) = match queue_ttl {
-                    Duration::ZERO => (None, State::Due),
-                    _ => (Some(ahead), State::Resting { until: now + self.pause(queue_ttl, ahead, retry_in) }),
-                };
+                self.backoff = Backoff::default();
+                self.unanswered_since = None;
+                let was_queued = !queue_ttl.is_zero();
+                if was_queued {
+                    self.ahead = Some(ahead);
+                    self.state = State::Resting { until: now + self.pause(queue_ttl, ahead, retry_in) };
+                } else {
+                    self.ahead = None;
+                    self.state = State::Due;
+                }
                 Ok(Answer::Busy { ahead })
             }
             Outcome::Refused(refusal) => {
@@ -290,22 +341,55 @@ impl StoreRequest {
                 Err(self.request.refused(refusal))
             }
             Outcome::NotHeld { .. } => {
+                let key = self.request.key();
                 let message = format!("the store answered a request for the lock {key:?} as if it were a release");
                 Err(Error::new(ErrorKind::Corrupt, message))
             }
         }
     }
 
+    /// Accepts a grant, unless its reply has come too late. `waiting` is the length of the store's queue.
+    fn granted(&mut self, reply: &Reply, fence: Fence, waiting: u32, now: Moment) -> Answer {
+        let first_ttl = self.request.terms.ttl_after(Duration::ZERO);
+        // The time counts from when the request was sent: the store cannot have granted it earlier.
+        let deadline = certain_until(self.sent, first_ttl);
+        if deadline <= now {
+            // This counts as if there had been no reply, so that the request is released if the task gives up.
+            let key = self.request.key();
+            let message = format!("the store took longer than the ttl to grant the lock {key:?}");
+            return self.failed(Error::new(ErrorKind::NoReply, message), now);
+        }
+        let granted = Granted {
+            id: self.id,
+            fence,
+            now,
+            deadline,
+            ambiguous: self.is_ambiguous,
+            store_clock: ClockReading::of(reply, now),
+            is_wanted: waiting > 0,
+        };
+        // From here on the hold has to release the request, and `drop` must not.
+        self.ahead = None;
+        self.is_ambiguous = false;
+        Answer::Granted(granted)
+    }
+
+    /// Notes a failure that may pass, and lets the request rest before it asks again.
     fn failed(&mut self, error: Error, now: Moment) -> Answer {
         if error.is_ambiguous() {
             self.is_ambiguous = true;
-            self.unanswered_since.get_or_insert(self.sent);
+            if self.unanswered_since.is_none() {
+                self.unanswered_since = Some(self.sent);
+            }
         }
-        // On a store that is known to be slow, an early second operation would only get in the way of the first.
         let store = &self.holds.store;
-        let is_awaited = !matches!(self.late, MaybeDone::Gone);
-        let answered_by = if is_awaited { self.sent + store.health.limit(Duration::ZERO, now) } else { now };
-        self.state = State::Resting { until: answered_by.max(now + self.backoff.failed(&store.env)) };
+        let mut until = now + self.backoff.failed(&store.env);
+        // On a store that is known to be slow, an early second operation would only get in the way of the first.
+        if self.awaits_late_reply() {
+            let time_for_slow_answer = store.health.limit(Duration::ZERO, now);
+            until = until.max(self.sent + time_for_slow_answer);
+        }
+        self.state = State::Resting { until };
         Answer::Failed(error)
     }
 
@@ -315,62 +399,80 @@ impl StoreRequest {
     /// It never lasts longer than the ttl, because a grant lasts as long as the entry would have, and nothing shortens
     /// a hold.
     fn queue_ttl(&self) -> Duration {
-        let Request { queue_ttl, terms, .. } = &*self.request;
-        let wanted = match self.ahead {
-            Some(FAR_BACK..) => (*queue_ttl + (self.sent - self.begun)).min(4 * *queue_ttl),
-            _ => *queue_ttl,
-        };
+        let usual = self.request.queue_ttl;
+        let is_far_back = self.ahead.is_some_and(|ahead| ahead >= FAR_BACK);
+        let for_position = if is_far_back { (usual + self.waited()).min(4 * usual) } else { usual };
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
-        let slowest = self.slowest();
-        let for_slowness = if slowest > *queue_ttl / 3 { 3 * slowest } else { Duration::ZERO };
-        (wanted + for_slowness).min(terms.ttl)
+        let slowest = self.slowest_answer();
+        let is_store_slow = slowest > usual / 3;
+        let for_slowness = if is_store_slow { 3 * slowest } else { Duration::ZERO };
+        (for_position + for_slowness).min(self.request.terms.ttl)
+    }
+
+    /// How long the request had waited when its last operation was sent.
+    fn waited(&self) -> Duration {
+        self.sent - self.begun
     }
 
     /// How long the store has lately taken for an answer at most.
-    fn slowest(&self) -> Duration {
+    fn slowest_answer(&self) -> Duration {
         self.holds.store.health.slowest(self.sent)
     }
 
-    /// The pause before a queued request is sent again. The first waiter also asks when the holder's ttl ends, because
-    /// a holder that has died causes no notification.
+    /// The pause before a queued request is sent again. Its entry lasts for `queue_ttl`, and nothing in the lock expires before
+    /// `retry_in` has passed.
     fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
+        let store = &self.holds.store;
+        // A waiter usually refreshes its entry after a third of the entry's time.
         let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
-        let (shortest, longest) = self.holds.store.properties.waiting.poll;
-        let poll = ((self.sent - self.begun) / 8).clamp(shortest, longest);
-        match (self.holds.store.inner.capabilities().notifications, ahead) {
-            (false, _) => refresh.min(poll * (1 + ahead / FAR_BACK)),
-            (true, 0) => refresh.min(retry_in + Duration::from_millis(1)),
-            (true, ..FAR_BACK) => refresh,
-            (true, _) => queue_ttl.saturating_sub(2 * refresh + 3 * self.slowest()).max(refresh),
+        if !store.inner.capabilities().notifications {
+            // The waiter has to poll. It polls less often the longer it has waited, and the further back it is.
+            let (shortest, longest) = store.properties.waiting.poll;
+            let poll = (self.waited() / 8).clamp(shortest, longest);
+            let factor_for_position = 1 + ahead / FAR_BACK;
+            return refresh.min(poll * factor_for_position);
+        }
+        match ahead {
+            // The first waiter also asks when the holder's ttl ends, because a holder that has died causes no notification.
+            0 => refresh.min(retry_in + Duration::from_millis(1)),
+            1..FAR_BACK => refresh,
+            // This entry lasts longer. The waiter asks when only the usual two thirds are left, plus time for slow answers.
+            FAR_BACK.. => {
+                let reserve = 2 * refresh + 3 * self.slowest_answer();
+                queue_ttl.saturating_sub(reserve).max(refresh)
+            }
         }
     }
 }
 
 impl Drop for StoreRequest {
+    /// Releases the request in the background, if the store may have it or may still get it.
     fn drop(&mut self) {
         self.stop(State::Over);
         let may_reach_store = self.is_ambiguous;
-        if self.ahead.is_none() && !may_reach_store {
+        let needs_release = self.is_queued() || may_reach_store;
+        if !needs_release {
             return;
         }
         self.notifications = None;
-        let Request { terms, queue_ttl, .. } = &*self.request;
-        let (now, longest) = (self.holds.store.env.now(), terms.ttl.max(*queue_ttl));
-        let tombstone = if may_reach_store { longest } else { Duration::ZERO };
-        releasing::release(
-            &self.holds,
-            PendingRelease {
-                terms: terms.clone(),
-                op: Release { id: self.id, tombstone, fence: 0 },
-                expires: now + if may_reach_store { longest } else { self.queue_ttl() },
-                retry_until: now + longest + terms.op_timeout,
-                held_for: None,
-                span: self.span.clone(),
-                backoff: Backoff::default(),
-                under_way: None,
-                hold: None,
-            },
-        );
+        let terms = &self.request.terms;
+        let now = self.holds.store.env.now();
+        let longest_stay = self.longest_stay();
+        // An operation that is still on its way may arrive after the release. The tombstone makes the store refuse it.
+        let tombstone = if may_reach_store { longest_stay } else { Duration::ZERO };
+        let expires_in = if may_reach_store { longest_stay } else { self.queue_ttl() };
+        let pending = PendingRelease {
+            terms: terms.clone(),
+            op: Release { id: self.id, tombstone, fence: 0 },
+            expires: now + expires_in,
+            retry_until: now + longest_stay + terms.op_timeout,
+            held_for: None,
+            span: self.span.clone(),
+            backoff: Backoff::default(),
+            under_way: None,
+            hold: None,
+        };
+        releasing::release(&self.holds, pending);
     }
 }
 

@@ -5,35 +5,35 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::base::env::Moment;
-use crate::base::sync::{Mutex, MutexGuard};
+use crate::base::sync::Mutex;
 use crate::record::RequestId;
 
-/// No network delays a request for so long.
-const MEMORY: Duration = Duration::from_secs(24 * 3600);
+/// A release is forgotten after this time, because no network delays a request for so long.
+const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// With the time at which each release was sent.
 #[derive(Debug, Default)]
-pub(crate) struct UnansweredReleases(Mutex<HashMap<RequestId, Moment>>);
+pub(crate) struct UnansweredReleases {
+    /// When each release was sent.
+    sent_at: Mutex<HashMap<RequestId, Moment>>,
+}
 
 impl UnansweredReleases {
     /// Call it before a release is sent. Returns whether an earlier one got no reply.
     pub(crate) fn add(&self, id: RequestId, now: Moment) -> bool {
-        let mut releases = self.lock();
-        if releases.len() == releases.capacity() {
-            releases.retain(|_, sent| now - *sent < MEMORY);
+        let mut sent_at = self.sent_at.lock();
+        // Old entries are only removed when the map would have to grow, so that few calls search all of it.
+        if sent_at.len() == sent_at.capacity() {
+            sent_at.retain(|_, sent| now - *sent < FORGET_AFTER);
         }
-        releases.insert(id, now).is_some()
+        let earlier = sent_at.insert(id, now);
+        earlier.is_some()
     }
 
     pub(crate) fn remove(&self, id: RequestId) {
-        self.lock().remove(&id);
+        self.sent_at.lock().remove(&id);
     }
 
     pub(crate) fn contains(&self, id: RequestId) -> bool {
-        self.lock().contains_key(&id)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<RequestId, Moment>> {
-        self.0.lock()
+        self.sent_at.lock().contains_key(&id)
     }
 }

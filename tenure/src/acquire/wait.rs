@@ -18,7 +18,7 @@ use crate::acquire::outage::Outage;
 use crate::acquire::report::Report;
 use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
-use crate::acquire::wait_limits::{WaitLimits, gave_up};
+use crate::acquire::wait_limits::{GaveUp, NextRetry, WaitLimits};
 use crate::base::env::{Moment, NEVER, unless_exiting};
 use crate::base::error::{Error, Result};
 use crate::hold::hold::Hold;
@@ -27,7 +27,7 @@ use crate::hold::state::Granted;
 /// How long another process may take to release a lock that it only keeps.
 const KEPT_PAUSE: Duration = Duration::from_millis(2);
 
-/// Waits until the lock is granted, at the latest until `give_up_at`, and through no longer outage than `longest_outage`.
+/// Waits until the lock is granted. It gives up at `give_up_at`, or when the store has failed for `longest_outage`.
 pub(crate) async fn wait(
     client: &Arc<ClientCore>,
     request: &Arc<Request>,
@@ -35,26 +35,39 @@ pub(crate) async fn wait(
     longest_outage: Option<Duration>,
 ) -> Result<HeldLock> {
     client.check_open()?;
+    // A process that has begun to exit gets no further lock.
     unless_exiting(()).await?;
     let mut acquisition = Acquisition::new(client, request);
-    let held = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
-    let held = held.inspect_err(|error| acquisition.report.not_acquired(Some(error.kind())))?;
-    // The process may have begun to exit while the grant was on its way.
-    unless_exiting(held).await
+    let result = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
+    match result {
+        // The process may have begun to exit while the grant was on its way.
+        Ok(held) => unless_exiting(held).await,
+        Err(error) => {
+            acquisition.report.failed(&error);
+            Err(error)
+        }
+    }
 }
 
 /// Takes the lock if it is free now.
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
+    // A process that has begun to exit gets no further lock.
     unless_exiting(()).await?;
     let mut acquisition = Acquisition::new(client, request);
-    let held = acquisition.report.span().around(acquisition.try_lock()).await;
-    if !matches!(held, Ok(Some(_))) {
-        acquisition.report.not_acquired(held.as_ref().err().map(Error::kind));
-        return held;
+    let result = acquisition.report.span().around(acquisition.try_lock()).await;
+    match result {
+        // The process may have begun to exit while the grant was on its way.
+        Ok(Some(held)) => unless_exiting(Some(held)).await,
+        Ok(None) => {
+            acquisition.report.busy();
+            Ok(None)
+        }
+        Err(error) => {
+            acquisition.report.failed(&error);
+            Err(error)
+        }
     }
-    // The process may have begun to exit while the grant was on its way.
-    unless_exiting(held?).await
 }
 
 /// One task's attempt to get a lock. When it is dropped, the next task of this process takes its position and its
@@ -76,7 +89,7 @@ struct Acquisition<'a> {
 
 impl<'a> Acquisition<'a> {
     fn new(client: &'a Arc<ClientCore>, request: &'a Arc<Request>) -> Self {
-        let (report, outage) = (Report::begin(&client.store, request), Outage::default());
+        let report = Report::begin(&client.store, request);
         Self {
             client,
             request,
@@ -84,7 +97,7 @@ impl<'a> Acquisition<'a> {
             position: None,
             store_request: None,
             was_busy: false,
-            outage,
+            outage: Outage::default(),
             report,
         }
     }
@@ -98,16 +111,22 @@ impl<'a> Acquisition<'a> {
         }
         // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
         let mut limits = WaitLimits::new(self.request, give_up_at, longest_outage);
-        self.position = self.request.local_queue.then(|| self.client.queue.join(self.request, self.now));
-        let may_ask = self.asks_from().is_some_and(|from| from <= self.now);
-        if !may_ask && let Some(held) = Box::pin(self.wait_in_process(&mut limits)).await? {
-            return Ok(held);
+        if self.request.local_queue {
+            self.join_local_queue();
+        }
+        let may_ask_now = self.asks_from().is_some_and(|from| from <= self.now);
+        if !may_ask_now {
+            let held = Box::pin(self.wait_in_process(&mut limits)).await?;
+            if let Some(held) = held {
+                return Ok(held);
+            }
         }
         // 3. The task asks the store, which grants the lock or queues the request. Then it rests, and asks again.
         loop {
             self.client.check_open()?;
-            // An inherited request may have been sent a moment ago.
-            if self.ensure_store_request().rests_until().is_none() {
+            // A request that the task has inherited may have been sent a moment ago, and still be resting.
+            let is_resting = self.ensure_store_request().rests_until().is_some();
+            if !is_resting {
                 match self.ask(IfBusy::Queue, give_up_at).await? {
                     Answer::Granted(granted) => return Ok(self.begin_hold(granted)),
                     Answer::Busy { ahead } => self.report.waiting(ahead),
@@ -123,12 +142,16 @@ impl<'a> Acquisition<'a> {
         if let Some(held) = self.share()? {
             return Ok(Some(held));
         }
-        self.position = self.request.may_pass_on.then(|| self.client.queue.join(self.request, self.now));
+        if self.request.may_pass_on {
+            self.join_local_queue();
+        }
         if let Some(held) = self.take_kept_hold().await {
             return Ok(Some(held));
         }
+        // Another task of this process has the mutex or asks for it, so there is no need to ask the store.
         if self.position.as_ref().is_some_and(Position::is_excluded) {
-            return self.check_store_works().map(|()| None);
+            self.check_store_works()?;
+            return Ok(None);
         }
         let answer = match self.ask(IfBusy::Leave, NEVER).await? {
             Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
@@ -145,29 +168,43 @@ impl<'a> Acquisition<'a> {
 
     fn share(&mut self) -> Result<Option<HeldLock>> {
         let hold = self.client.sharing.enter(self.request, self.report.begun, self.now)?;
-        Ok(hold.map(|hold| self.acquired(hold, false)))
+        let Some(hold) = hold else { return Ok(None) };
+        Ok(Some(self.acquired_in_process(hold)))
     }
 
     // -- 2. in the local queue -------------------------------------------------------------------------------------------
 
-    /// From when on the task may ask the store; `None` while it has to wait for other tasks.
-    fn asks_from(&self) -> Option<Moment> {
-        self.position.as_ref().map_or(Some(self.now), Position::asks_from)
+    fn join_local_queue(&mut self) {
+        self.position = Some(self.client.queue.join(self.request, self.now));
     }
 
-    /// Waits until the task may ask the store. It may get the lock before.
+    /// From when on the task may ask the store; `None` while it has to wait for other tasks.
+    fn asks_from(&self) -> Option<Moment> {
+        match &self.position {
+            Some(position) => position.asks_from(),
+            None => Some(self.now),
+        }
+    }
+
+    /// Waits until the task may ask the store. Returns the lock if the task gets it before that.
     async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
-        let mut early_at = if self.request.may_reenter { self.now } else { NEVER };
+        // Only an owner asks the store before it is at the front.
+        let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.asks_from().is_none() {
-            let retry_at = limits.next_retry(self.now);
-            if early_at <= self.now || retry_at.is_none() {
-                if let Some(held) = self.ask_early(limits.give_up_at, retry_at.is_some()).await? {
+            let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
+                let held = self.ask_before_giving_up(limits.give_up_at).await?;
+                return Ok(Some(held));
+            };
+            if ask_early_at <= self.now {
+                if let Some(held) = self.ask_early(limits.give_up_at).await? {
                     return Ok(Some(held));
                 }
-                early_at = self.now + self.request.queue_ttl.max(self.now - self.report.begun);
+                // The intervals grow with the wait.
+                let waited = self.now - self.report.begun;
+                ask_early_at = self.now + self.request.queue_ttl.max(waited);
             }
-            let retry_at = retry_at.ok_or_else(|| self.final_error())?;
-            if let Some(hold) = self.wait_for_front(retry_at.min(early_at).min(limits.give_up_at)).await {
+            let wake_at = retry_at.min(ask_early_at).min(limits.give_up_at);
+            if let Some(hold) = self.wait_for_front(wake_at).await {
                 return Ok(Some(self.take(hold).await));
             }
             self.client.check_open()?;
@@ -175,38 +212,46 @@ impl<'a> Acquisition<'a> {
                 return Ok(Some(held));
             }
             self.outage = self.outage_of_the_front();
-            self.check(limits)?;
+            self.check_limits(limits)?;
         }
-        // The process may be leaving the lock free for other libraries. A task that cannot wait for so long asks at
-        // once.
-        if let Some(from) =
-            self.position.as_ref().and_then(Position::asks_from).filter(|from| *from < limits.give_up_at)
-        {
-            self.client.store.env.sleep_until(from).await;
+        self.wait_for_end_of_pause(limits.give_up_at).await;
+        Ok(None)
+    }
+
+    /// The process may be leaving the lock free for other libraries. This waits until that pause is over. A task that cannot wait
+    /// for so long asks at once.
+    async fn wait_for_end_of_pause(&mut self, give_up_at: Moment) {
+        let Some(pause_end) = self.position.as_ref().and_then(Position::asks_from) else { return };
+        if pause_end < give_up_at {
+            self.client.store.env.sleep_until(pause_end).await;
             self.now = self.client.store.env.now();
         }
-        Ok(None)
     }
 
     /// Waits until the task is at the front, at the latest until `latest`. Returns the hold if one was passed on to it.
     async fn wait_for_front(&mut self, latest: Moment) -> Option<Hold> {
-        let (client, request, position) = (self.client, self.request, self.position.as_mut()?);
+        let client = self.client;
+        let request = self.request;
+        let position = self.position.as_mut()?;
         if let Some(ahead) = position.ahead() {
             self.report.waiting(ahead);
         }
+        // A task at the front might never be polled again. So this task wakes after each `queue_ttl` to remove such tasks.
+        let wake_at = latest.min(self.now + request.queue_ttl);
         let next = tokio::select! {
             biased;
             next = client.queue.next(&client.holds, request, position) => next,
-            () = client.store.env.sleep_until(latest.min(self.now + request.queue_ttl)) => None,
+            () = client.store.env.sleep_until(wake_at) => None,
             () = client.closed() => None,
         };
         self.now = client.store.env.now();
         match next {
             Some(Next::Take(hold)) => return Some(hold),
-            Some(Next::Ask(Some(inherited))) => {
-                self.store_request.insert(inherited).adopt(request.clone(), self.report.span())
+            Some(Next::Ask { inherited: Some(inherited) }) => {
+                let store_request = self.store_request.insert(inherited);
+                store_request.adopt(request.clone(), self.report.span());
             }
-            Some(Next::Ask(None)) => {}
+            Some(Next::Ask { inherited: None }) => {}
             None => client.queue.expire(request.key(), self.now),
         }
         None
@@ -214,7 +259,7 @@ impl<'a> Acquisition<'a> {
 
     /// Takes a hold that was passed on.
     async fn take(&mut self, hold: Hold) -> HeldLock {
-        let held = self.acquired(hold, false);
+        let held = self.acquired_in_process(hold);
         // The store's later grants must have later fences, so its clock has to pass this one.
         let ready_at = held.hold.shared.fence_usable_at();
         self.client.store.env.sleep_until(ready_at).await;
@@ -223,18 +268,22 @@ impl<'a> Acquisition<'a> {
 
     fn leave_local_queue(&mut self) {
         if let Some(position) = self.position.take() {
-            let mut unused = self.store_request.take_if(|request| request.is_open());
+            let mut unused = self.take_open_request();
             self.client.queue.leave(&self.client.holds, self.request.key(), position, &mut unused);
         }
+    }
+
+    /// Takes the task's request to the store if the next task could inherit it. If no task does, dropping it releases it.
+    fn take_open_request(&mut self) -> Option<Box<StoreRequest>> {
+        self.store_request.take_if(|request| request.is_open())
     }
 
     // -- 3. at the store -------------------------------------------------------------------------------------------------
 
     /// The task's request to the store. This creates one if the task has none yet.
     fn ensure_store_request(&mut self) -> &mut StoreRequest {
-        let Self { client, request, now, report, store_request, .. } = self;
-        store_request.get_or_insert_with(|| {
-            StoreRequest::new(client.holds.clone(), Arc::clone(request), *now, report.span()).into()
+        self.store_request.get_or_insert_with(|| {
+            Box::new(StoreRequest::new(self.client.holds.clone(), self.request.clone(), self.now, self.report.span()))
         })
     }
 
@@ -244,10 +293,13 @@ impl<'a> Acquisition<'a> {
     ///
     /// Those after which asking again cannot help.
     async fn ask(&mut self, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
-        let (client, give_up_at) = (self.client, give_up_at.max(self.now + Duration::from_millis(1)));
+        // The store gets at least a millisecond to answer, also if the task's time has passed.
+        let give_up_at = give_up_at.max(self.now + Duration::from_millis(1));
         let answer = self.ensure_store_request().ask(if_busy, give_up_at).await?;
-        self.now = client.store.env.now();
-        self.was_busy |= matches!(answer, Answer::Busy { .. });
+        self.now = self.client.store.env.now();
+        if let Answer::Busy { .. } = answer {
+            self.was_busy = true;
+        }
         self.track_outage(&answer, give_up_at);
         Ok(answer)
     }
@@ -258,12 +310,17 @@ impl<'a> Acquisition<'a> {
     ///
     /// When the wait is over.
     async fn rest(&mut self, limits: &mut WaitLimits) -> Result<()> {
-        let (client, env) = (self.client, &self.client.store.env);
-        if let (Some(position), Some(asked)) = (&self.position, &self.store_request) {
-            client.queue.not_granted(position, asked, asked.rests_until().unwrap_or(self.now), &self.outage);
+        let client = self.client;
+        let env = &client.store.env;
+        // The task stays at the front of its local queue only if it says when it will ask again.
+        if let Some(position) = &self.position
+            && let Some(store_request) = &self.store_request
+        {
+            let asks_again_at = store_request.rests_until().unwrap_or(self.now);
+            client.queue.not_granted(position, store_request, asks_again_at, &self.outage);
         }
-        self.check(limits)?;
-        let retry_at = limits.next_retry(self.now).ok_or_else(|| self.final_error())?;
+        self.check_limits(limits)?;
+        let NextRetry::At(retry_at) = limits.next_retry(self.now) else { return Err(self.final_error()) };
         tokio::select! {
             biased;
             () = self.ensure_store_request().rest(retry_at) => {}
@@ -271,30 +328,40 @@ impl<'a> Acquisition<'a> {
             () = client.closed() => {}
         }
         self.now = env.now();
-        self.check(limits)
+        self.check_limits(limits)
     }
 
     /// Begins the hold that the store has granted. The renewal task renews it from now on.
     fn begin_hold(&mut self, granted: Granted) -> HeldLock {
         let hold = self.client.holds.begin(self.request.terms.clone(), granted);
         self.client.sharing.share(self.request, &hold);
-        let notified = self.ensure_store_request().was_notified;
-        self.acquired(hold, notified)
+        let was_notified = self.ensure_store_request().was_notified;
+        self.acquired(hold, was_notified)
     }
 
     // -- the end ---------------------------------------------------------------------------------------------------------
 
-    /// Ends the acquisition with a hold, which the store granted, or another task passed on or shares.
-    fn acquired(&mut self, hold: Hold, notified: bool) -> HeldLock {
-        self.report.acquired(&hold, notified, self.now);
-        let task = self.position.take().and_then(|position| {
-            let mut unused = self.store_request.take_if(|request| request.is_open());
-            self.client.queue.granted(position, self.request, &hold, &mut unused, self.now)
-        });
-        HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task)
+    /// Ends the acquisition with a hold that another task of this process passes on or shares.
+    fn acquired_in_process(&mut self, hold: Hold) -> HeldLock {
+        let was_notified = false;
+        self.acquired(hold, was_notified)
     }
 
-    fn check(&self, limits: &WaitLimits) -> Result<()> {
+    /// Ends the acquisition with a hold. `was_notified` says that a notification of the store has ended the wait.
+    fn acquired(&mut self, hold: Hold, was_notified: bool) -> HeldLock {
+        self.report.acquired(&hold, was_notified, self.now);
+        let mut task_at_front = None;
+        if let Some(position) = self.position.take() {
+            let mut unused = self.take_open_request();
+            task_at_front = self.client.queue.granted(position, self.request, &hold, &mut unused, self.now);
+        }
+        HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task_at_front)
+    }
+
+    /// # Errors
+    ///
+    /// When the wait is over.
+    fn check_limits(&self, limits: &WaitLimits) -> Result<()> {
         if limits.is_over(&self.outage, self.now) { Err(self.final_error()) } else { Ok(()) }
     }
 
@@ -303,32 +370,50 @@ impl<'a> Acquisition<'a> {
         let key = self.request.key();
         let is_behind_a_holder =
             self.position.as_ref().is_some_and(|position| self.client.queue.is_busy(key, position));
-        gave_up(key, self.now - self.report.begun, self.outage.lasted(self.now), self.was_busy || is_behind_a_holder)
+        let waited = self.now - self.report.begun;
+        let reason = if let Some(error) = self.outage.last_error() {
+            GaveUp::Outage { lasted: self.outage.lasted(self.now), error }
+        } else if self.was_busy || is_behind_a_holder {
+            GaveUp::Busy { waited }
+        } else {
+            GaveUp::NoAnswer { waited }
+        };
+        reason.into_error(key)
     }
 
     // -- special cases, which an ordinary wait does not need -------------------------------------------------------------
 
-    /// Owners and last retries: asks the store although the task is not at the front.
+    /// Owners: asks the store although the task is not at the front.
     ///
-    /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it. A
-    /// task whose retries are used up asks once before it gives up.
-    async fn ask_early(&mut self, give_up_at: Moment, goes_on: bool) -> Result<Option<HeldLock>> {
+    /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it.
+    async fn ask_early(&mut self, give_up_at: Moment) -> Result<Option<HeldLock>> {
         match self.ask(IfBusy::Leave, give_up_at).await? {
             Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
             // The store would queue this request ahead of all others, as it does if the owner reads and now wants to
             // write. So the task does not wait in the local queue either.
-            Answer::Busy { ahead: 0 } if goes_on => self.leave_local_queue(),
-            _ => {}
+            Answer::Busy { ahead: 0 } => self.leave_local_queue(),
+            Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => {}
         }
         Ok(None)
     }
 
+    /// Retries: a task whose retries are used up asks the store once before it gives up, although it is not at the front.
+    async fn ask_before_giving_up(&mut self, give_up_at: Moment) -> Result<HeldLock> {
+        match self.ask(IfBusy::Leave, give_up_at).await? {
+            Answer::Granted(granted) => Ok(self.begin_hold(granted)),
+            Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => Err(self.final_error()),
+        }
+    }
+
     /// `keep_for`: takes the hold that this process keeps, if there is one.
     async fn take_kept_hold(&mut self) -> Option<HeldLock> {
-        let position = self.position.as_mut().filter(|position| position.is_offered_a_hold())?;
+        let position = self.position.as_mut()?;
+        if !position.is_offered_a_hold() {
+            return None;
+        }
         match Box::pin(self.client.queue.next(&self.client.holds, self.request, position)).await? {
             Next::Take(hold) => Some(self.take(hold).await),
-            Next::Ask(_) => None,
+            Next::Ask { .. } => None,
         }
     }
 
@@ -346,11 +431,13 @@ impl<'a> Acquisition<'a> {
         }
         self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
+        let Answer::Failed(error) = answer else { return };
         // If our own timeout has cut the request off, an earlier error says more about the cause.
-        let earlier = self.outage.lasted(self.now).filter(|_| self.now >= give_up_at).map(|(_, error)| error.clone());
-        if let Answer::Failed(error) = answer
-            && let Some(event) = self.outage.add(earlier.as_ref().unwrap_or(error), sent, self.now)
-        {
+        let was_cut_off = self.now >= give_up_at;
+        let earlier_error = if was_cut_off { self.outage.last_error().cloned() } else { None };
+        let cause = earlier_error.as_ref().unwrap_or(error);
+        let event = self.outage.add(cause, sent, self.now);
+        if let Some(event) = event {
             self.report.event(event);
         }
     }
@@ -358,17 +445,18 @@ impl<'a> Acquisition<'a> {
     /// Outages: a task that does not ask the store fails if the tasks at the front have failed for longer than one
     /// request may take.
     fn check_store_works(&self) -> Result<()> {
-        match self.outage_of_the_front().lasted(self.now) {
-            Some((lasted, error)) if lasted >= self.request.terms.op_timeout => Err(error.clone()),
+        let outage = self.outage_of_the_front();
+        match outage.last_error() {
+            Some(error) if outage.lasted(self.now) >= self.request.terms.op_timeout => Err(error.clone()),
             _ => Ok(()),
         }
     }
 
     fn outage_of_the_front(&self) -> Outage {
-        self.position
-            .as_ref()
-            .map(|position| self.client.queue.outage(self.request.key(), position))
-            .unwrap_or_default()
+        match &self.position {
+            Some(position) => self.client.queue.outage(self.request.key(), position),
+            None => Outage::default(),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::acquire::outage::Outage;
-use crate::acquire::request::{Delays, Request};
+use crate::acquire::request::{Delays, Request, Retries};
 use crate::base::env::{Moment, NEVER};
 use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
@@ -16,45 +16,73 @@ pub(crate) struct WaitLimits {
     retry_at: Moment,
 }
 
+/// When the user's policy for retries asks the store again.
+pub(crate) enum NextRetry {
+    /// At this time, which is [`NEVER`] without a policy.
+    At(Moment),
+    /// The retries are used up.
+    UsedUp,
+}
+
+/// Why a task gives up.
+pub(crate) enum GaveUp<'a> {
+    /// The store failed in the end.
+    Outage { lasted: Duration, error: &'a Error },
+    /// Others had the lock.
+    Busy { waited: Duration },
+    /// The time was too short for an answer.
+    NoAnswer { waited: Duration },
+}
+
 impl WaitLimits {
     pub(crate) fn new(request: &Request, give_up_at: Moment, longest_outage: Option<Duration>) -> Self {
-        let delays = request.retries.as_ref().map(|retries| retries.0());
+        let delays = request.retries.as_ref().map(Retries::delays);
         Self { give_up_at, longest_outage, delays, retry_at: Moment::default() }
     }
 
     /// Whether the time has passed, or the store has failed for too long.
     pub(crate) fn is_over(&self, outage: &Outage, now: Moment) -> bool {
-        let lasted = outage.lasted(now).map_or(Duration::ZERO, |(lasted, _)| lasted);
-        now >= self.give_up_at || self.longest_outage.is_some_and(|longest| lasted >= longest)
+        let is_outage_too_long = self.longest_outage.is_some_and(|longest| outage.lasted(now) >= longest);
+        now >= self.give_up_at || is_outage_too_long
     }
 
-    /// When the user's policy asks again: [`NEVER`] without a policy, and `None` if its retries are used up.
-    pub(crate) fn next_retry(&mut self, now: Moment) -> Option<Moment> {
-        let Some(delays) = &mut self.delays else { return Some(NEVER) };
+    /// Takes the next delay from the user's policy if the last one has passed.
+    pub(crate) fn next_retry(&mut self, now: Moment) -> NextRetry {
+        let Some(delays) = &mut self.delays else { return NextRetry::At(NEVER) };
         if self.retry_at <= now {
-            // Without any delay it would ask as fast as the store answers.
-            self.retry_at = now + delays.next()?.max(Duration::from_millis(1));
+            let Some(delay) = delays.next() else { return NextRetry::UsedUp };
+            // Without any delay, the task would ask as fast as the store answers.
+            self.retry_at = now + delay.max(Duration::from_millis(1));
         }
-        Some(self.retry_at)
+        NextRetry::At(self.retry_at)
     }
 }
 
-/// The error of a task that gives up: the store failed in the end, the lock was busy, or the time was too short for an
-/// answer.
-pub(crate) fn gave_up(key: &Key, waited: Duration, outage: Option<(Duration, &Error)>, was_busy: bool) -> Error {
-    let whole_ms = |time: Duration| Duration::from_millis(time.as_millis() as u64);
-    if let Some((lasted, error)) = outage {
-        let lasted = whole_ms(lasted);
-        let message =
-            format!("the lock {key:?} could not be taken, because the store has failed for {lasted:?}: {error}");
-        return Error::with_source(ErrorKind::Unavailable, message, error.clone());
-    }
-    let waited = whole_ms(waited);
-    let message = match was_busy {
-        true => format!("the lock {key:?} was busy for all of {waited:?}"),
-        false => {
-            format!("the lock {key:?} may be free, but the store had not answered after {waited:?}. Allow more time")
+impl GaveUp<'_> {
+    pub(crate) fn into_error(self, key: &Key) -> Error {
+        match self {
+            Self::Outage { lasted, error } => {
+                let lasted = whole_millis(lasted);
+                let message = format!(
+                    "the lock {key:?} could not be taken, because the store has failed for {lasted:?}: {error}"
+                );
+                Error::with_source(ErrorKind::Unavailable, message, error.clone())
+            }
+            Self::Busy { waited } => {
+                let waited = whole_millis(waited);
+                Error::new(ErrorKind::Timeout, format!("the lock {key:?} was busy for all of {waited:?}"))
+            }
+            Self::NoAnswer { waited } => {
+                let waited = whole_millis(waited);
+                let message = format!(
+                    "the lock {key:?} may be free, but the store had not answered after {waited:?}. Allow more time"
+                );
+                Error::new(ErrorKind::Timeout, message)
+            }
         }
-    };
-    Error::new(ErrorKind::Timeout, message)
+    }
+}
+
+fn whole_millis(time: Duration) -> Duration {
+    Duration::from_millis(time.as_millis() as u64)
 }

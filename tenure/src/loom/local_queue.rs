@@ -44,7 +44,7 @@ impl Task {
                 return turn;
             }
         }
-        Next::Ask(None)
+        Next::Ask { inherited: None }
     }
 
     /// Whether it has its turn, without waiting for it.
@@ -72,7 +72,7 @@ fn held(world: &World) -> HeldLock {
 }
 
 fn is_empty(world: &World) -> bool {
-    world.client().queue.lock().mutexes.is_empty()
+    world.client().queue.queues.lock().mutexes.is_empty()
 }
 
 fn is_over(hold: &Hold) -> bool {
@@ -85,7 +85,7 @@ fn model_a_task_that_joins_while_the_front_leaves_gets_its_turn() {
         let front = Task::join(world);
         let leaving = thread::spawn(move || drop(front));
         let mut task = Task::join(world);
-        assert!(matches!(block_on(task.turn()), Next::Ask(_)));
+        assert!(matches!(block_on(task.turn()), Next::Ask { .. }));
         leaving.join().unwrap();
         drop(task);
         assert!(is_empty(world));
@@ -103,7 +103,7 @@ fn model_a_task_that_leaves_passes_its_turn_on() {
         leaving.join().unwrap();
         match turn {
             Next::Take(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
-            Next::Ask(_) => assert_eq!(world.pending_releases(), 1),
+            Next::Ask { .. } => assert_eq!(world.pending_releases(), 1),
         }
         drop(third);
         assert!(is_empty(world));
@@ -121,7 +121,7 @@ fn model_a_hold_that_was_passed_on_is_accepted_or_released() {
         too_late.join().unwrap();
         match turn {
             Next::Take(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
-            Next::Ask(_) => assert_eq!(world.pending_releases(), 1),
+            Next::Ask { .. } => assert_eq!(world.pending_releases(), 1),
         }
         drop(next);
         assert!(is_empty(world));
@@ -140,7 +140,7 @@ fn model_a_hold_whose_next_task_leaves_is_passed_on_or_released_once() {
         too_late.join().unwrap();
         match turn {
             Next::Take(hold) => assert!(!is_over(&hold) && world.pending_releases() == 0),
-            Next::Ask(_) => assert_eq!(world.pending_releases(), 1),
+            Next::Ask { .. } => assert_eq!(world.pending_releases(), 1),
         }
         drop(behind);
         assert!(is_empty(world));
@@ -165,7 +165,7 @@ fn model_only_one_task_has_the_turn_to_ask() {
             }
             drop(third);
         });
-        assert!(matches!(block_on(second.turn()), Next::Ask(_)));
+        assert!(matches!(block_on(second.turn()), Next::Ask { .. }));
         assert_eq!(at_front.fetch_add(1, SeqCst), 0, "two are at the front");
         impatient.join().unwrap();
     });

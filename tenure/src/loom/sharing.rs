@@ -20,6 +20,6 @@ fn model_the_last_guard_releases_a_shared_hold_once() {
         assert!(again.as_ref().is_none_or(|held| held.hold.end().is_none()));
         drop(again);
         assert_eq!(world.pending_releases(), 1);
-        assert!(client.sharing.lock().is_empty());
+        assert!(client.sharing.groups.lock().is_empty());
     });
 }

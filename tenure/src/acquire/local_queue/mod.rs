@@ -19,14 +19,14 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use self::pause::Pauses;
-use self::queue::{Action, Queue, Task};
+use self::queue::{Action, Actions, Kind, Queue, Task};
 use crate::acquire::outage::Outage;
 use crate::acquire::request::Request;
 use crate::acquire::sharing::FEW_READERS;
 use crate::acquire::store_request::StoreRequest;
 use crate::base::env::Moment;
 use crate::base::key::Key;
-use crate::base::sync::modelled::{Mutex, MutexGuard};
+use crate::base::sync::modelled::Mutex;
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::holds::{Holds, OnEnd, passing};
 use crate::record::Permits;
@@ -35,7 +35,9 @@ type Event = queue::Event<Arc<SharedHold>>;
 
 /// The local queues of one client. No [`StoreRequest`] is dropped while they are locked, because that calls the store.
 #[derive(Debug, Default)]
-pub(crate) struct LocalQueue(Mutex<Queues>);
+pub(crate) struct LocalQueue {
+    queues: Mutex<Queues>,
+}
 
 #[derive(Debug, Default)]
 struct Queues {
@@ -47,17 +49,10 @@ struct Queues {
     last_task: Task,
 }
 
-/// Which of a lock's two queues is meant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Mutex,
-    Others,
-}
-
 /// A queue, and what its tasks know in common.
 #[derive(Debug)]
 struct LockQueue {
-    queue: Queue<Arc<SharedHold>>,
+    state: Queue<Arc<SharedHold>>,
     /// The request of its first task.
     request: Arc<Request>,
     /// The store has queued a request, and no grant has found the store's queue empty since.
@@ -67,17 +62,24 @@ struct LockQueue {
     streak_began: Moment,
 }
 
+/// What follows from an event in one queue. [`Queues::carry_out`] does it.
+#[must_use]
+struct Effects {
+    actions: Actions<Arc<SharedHold>>,
+    is_queue_empty: bool,
+}
+
 #[derive(Debug)]
 struct Waiter {
     request: Arc<Request>,
-    next: oneshot::Sender<Next>,
+    sender: oneshot::Sender<Next>,
 }
 
 /// The next step of a task that has reached the front.
 #[derive(Debug)]
 pub(crate) enum Next {
-    /// It asks the store, with the inherited request if there is one.
-    Ask(Option<Box<StoreRequest>>),
+    /// It asks the store, with the request of an earlier task if it has inherited one.
+    Ask { inherited: Option<Box<StoreRequest>> },
     /// It takes the hold that an earlier task has passed on.
     Take(Hold),
 }
@@ -94,7 +96,7 @@ pub(crate) struct Position {
 #[derive(Debug)]
 enum Stage {
     /// `ahead` does not count the tasks at the front.
-    Waiting { next: oneshot::Receiver<Next>, ahead: u32 },
+    Waiting { receiver: oneshot::Receiver<Next>, ahead: u32 },
     /// The task has not accepted the hold yet.
     Offered(Hold),
     /// The task has accepted its step. Unless it has taken a hold, it may ask the store from that time on.
@@ -125,7 +127,7 @@ impl Position {
 
 impl LocalQueue {
     pub(crate) fn join(&self, request: &Arc<Request>, now: Moment) -> Position {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         queues.last_task += 1;
         let task = queues.last_task;
         queues.join(request, task, now)
@@ -146,44 +148,54 @@ impl LocalQueue {
         position: &mut Position,
     ) -> Option<Next> {
         let mut next = match &mut position.stage {
-            Stage::Waiting { next, .. } => next.await.unwrap_or(Next::Ask(None)),
+            Stage::Waiting { receiver, .. } => receiver.await.unwrap_or(Next::Ask { inherited: None }),
             Stage::Offered(hold) => Next::Take(hold.clone()),
             Stage::AtFront { .. } => return None,
         };
         if let Next::Take(hold) = &next {
+            // The position keeps the hold, in case this future is dropped during the renewal.
             position.stage = Stage::Offered(hold.clone());
             passing::restore_ttl(holds, hold).await;
         }
-        let (now, task) = (holds.store.env.now(), position.task);
-        let mut queues = self.lock();
+
+        let now = holds.store.env.now();
+        let mut queues = self.queues.lock();
         let is_in_time = match &mut next {
             Next::Take(hold) => passing::accept(holds, hold),
-            Next::Ask(_) => {
-                let accepted = Event::Accepted { task, until: request.asks_until(now) };
-                queues.asks_at(request.key(), position, now, accepted).is_some()
-            }
+            Next::Ask { .. } => queues.accept_to_ask(request, position, now),
         };
-        match is_in_time {
-            true => position.stage = Stage::AtFront { asks_from: queues.pause_end(request.key(), position.kind) },
-            false => *position = queues.join(request, task, now),
+        if is_in_time {
+            position.stage = Stage::AtFront { asks_from: queues.pause_end(request.key(), position.kind) };
+        } else {
+            // The task keeps its number, so it is ahead of all tasks that came later.
+            *position = queues.join(request, position.task, now);
         }
+        // `next` may have an inherited request, which must not be dropped while the queues are locked.
         drop(queues);
-        is_in_time.then_some(next)
+        if is_in_time { Some(next) } else { None }
     }
 
-    /// A task at the front did not get the lock, and asks the store again at `then`.
-    pub(crate) fn not_granted(&self, position: &Position, asking: &StoreRequest, then: Moment, outage: &Outage) {
-        let event = Event::NotGranted { task: position.task, until: asking.request.asks_until(then) };
-        if let Some(lock) = self.lock().asks_at(asking.request.key(), position, then, event) {
-            lock.was_busy |= asking.is_queued();
-            lock.outage = outage.clone();
-        }
+    /// A task at the front did not get the lock with `store_request`, and asks the store again at `asks_at`.
+    pub(crate) fn not_granted(
+        &self,
+        position: &Position,
+        store_request: &StoreRequest,
+        asks_at: Moment,
+        outage: &Outage,
+    ) {
+        let request = &store_request.request;
+        let event = Event::NotGranted { task: position.task, until: request.abandoned_at(asks_at) };
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.with_task_at_front(request.key(), position) else { return };
+        queue.handle_asking(event, asks_at);
+        queue.was_busy |= store_request.is_queued();
+        queue.outage = outage.clone();
     }
 
     /// A task got the lock. For a mutex, this returns the number with which the task has to call
     /// [`release`](Self::release).
     ///
-    /// If the task has shared a hold, it may have an `unused` request for the next task.
+    /// If the task has shared a hold, it may have an `unused` request to the store. The next task takes that if it can.
     pub(crate) fn granted(
         &self,
         position: Position,
@@ -193,18 +205,27 @@ impl LocalQueue {
         now: Moment,
     ) -> Option<u64> {
         let Position { task, kind, stage } = position;
-        let _dropped_after_unlocking;
-        let mut queues = self.lock();
-        if let Some(Next::Ask(Some(inherited))) = queues.stop_waiting(task, stage) {
-            _dropped_after_unlocking = unused.replace(inherited);
+        // Dropping a request calls the store. This is declared before `queues`, so it is dropped after they are unlocked.
+        let _replaced_request;
+        let mut queues = self.queues.lock();
+        // The task may just have inherited a request, which it no longer needs either.
+        let unaccepted = queues.stop_waiting(task, stage);
+        if let Some(Next::Ask { inherited: Some(inherited) }) = unaccepted {
+            _replaced_request = unused.replace(inherited);
         }
-        let room = (kind == Kind::Others && !hold.shared.is_wanted()).then(|| room_for(request));
-        queues.change(hold.key(), kind, now, unused, |lock| {
-            lock.outage = Outage::default();
-            lock.was_busy &= room.is_none() || !lock.queue.is_at_front(task);
-            Some(Event::Granted { task, hold: hold.shared.clone(), room })
-        });
-        (kind == Kind::Mutex).then_some(task)
+
+        // If nobody is queued in the store, more tasks may ask at once. A mutex has room for one only.
+        let may_widen_front = kind == Kind::Others && !hold.shared.is_wanted();
+        let room = if may_widen_front { Some(room_for(request)) } else { None };
+        if let Some(queue) = queues.get_mut(hold.key(), kind) {
+            queue.outage = Outage::default();
+            if may_widen_front && queue.state.is_at_front(task) {
+                queue.was_busy = false;
+            }
+            let effects = queue.handle(Event::Granted { task, hold: hold.shared.clone(), room }, now);
+            queues.carry_out_with_request(hold.key(), kind, effects, unused);
+        }
+        if kind == Kind::Mutex { Some(task) } else { None }
     }
 
     /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
@@ -213,25 +234,30 @@ impl LocalQueue {
     /// This locks three mutexes, in the order of `hold/holds.rs`: the local queues, the schedule, and the hold. The queues
     /// stay locked until the hold is passed on, so that the next task cannot leave in between.
     pub(crate) fn release(&self, holds: &Arc<Holds>, task: u64, hold: &Hold) -> bool {
-        let (mut queues, now) = (self.lock(), holds.store.env.now());
-        let (mut stays, mut shared_since) = (false, None);
-        queues.change(hold.key(), Kind::Mutex, now, &mut None, |lock| {
-            if !lock.queue.is_at_front(task) {
-                return None;
-            }
-            stays = match lock.queue.next_accepts_within() {
-                Some(time) => passing::offer(holds, hold, time),
-                None => passing::keep(holds, hold),
-            };
-            // The pause lets other libraries find the lock free. It is only needed if several tasks follow each other,
-            // because a task that is alone releases the lock in the store each time.
-            shared_since = (lock.queue.waiting() > 0 || hold.passes() > 0).then_some(lock.streak_began);
-            Some(if stays { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) })
-        });
-        if let Some(since) = shared_since.filter(|_| !stays && holds.store.inner.capabilities().polled) {
-            queues.pauses.begin_if_due(hold.key(), since, now);
+        let mut queues = self.queues.lock();
+        let now = holds.store.env.now();
+        let Some(queue) = queues.get_mut(hold.key(), Kind::Mutex) else { return false };
+        // The task may have lost its position, for example because its hold has ended.
+        if !queue.state.is_at_front(task) {
+            return false;
         }
-        stays
+        let stays_in_process = match queue.state.next_accepts_within() {
+            Some(accept_within) => passing::offer(holds, hold, accept_within),
+            None => passing::keep(holds, hold),
+        };
+        let has_several_tasks = queue.state.waiting() > 0 || hold.passes() > 0;
+        let streak_began = queue.streak_began;
+
+        let event = if stays_in_process { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) };
+        let effects = queue.handle(event, now);
+        queues.carry_out(hold.key(), Kind::Mutex, effects);
+
+        // A pause lets other libraries, which poll, find the lock free. It is only needed if several tasks follow each other,
+        // because a task that is alone releases the lock in the store each time.
+        if has_several_tasks && !stays_in_process && holds.store.inner.capabilities().polled {
+            queues.pauses.begin_if_due(hold.key(), streak_began, now);
+        }
+        stays_in_process
     }
 
     /// A task gives up. The next task gets its `unused` request, and the hold that it was just offered.
@@ -243,152 +269,218 @@ impl LocalQueue {
         unused: &mut Option<Box<StoreRequest>>,
     ) {
         let Position { task, kind, stage } = position;
-        let _dropped_after_unlocking;
-        let mut queues = self.lock();
+        // Dropping a request calls the store. This is declared before `queues`, so it is dropped after they are unlocked.
+        let _replaced_request;
+        let mut queues = self.queues.lock();
         match queues.stop_waiting(task, stage) {
             Some(Next::Take(hold)) => {
+                // The task leaves as a holder does. Both calls below lock the queues themselves.
                 drop(queues);
-                if !self.release(holds, task, &hold) {
+                let stays_in_process = self.release(holds, task, &hold);
+                if !stays_in_process {
                     passing::decline(holds, &hold);
                 }
                 return;
             }
-            Some(Next::Ask(Some(inherited))) => _dropped_after_unlocking = unused.replace(inherited),
-            Some(Next::Ask(None)) | None => {}
+            Some(Next::Ask { inherited: Some(inherited) }) => _replaced_request = unused.replace(inherited),
+            Some(Next::Ask { inherited: None }) | None => {}
         }
-        queues.change(key, kind, holds.store.env.now(), unused, |_| Some(Event::Left(task)));
+        let now = holds.store.env.now();
+        if let Some(queue) = queues.get_mut(key, kind) {
+            let effects = queue.handle(Event::Left(task), now);
+            queues.carry_out_with_request(key, kind, effects, unused);
+        }
     }
 
     /// Removes the tasks from the front that nobody seems to poll, or whose hold has expired.
     pub(crate) fn expire(&self, key: &Key, now: Moment) {
-        self.lock().expire(key, now);
+        self.queues.lock().expire(key, now);
     }
 
-    /// Whether a task of this process holds the mutex, or `false` if the process only keeps it. `None` if the store has
-    /// to tell.
+    /// `Some(true)` if a task of this process holds the mutex, and `Some(false)` if the process only keeps it. `None` if only
+    /// the store knows whether it is held.
     pub(crate) fn is_held(&self, key: &Key, now: Moment) -> Option<bool> {
-        let queues = self.lock();
-        let queue = &queues.mutexes.get(key)?.queue;
-        queue.hold()?.current().is_held(now).then_some(!queue.is_idle())
+        let queues = self.queues.lock();
+        let queue = queues.mutexes.get(key)?;
+        let hold = queue.state.hold()?.current();
+        if !hold.is_held(now) {
+            return None;
+        }
+        let is_only_kept = queue.state.is_idle();
+        Some(!is_only_kept)
     }
 
     /// Whether a task waits for another holder, and not only for the store's answers to the tasks before it.
     pub(crate) fn is_busy(&self, key: &Key, position: &Position) -> bool {
-        self.lock().of(position.kind).get(key).is_some_and(|lock| lock.was_busy || lock.queue.hold().is_some())
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(key, position.kind) else { return false };
+        queue.was_busy || queue.state.hold().is_some()
     }
 
     /// The outage that the tasks at the front have met.
     pub(crate) fn outage(&self, key: &Key, position: &Position) -> Outage {
-        self.lock().of(position.kind).get(key).map(|lock| lock.outage.clone()).unwrap_or_default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.0.lock()
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(key, position.kind) else { return Outage::default() };
+        queue.outage.clone()
     }
 }
 
 impl OnEnd for LocalQueue {
     fn ended(&self, hold: &SharedHold, now: Moment) {
-        self.lock().change(&hold.terms.key, Kind::Mutex, now, &mut None, |lock| {
-            lock.queue.hold().is_some_and(|held| std::ptr::eq(&**held, hold)).then_some(Event::HoldEnded)
-        });
+        let key = &hold.terms.key;
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(key, Kind::Mutex) else { return };
+        let is_at_front = queue.state.hold().is_some_and(|front| std::ptr::eq(front.as_ref(), hold));
+        if is_at_front {
+            let effects = queue.handle(Event::HoldEnded, now);
+            queues.carry_out(key, Kind::Mutex, effects);
+        }
     }
 }
 
 impl Queues {
-    fn of(&mut self, kind: Kind) -> &mut HashMap<Key, LockQueue> {
-        if kind == Kind::Mutex { &mut self.mutexes } else { &mut self.others }
+    fn of_kind(&mut self, kind: Kind) -> &mut HashMap<Key, LockQueue> {
+        match kind {
+            Kind::Mutex => &mut self.mutexes,
+            Kind::Others => &mut self.others,
+        }
+    }
+
+    fn get_mut(&mut self, key: &Key, kind: Kind) -> Option<&mut LockQueue> {
+        self.of_kind(kind).get_mut(key)
+    }
+
+    /// The queue of a task; `None` if the task has lost its position at the front.
+    fn with_task_at_front(&mut self, key: &Key, position: &Position) -> Option<&mut LockQueue> {
+        self.get_mut(key, position.kind).filter(|queue| queue.state.is_at_front(position.task))
     }
 
     fn join(&mut self, request: &Arc<Request>, task: Task, now: Moment) -> Position {
         let key = request.key();
         self.expire(key, now);
-        let is_like = |lock: &LockQueue| lock.request.is_like(request);
-        let is_mutex = request.may_pass_on && self.mutexes.get(key).is_none_or(is_like);
-        let kind = if is_mutex { Kind::Mutex } else { Kind::Others };
+        let kind = self.kind_for(request);
         let pause_end = self.pause_end(key, kind);
-        let start = now.max(pause_end);
-        let lock = self.of(kind).entry(key.clone()).or_insert_with(|| LockQueue {
-            queue: Queue::new(is_mutex),
+        let asks_at = now.max(pause_end);
+        let queue = self.of_kind(kind).entry(key.clone()).or_insert_with(|| LockQueue {
+            state: Queue::new(kind),
             request: request.clone(),
             was_busy: false,
             outage: Outage::default(),
-            streak_began: start,
+            streak_began: asks_at,
         });
-        let ahead = lock.queue.waiting() as u32;
-        let joined = Event::Joined { task, accepts_within: request.queue_ttl, until: request.asks_until(start) };
-        let stage = match lock.queue.handle(joined, now).pop() {
+        let ahead = queue.state.waiting() as u32;
+        let joined = Event::Joined { task, accepts_within: request.queue_ttl, until: request.abandoned_at(asks_at) };
+        // No other task reaches the front because this one joins. So an action is for this task.
+        let own_action = queue.state.handle(joined, now).pop();
+        let stage = match own_action {
             Some(Action::Ask(_)) => Stage::AtFront { asks_from: pause_end },
             Some(Action::Take(_, hold)) => Stage::Offered(hold.current()),
             None => {
-                let (sender, next) = oneshot::channel();
-                self.waiters.insert(task, Waiter { request: request.clone(), next: sender });
-                Stage::Waiting { next, ahead }
+                let (sender, receiver) = oneshot::channel();
+                self.waiters.insert(task, Waiter { request: request.clone(), sender });
+                Stage::Waiting { receiver, ahead }
             }
         };
         Position { task, kind, stage }
     }
 
-    /// Has a queue handle the event that `decide` gives, and wakes the tasks that reach its front. The first one that
-    /// asks for the same inherits the `unused` request.
-    fn change(
+    /// The tasks in a mutex queue pass one hold on. So a request only joins them if their hold would serve it too.
+    fn kind_for(&self, request: &Request) -> Kind {
+        if !request.may_pass_on {
+            return Kind::Others;
+        }
+        match self.mutexes.get(request.key()) {
+            Some(queue) if !queue.request.is_like(request) => Kind::Others,
+            _ => Kind::Mutex,
+        }
+    }
+
+    /// Removes a queue that has become empty, and wakes the tasks that have reached its front.
+    fn carry_out(&mut self, key: &Key, kind: Kind, effects: Effects) {
+        let mut no_request = None;
+        self.carry_out_with_request(key, kind, effects, &mut no_request);
+    }
+
+    /// The same as [`carry_out`](Self::carry_out). The first of those tasks that asks for the same inherits the `unused` request.
+    fn carry_out_with_request(
         &mut self,
         key: &Key,
         kind: Kind,
-        now: Moment,
+        effects: Effects,
         unused: &mut Option<Box<StoreRequest>>,
-        decide: impl FnOnce(&mut LockQueue) -> Option<Event>,
     ) {
-        let Some(lock) = self.of(kind).get_mut(key) else { return };
-        let Some(event) = decide(lock) else { return };
-        let actions = lock.queue.handle(event, now);
-        if lock.queue.is_empty() {
-            self.of(kind).remove(key);
+        if effects.is_queue_empty {
+            self.of_kind(kind).remove(key);
         }
-        for action in actions {
-            let (Action::Ask(task) | Action::Take(task, _)) = action;
-            let Some(waiter) = self.waiters.remove(&task) else { continue };
+        for action in effects.actions {
+            let Some(waiter) = self.waiters.remove(&action.task()) else { continue };
             let next = match action {
-                Action::Ask(_) => Next::Ask(unused.take_if(|unused| unused.request.asks_the_same(&waiter.request))),
+                Action::Ask(_) => {
+                    let inherited = unused.take_if(|unused| unused.request.asks_the_same(&waiter.request));
+                    Next::Ask { inherited }
+                }
                 Action::Take(_, hold) => Next::Take(hold.current()),
             };
             // This cannot fail: a task leaves `waiters` before it drops its receiver.
-            _ = waiter.next.send(next);
+            _ = waiter.sender.send(next);
         }
     }
 
     /// Sends a task nothing more. Returns what it was sent and has not accepted.
     fn stop_waiting(&mut self, task: Task, stage: Stage) -> Option<Next> {
         match stage {
-            Stage::Waiting { mut next, .. } => {
+            Stage::Waiting { mut receiver, .. } => {
                 self.waiters.remove(&task);
-                next.try_recv().ok()
+                receiver.try_recv().ok()
             }
             Stage::Offered(hold) => Some(Next::Take(hold)),
             Stage::AtFront { .. } => None,
         }
     }
 
-    /// Handles an event of a task that asks the store at `then`. `None` if the task has lost its position at the front.
-    fn asks_at(&mut self, key: &Key, position: &Position, then: Moment, event: Event) -> Option<&mut LockQueue> {
-        let lock = self.of(position.kind).get_mut(key).filter(|lock| lock.queue.is_at_front(position.task))?;
-        // The task stays at the front, so no other one gets there.
-        lock.queue.handle(event, then);
-        lock.streak_began = then;
-        Some(lock)
+    /// A task accepts that it is to ask the store. False if it comes too late, and has lost its position at the front.
+    fn accept_to_ask(&mut self, request: &Request, position: &Position, now: Moment) -> bool {
+        let Some(queue) = self.with_task_at_front(request.key(), position) else { return false };
+        queue.handle_asking(Event::Accepted { task: position.task, until: request.abandoned_at(now) }, now);
+        true
     }
 
     fn expire(&mut self, key: &Key, now: Moment) {
-        // The renewal task reports the end of a hold, but its runtime may have ended.
-        self.change(key, Kind::Mutex, now, &mut None, |lock| match lock.queue.hold() {
-            Some(hold) => (hold.deadline() <= now).then_some(Event::HoldEnded),
-            None => Some(Event::TimePassed),
-        });
-        self.change(key, Kind::Others, now, &mut None, |_| Some(Event::TimePassed));
+        if let Some(queue) = self.get_mut(key, Kind::Mutex) {
+            let event = match queue.state.hold() {
+                // The renewal task reports the end of a hold, but its runtime may have ended.
+                Some(hold) if hold.deadline() <= now => Some(Event::HoldEnded),
+                Some(_) => None,
+                None => Some(Event::TimePassed),
+            };
+            if let Some(event) = event {
+                let effects = queue.handle(event, now);
+                self.carry_out(key, Kind::Mutex, effects);
+            }
+        }
+        if let Some(queue) = self.get_mut(key, Kind::Others) {
+            let effects = queue.handle(Event::TimePassed, now);
+            self.carry_out(key, Kind::Others, effects);
+        }
     }
 
+    /// From when on a task may ask the store. Only a mutex has pauses, so for other locks this is in the past.
     fn pause_end(&self, key: &Key, kind: Kind) -> Moment {
         if kind == Kind::Mutex { self.pauses.end(key) } else { Moment::default() }
+    }
+}
+
+impl LockQueue {
+    fn handle(&mut self, event: Event, now: Moment) -> Effects {
+        let actions = self.state.handle(event, now);
+        Effects { actions, is_queue_empty: self.state.is_empty() }
+    }
+
+    /// Handles an event of a task at the front that asks the store at `asks_at`. The task stays at the front, so no other task
+    /// gets there, and the event has no [`Effects`].
+    fn handle_asking(&mut self, event: Event, asks_at: Moment) {
+        self.state.handle(event, asks_at);
+        self.streak_began = asks_at;
     }
 }
 
@@ -396,8 +488,8 @@ impl Queues {
 fn room_for(request: &Request) -> u32 {
     let permits = request.terms.permits;
     // Further readers share the holds of the first ones.
-    let share_holds = permits == Permits::SHARED && request.owner.is_none() && request.can_be_shared();
-    if share_holds { FEW_READERS as u32 } else { permits.limit() / permits.count() }
+    let is_sharing_reader = permits == Permits::SHARED && request.owner.is_none() && request.can_be_shared();
+    if is_sharing_reader { FEW_READERS as u32 } else { permits.limit() / permits.count() }
 }
 
 #[cfg(all(test, loom))]

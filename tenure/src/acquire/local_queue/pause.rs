@@ -15,7 +15,9 @@ const PAUSE: Duration = Duration::from_millis(350);
 
 /// The mutexes that this process leaves free, and until when.
 #[derive(Debug, Default)]
-pub(super) struct Pauses(HashMap<Key, Moment>);
+pub(super) struct Pauses {
+    ends: HashMap<Key, Moment>,
+}
 
 impl Pauses {
     /// Begins a pause if it is due. Several tasks have had the lock one after the other since `streak_began`, and now
@@ -24,14 +26,15 @@ impl Pauses {
         if now - streak_began < LONGEST_PASSING {
             return;
         }
-        if self.0.len() == self.0.capacity() {
-            self.0.retain(|_, end| *end > now);
+        // Old pauses are only removed when the map would have to grow, so that few calls search all of it.
+        if self.ends.len() == self.ends.capacity() {
+            self.ends.retain(|_, end| *end > now);
         }
-        self.0.insert(key.clone(), now + PAUSE);
+        self.ends.insert(key.clone(), now + PAUSE);
     }
 
     /// The time from which a task may ask for that mutex. It is in the past if there is no pause.
     pub(super) fn end(&self, key: &Key) -> Moment {
-        self.0.get(key).copied().unwrap_or_default()
+        self.ends.get(key).copied().unwrap_or_default()
     }
 }

@@ -30,7 +30,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::base::env::Moment;
 
-/// The width of the front while the lock is busy. More waiters in the store would make each of its operations dearer.
+/// The width of the front while the lock is busy. More waiters in the store would make each of its operations slower.
 const NARROW: u32 = 4;
 /// The greatest width of an open front.
 const WIDEST: u32 = 256;
@@ -38,19 +38,30 @@ const WIDEST: u32 = 256;
 /// The number of a task. A task that came later has a higher one.
 pub(super) type Task = u64;
 
+/// Which of a lock's two queues is meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// It has one task at the front, which stays there while it holds the lock.
+    Mutex,
+    /// It has several tasks at the front, and each leaves with its grant.
+    Others,
+}
+
+/// The actions that one event causes.
+pub(super) type Actions<H> = SmallVec<[Action<H>; 1]>;
+
 /// The tasks of one process that want the same lock. `H` stands for a hold, which the queue only hands from task to
 /// task.
 #[derive(Debug)]
 pub(super) struct Queue<H> {
-    /// A mutex has one task at the front, which stays there while it holds the lock. Any other task leaves with its
-    /// grant.
-    is_mutex: bool,
+    kind: Kind,
     width: Width,
     front: SmallVec<[Front<H>; 1]>,
-    /// With the time within which each task has to accept an action.
+    /// The tasks behind the front, each with the time within which it has to accept an action.
     waiting: BTreeMap<Task, Duration>,
 }
 
+/// How many tasks may be at the front, unless the lock is a mutex.
 #[derive(Clone, Copy, Debug)]
 enum Width {
     Narrow,
@@ -111,58 +122,67 @@ pub(super) enum Action<H> {
 }
 
 impl<H: Clone> Queue<H> {
-    pub(super) fn new(is_mutex: bool) -> Self {
-        Self { is_mutex, width: Width::Narrow, front: SmallVec::new(), waiting: BTreeMap::new() }
+    pub(super) fn new(kind: Kind) -> Self {
+        Self { kind, width: Width::Narrow, front: SmallVec::new(), waiting: BTreeMap::new() }
     }
 
     /// Changes the queue. Returns the actions of the tasks that reach the front.
-    pub(super) fn handle(&mut self, event: Event<H>, now: Moment) -> SmallVec<[Action<H>; 1]> {
+    pub(super) fn handle(&mut self, event: Event<H>, now: Moment) -> Actions<H> {
         match event {
-            Event::Joined { task, until, .. } if self.has_room() => {
-                self.front.push(Front::Asking { task, until });
-                return smallvec![Action::Ask(task)];
+            Event::Joined { task, accepts_within, until } => {
+                if self.has_room() {
+                    self.front.push(Front::Asking { task, until });
+                    return smallvec![Action::Ask(task)];
+                }
+                self.waiting.insert(task, accepts_within);
             }
-            Event::Joined { task, accepts_within, .. } => _ = self.waiting.insert(task, accepts_within),
             Event::Accepted { task, until } => self.set(task, Front::Asking { task, until }),
-            Event::NotGranted { task, until } if self.is_at_front(task) => {
-                self.set(task, Front::Asking { task, until });
-                self.width = Width::Narrow;
+            Event::NotGranted { task, until } => {
+                if self.is_at_front(task) {
+                    self.set(task, Front::Asking { task, until });
+                    self.width = Width::Narrow;
+                }
             }
-            Event::NotGranted { .. } => {}
-            Event::Granted { task, hold, .. } if self.is_mutex => self.set(task, Front::Holding { task, hold }),
-            Event::Granted { task, room, .. } => {
-                self.width = room.filter(|_| self.is_at_front(task)).map_or(self.width, Width::Open);
-                self.remove(task);
-            }
+            Event::Granted { task, hold, room } => match self.kind {
+                Kind::Mutex => self.set(task, Front::Holding { task, hold }),
+                Kind::Others => {
+                    if let Some(room) = room
+                        && self.is_at_front(task)
+                    {
+                        self.width = Width::Open(room);
+                    }
+                    self.remove(task);
+                }
+            },
             Event::PassedOn(hold) => self.front = smallvec![Front::Idle(hold)],
             Event::Left(task) => self.remove(task),
             Event::HoldEnded => self.front.retain(|front| front.hold().is_none()),
-            Event::TimePassed => {
-                self.front.retain(|front| !matches!(front, Front::Asking { until, .. } if *until <= now))
-            }
+            Event::TimePassed => self.front.retain(|front| !front.is_abandoned(now)),
         }
         self.advance(now)
     }
 
     /// Moves the next tasks to the front.
-    fn advance(&mut self, now: Moment) -> SmallVec<[Action<H>; 1]> {
-        if let [Front::Idle(hold)] = &self.front[..]
-            && let Some((task, _)) = self.waiting.pop_first()
-        {
-            let hold = hold.clone();
-            self.front[0] = Front::Holding { task, hold: hold.clone() };
-            return smallvec![Action::Take(task, hold)];
+    fn advance(&mut self, now: Moment) -> Actions<H> {
+        let mut actions = Actions::new();
+        // The first task that waits takes an idle hold.
+        if let [Front::Idle(hold)] = &self.front[..] {
+            if let Some((task, _)) = self.waiting.pop_first() {
+                let hold = hold.clone();
+                self.front[0] = Front::Holding { task, hold: hold.clone() };
+                actions.push(Action::Take(task, hold));
+            }
+            return actions;
         }
-        let mut actions = SmallVec::new();
-        while self.has_room()
-            && let Some((task, accepts_within)) = self.waiting.pop_first()
-        {
+        while self.has_room() {
+            let Some((task, accepts_within)) = self.waiting.pop_first() else { break };
             self.front.push(Front::Asking { task, until: now + accepts_within });
             actions.push(Action::Ask(task));
         }
         actions
     }
 
+    /// Tasks only wait while the front is full. So a queue without a front is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.front.is_empty()
     }
@@ -191,8 +211,10 @@ impl<H: Clone> Queue<H> {
     }
 
     fn has_room(&self) -> bool {
+        if self.kind == Kind::Mutex {
+            return self.front.is_empty();
+        }
         let width = match self.width {
-            _ if self.is_mutex => 1,
             Width::Narrow => NARROW,
             Width::Open(room) => room.clamp(NARROW, WIDEST),
         };
@@ -212,9 +234,22 @@ impl<H: Clone> Queue<H> {
     }
 }
 
+impl<H> Action<H> {
+    pub(super) fn task(&self) -> Task {
+        match self {
+            Self::Ask(task) | Self::Take(task, _) => *task,
+        }
+    }
+}
+
 impl<H> Front<H> {
     fn is_of(&self, other: Task) -> bool {
         matches!(self, Self::Asking { task, .. } | Self::Holding { task, .. } if *task == other)
+    }
+
+    /// Whether this is a task that asks the store and has not been heard of in time.
+    fn is_abandoned(&self, now: Moment) -> bool {
+        matches!(self, Self::Asking { until, .. } if *until <= now)
     }
 
     fn hold(&self) -> Option<&H> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Action::{Ask, Take};
 use super::Event::{HoldEnded, Left, PassedOn, TimePassed};
-use super::{Action, Event, Front, Queue, Task};
+use super::{Action, Event, Front, Kind, Queue, Task};
 use crate::base::env::Moment;
 
 /// The second at which the event happens, the event, the actions, and the picture.
@@ -32,7 +32,10 @@ fn picture(queue: &Queue<char>) -> String {
         Front::Holding { task, hold } => format!("{task}{hold}"),
         Front::Idle(hold) => hold.to_string(),
     });
-    front.chain(["|".to_owned()]).chain(queue.waiting.keys().map(Task::to_string)).collect::<Vec<_>>().join(" ")
+    let mut words: Vec<String> = front.collect();
+    words.push("|".to_owned());
+    words.extend(queue.waiting.keys().map(Task::to_string));
+    words.join(" ")
 }
 
 #[track_caller]
@@ -45,16 +48,18 @@ fn play<const N: usize>(mut queue: Queue<char>, rows: [Row<'_>; N]) {
 }
 
 /// A queue that the tasks from 1 to `last` have joined.
-fn crowd(is_mutex: bool, last: Task) -> Queue<char> {
-    let mut queue = Queue::new(is_mutex);
-    (1..=last).for_each(|task| drop(queue.handle(joined(task), second(0))));
+fn crowd(kind: Kind, last: Task) -> Queue<char> {
+    let mut queue = Queue::new(kind);
+    for task in 1..=last {
+        queue.handle(joined(task), second(0));
+    }
     queue
 }
 
 #[test]
 fn the_tasks_of_a_mutex_follow_each_other_in_their_order() {
     play(
-        Queue::new(true),
+        Queue::new(Kind::Mutex),
         [
             (0, joined(1), &[Ask(1)], "1? |"),
             (0, joined(2), &[], "1? | 2"),
@@ -72,7 +77,7 @@ fn the_tasks_of_a_mutex_follow_each_other_in_their_order() {
 #[test]
 fn a_kept_hold_goes_to_the_next_task_that_joins_or_ends() {
     play(
-        crowd(true, 1),
+        crowd(Kind::Mutex, 1),
         [
             (0, granted(1, None), &[], "1h |"),
             (0, PassedOn('h'), &[], "h |"),
@@ -87,7 +92,7 @@ fn a_kept_hold_goes_to_the_next_task_that_joins_or_ends() {
 #[test]
 fn after_a_lost_hold_the_next_task_asks_and_the_former_holder_has_no_say() {
     play(
-        crowd(true, 3),
+        crowd(Kind::Mutex, 3),
         [
             (0, granted(1, None), &[], "1h | 2 3"),
             (0, HoldEnded, &[Ask(2)], "2? | 3"),
@@ -100,7 +105,7 @@ fn after_a_lost_hold_the_next_task_asks_and_the_former_holder_has_no_say() {
 #[test]
 fn a_silent_task_leaves_the_front_and_comes_back_ahead_of_later_ones() {
     play(
-        crowd(true, 4),
+        crowd(Kind::Mutex, 4),
         [
             (4, TimePassed, &[], "1? | 2 3 4"),
             (4, Event::NotGranted { task: 1, until: second(10) }, &[], "1? | 2 3 4"),
@@ -118,7 +123,7 @@ fn a_silent_task_leaves_the_front_and_comes_back_ahead_of_later_ones() {
 #[test]
 fn the_front_opens_for_a_free_lock_and_narrows_for_a_busy_one() {
     play(
-        crowd(false, 10),
+        crowd(Kind::Others, 10),
         [
             (0, granted(1, None), &[Ask(5)], "2? 3? 4? 5? | 6 7 8 9 10"),
             (0, granted(10, Some(9)), &[], "2? 3? 4? 5? | 6 7 8 9"),
@@ -133,7 +138,7 @@ fn the_front_opens_for_a_free_lock_and_narrows_for_a_busy_one() {
 
 #[test]
 fn an_open_front_has_a_limit() {
-    let mut queue = crowd(false, 1000);
+    let mut queue = crowd(Kind::Others, 1000);
     queue.handle(granted(1, Some(u32::MAX)), second(0));
     assert_eq!((queue.front.len(), queue.waiting()), (256, 743));
 }
