@@ -34,11 +34,12 @@ fn model_a_node_that_answers_during_its_third_failure_is_up() {
         for sent in [1, 2] {
             health.failed(Moment(sent), Moment(sent), false);
         }
-        let (failing, answering) = (health.clone(), health.clone());
+        let failing = health.clone();
+        let answering = health.clone();
         let failed = thread::spawn(move || failing.failed(Moment(10), Moment(20), false));
         let answered = thread::spawn(move || answering.answered(Moment(10), Moment(21)));
-        let turns = (failed.join().unwrap(), answered.join().unwrap());
-        assert!(matches!(turns, (Some(NodeChange::Down), Some(NodeChange::Up)) | (None, None)), "{turns:?}");
+        let changes = (failed.join().unwrap(), answered.join().unwrap());
+        assert!(matches!(changes, (Some(NodeChange::Down), Some(NodeChange::Up)) | (None, None)), "{changes:?}");
         assert!(health.health("node".into(), 0, None).up);
     });
 }

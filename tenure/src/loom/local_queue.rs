@@ -32,13 +32,16 @@ struct Task {
 
 impl Task {
     fn join(world: &World) -> Self {
-        let (client, request) = (world.client().clone(), world.request().clone());
+        let client = world.client().clone();
+        let request = world.request().clone();
         let position = Some(client.queue.join(&request, world.now()));
         Self { client, request, position }
     }
 
+    /// Waits until the task is at the front, and returns its next step.
     async fn turn(&mut self) -> Next {
-        let (client, position) = (&self.client, self.position.as_mut().unwrap());
+        let client = &self.client;
+        let position = self.position.as_mut().unwrap();
         while position.asks_from().is_none() {
             if let Some(turn) = client.queue.next(&client.holds, &self.request, position).await {
                 return turn;
@@ -58,16 +61,20 @@ impl Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        self.client.queue.leave(&self.client.holds, self.request.key(), self.position.take().unwrap(), &mut None);
+        let position = self.position.take().unwrap();
+        let mut no_request = None;
+        self.client.queue.leave(&self.client.holds, self.request.key(), position, &mut no_request);
     }
 }
 
 /// A lock that is held by the task at the front.
-fn held(world: &World) -> HeldLock {
-    let (client, hold) = (world.client(), world.hold(world.request()));
+fn held_lock(world: &World) -> HeldLock {
+    let client = world.client();
+    let hold = world.hold(world.request());
     let position = client.queue.join(world.request(), world.now());
     assert!(position.asks_from().is_some());
-    let task = client.queue.granted(position, world.request(), &hold, &mut None, world.now());
+    let mut no_request = None;
+    let task = client.queue.granted(position, world.request(), &hold, &mut no_request, world.now());
     HeldLock::new(client.clone(), None, hold, task)
 }
 
@@ -95,7 +102,9 @@ fn model_a_task_that_joins_while_the_front_leaves_gets_its_turn() {
 #[test]
 fn model_a_task_that_leaves_passes_its_turn_on() {
     World::model(|world| {
-        let (held, second, mut third) = (held(world), Task::join(world), Task::join(world));
+        let held = held_lock(world);
+        let second = Task::join(world);
+        let mut third = Task::join(world);
         let release = thread::spawn(move || drop(held));
         let leaving = thread::spawn(move || drop(second));
         let turn = block_on(third.turn());
@@ -113,8 +122,10 @@ fn model_a_task_that_leaves_passes_its_turn_on() {
 #[test]
 fn model_a_hold_that_was_passed_on_is_accepted_or_released() {
     World::model(|world| {
-        let (held, mut next) = (held(world), Task::join(world));
-        let (client, shared) = (world.client().clone(), held.hold.shared.clone());
+        let held = held_lock(world);
+        let mut next = Task::join(world);
+        let client = world.client().clone();
+        let shared = held.hold.shared.clone();
         drop(held);
         let too_late = thread::spawn(move || passing::decline(&client.holds, &shared.current()));
         let turn = block_on(next.turn());
@@ -131,8 +142,11 @@ fn model_a_hold_that_was_passed_on_is_accepted_or_released() {
 #[test]
 fn model_a_hold_whose_next_task_leaves_is_passed_on_or_released_once() {
     World::model(|world| {
-        let (held, next, mut behind) = (held(world), Task::join(world), Task::join(world));
-        let (client, shared) = (world.client().clone(), held.hold.shared.clone());
+        let held = held_lock(world);
+        let next = Task::join(world);
+        let mut behind = Task::join(world);
+        let client = world.client().clone();
+        let shared = held.hold.shared.clone();
         drop(held);
         let too_late = thread::spawn(move || passing::decline(&client.holds, &shared.current()));
         drop(next);
@@ -150,12 +164,16 @@ fn model_a_hold_whose_next_task_leaves_is_passed_on_or_released_once() {
 #[test]
 fn model_only_one_task_has_the_turn_to_ask() {
     World::model(|world| {
-        let (front, mut second, mut third) = (Task::join(world), Task::join(world), Task::join(world));
+        let front = Task::join(world);
+        let mut second = Task::join(world);
+        let mut third = Task::join(world);
         drop(front);
-        let (client, key) = (world.client().clone(), world.request().key().clone());
+        let client = world.client().clone();
+        let key = world.request().key().clone();
         let later = world.now() + world.request().queue_ttl;
         let at_front = Arc::new(AtomicU32::new(0));
         let count = at_front.clone();
+        // The third task finds that the second one has been silent for too long, while the second one accepts its turn.
         let impatient = thread::spawn(move || {
             client.queue.expire(&key, later);
             if third.has_turn() {
@@ -174,8 +192,10 @@ fn model_only_one_task_has_the_turn_to_ask() {
 #[test]
 fn model_a_task_that_gets_a_lost_hold_learns_of_the_loss() {
     World::model(|world| {
-        let (held, mut next) = (held(world), Task::join(world));
-        let (client, shared) = (world.client().clone(), held.hold.shared.clone());
+        let held = held_lock(world);
+        let mut next = Task::join(world);
+        let client = world.client().clone();
+        let shared = held.hold.shared.clone();
         let attempt = renewing::begin(&client.holds, &shared, RenewalKind::Manual);
         let renewal = thread::spawn(move || {
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 1_000_000_001 };
@@ -194,8 +214,9 @@ fn model_a_task_that_gets_a_lost_hold_learns_of_the_loss() {
 #[test]
 fn model_a_task_that_waits_for_a_loss_is_woken() {
     World::model(|world| {
-        let held = held(world);
-        let (client, shared) = (world.client().clone(), held.hold.shared.clone());
+        let held = held_lock(world);
+        let client = world.client().clone();
+        let shared = held.hold.shared.clone();
         let losing = thread::spawn(move || _ = client.holds.handle(&shared, Event::Gone));
         assert_eq!(block_on(world.client().holds.lost(&held.hold)), Loss::Gone);
         losing.join().unwrap();

@@ -14,8 +14,12 @@ use super::{Hub, Wakeup, Watch};
 use crate::base::sync::modelled::model;
 use crate::record::{Inbox, Notification, NotificationKind, RequestId};
 
-fn grant(id: u128, fence: u64) -> Notification {
-    Notification { id: RequestId::new(id), kind: NotificationKind::Granted(fence), inbox: Inbox::from("") }
+const REQUEST: RequestId = RequestId::new(1);
+const FENCE: u64 = 7;
+
+/// The notification that the request was granted.
+fn grant() -> Notification {
+    Notification { id: REQUEST, kind: NotificationKind::Granted(FENCE), inbox: Inbox::from("") }
 }
 
 /// Waits for the grant. Returns its fence, and the number of other notifications before it.
@@ -33,10 +37,10 @@ async fn granted(watch: &mut Watch) -> (u64, u32) {
 fn model_a_grant_reaches_its_waiter() {
     model(|| {
         let hub = Hub::new();
-        let mut watch = hub.watch(RequestId::new(1));
+        let mut watch = hub.watch(REQUEST);
         let store = hub.clone();
-        let delivery = thread::spawn(move || store.deliver(&grant(1, 7)));
-        assert_eq!(block_on(granted(&mut watch)), (7, 0));
+        let delivery = thread::spawn(move || store.deliver(&grant()));
+        assert_eq!(block_on(granted(&mut watch)), (FENCE, 0));
         delivery.join().unwrap();
         drop(watch);
         assert!(hub.is_empty());
@@ -47,12 +51,13 @@ fn model_a_grant_reaches_its_waiter() {
 fn model_wake_all_does_not_overwrite_a_grant() {
     model(|| {
         let hub = Hub::new();
-        let mut watch = hub.watch(RequestId::new(1));
-        let (store, connection) = (hub.clone(), hub.clone());
-        let delivery = thread::spawn(move || store.deliver(&grant(1, 7)));
+        let mut watch = hub.watch(REQUEST);
+        let store = hub.clone();
+        let connection = hub.clone();
+        let delivery = thread::spawn(move || store.deliver(&grant()));
         let reconnected = thread::spawn(move || connection.wake_all());
         let (fence, others) = block_on(granted(&mut watch));
-        assert!(fence == 7 && others <= 1, "{fence} {others}");
+        assert!(fence == FENCE && others <= 1, "{fence} {others}");
         delivery.join().unwrap();
         reconnected.join().unwrap();
     });
@@ -62,7 +67,7 @@ fn model_wake_all_does_not_overwrite_a_grant() {
 fn model_wake_all_reaches_a_waiter() {
     model(|| {
         let hub = Hub::new();
-        let mut watch = hub.watch(RequestId::new(1));
+        let mut watch = hub.watch(REQUEST);
         let connection = hub.clone();
         let reconnected = thread::spawn(move || connection.wake_all());
         assert_eq!(block_on(watch.next()), Wakeup::Changed);
@@ -74,15 +79,16 @@ fn model_wake_all_reaches_a_waiter() {
 fn model_a_watch_that_is_dropped_during_a_notification_leaves_nothing() {
     model(|| {
         let hub = Hub::new();
-        let mut watch = hub.watch(RequestId::new(1));
-        let (store, connection) = (hub.clone(), hub.clone());
-        let delivery = thread::spawn(move || store.deliver(&grant(1, 7)));
+        let mut watch = hub.watch(REQUEST);
+        let store = hub.clone();
+        let connection = hub.clone();
+        let delivery = thread::spawn(move || store.deliver(&grant()));
         let reconnected = thread::spawn(move || connection.wake_all());
         let notified = block_on(async {
             let mut next = pin!(watch.next());
             poll_fn(|context| Poll::Ready(next.as_mut().poll(context))).await
         });
-        assert!(matches!(notified, Poll::Pending | Poll::Ready(Wakeup::Changed | Wakeup::Granted(7))));
+        assert!(matches!(notified, Poll::Pending | Poll::Ready(Wakeup::Changed | Wakeup::Granted(FENCE))));
         drop(watch);
         delivery.join().unwrap();
         reconnected.join().unwrap();

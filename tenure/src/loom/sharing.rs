@@ -8,17 +8,23 @@ use crate::world::World;
 #[test]
 fn model_the_last_guard_releases_a_shared_hold_once() {
     World::model(|world| {
-        let (client, request) = (world.client(), world.locks.owner("job").lock("a").build().unwrap().request);
+        let client = world.client();
+        let request = world.locks.owner("job").lock("a").build().unwrap().request;
         let hold = world.hold(&request);
         client.sharing.share(&request, &hold);
         let held = HeldLock::new(client.clone(), request.owner.clone(), hold, None);
         let dropping = thread::spawn(move || drop(held));
-        let again = client.sharing.enter(&request, world.now(), world.now()).unwrap();
-        let again = again.map(|hold| HeldLock::new(client.clone(), request.owner.clone(), hold, None));
+        let shared_hold = client.sharing.enter(&request, world.now(), world.now()).unwrap();
+        let second_guard = shared_hold.map(|hold| HeldLock::new(client.clone(), request.owner.clone(), hold, None));
         dropping.join().unwrap();
-        assert_eq!(world.pending_releases(), usize::from(again.is_none()));
-        assert!(again.as_ref().is_none_or(|held| held.hold.end().is_none()));
-        drop(again);
+        match &second_guard {
+            Some(second_guard) => {
+                assert_eq!(world.pending_releases(), 0);
+                assert!(second_guard.hold.end().is_none());
+            }
+            None => assert_eq!(world.pending_releases(), 1),
+        }
+        drop(second_guard);
         assert_eq!(world.pending_releases(), 1);
         assert!(client.sharing.groups.lock().is_empty());
     });

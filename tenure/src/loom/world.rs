@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure_fence::Fence;
+
 use crate::acquire::ClientCore;
 use crate::acquire::request::Request;
 use crate::base::env::{Env, Moment};
@@ -13,7 +15,6 @@ use crate::hold::hold::Hold;
 use crate::hold::state::{ClockReading, Granted};
 use crate::record::RequestId;
 use crate::store::Memory;
-use tenure_fence::Fence;
 
 pub(crate) struct World {
     pub(crate) locks: Client,
@@ -48,10 +49,15 @@ impl World {
     /// A hold that the store granted just now.
     pub(crate) fn hold(&self, request: &Request) -> Hold {
         let now = self.now();
-        let store_clock = Some(ClockReading { now: 1_000_000_000, at: now });
-        let deadline = now + Duration::from_secs(29);
-        let (id, fence) = (RequestId::new(1), Fence::new(10));
-        let granted = Granted { id, fence, now, deadline, ambiguous: false, store_clock, is_wanted: false };
+        let granted = Granted {
+            id: RequestId::new(1),
+            fence: Fence::new(10),
+            now,
+            deadline: now + Duration::from_secs(29),
+            ambiguous: false,
+            store_clock: Some(ClockReading { now: 1_000_000_000, at: now }),
+            is_wanted: false,
+        };
         self.client().holds.begin(request.terms.clone(), granted)
     }
 
