@@ -22,9 +22,21 @@ impl Fence {
         Self(number)
     }
 
-    /// The fence as a number, below 2^53.
+    /// The fence as a number. Those of a store are below 2^53, so they fit a `BIGINT` column and a number of JavaScript.
+    ///
+    /// ```
+    /// let fence = tenure_fence::Fence::new(7);
+    /// assert_eq!(fence.get(), 7);
+    /// assert_eq!(u64::from(fence), 7);
+    /// ```
     pub const fn get(self) -> u64 {
         self.0
+    }
+}
+
+impl From<Fence> for u64 {
+    fn from(fence: Fence) -> Self {
+        fence.get()
     }
 }
 
