@@ -69,6 +69,7 @@ impl Service {
             .env("TENURE_STORE", testkit::patient(store))
             .env("LISTEN", "127.0.0.1:0")
             .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(process.stdout.as_mut().unwrap()).lines().map(Result::unwrap);
@@ -82,6 +83,12 @@ impl Service {
         let mut stream = TcpStream::connect(&self.address).unwrap();
         write!(stream, "POST /orders/{order}/pay HTTP/1.0\r\n\r\n").unwrap();
         std::io::read_to_string(stream).unwrap().split(' ').nth(1).unwrap().parse().unwrap()
+    }
+
+    /// The error that the handler has printed for a request whose work had begun.
+    fn failure(&mut self) -> String {
+        let mut lines = BufReader::new(self.process.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
+        lines.find_map(|line| Some(line.strip_prefix("the work has failed: ")?.to_owned())).unwrap()
     }
 }
 
@@ -110,6 +117,37 @@ fn the_service_answers_503_in_an_outage() {
     let service = Service::start(&server.url());
     server.kill();
     assert_eq!(service.pay(1), 503);
+}
+
+#[tokio::test]
+async fn the_service_answers_500_if_a_second_lock_is_busy_after_the_charge() {
+    let server = testkit::Redis::start();
+    let mut service = Service::start(&server.url());
+    let client = tenure::open(&testkit::patient(&server.url())).await.unwrap();
+    let _busy = client.lock("ledger").await.unwrap();
+    assert_eq!(service.pay(1), 500);
+    let failure = service.failure();
+    assert!(failure.contains("ledger"), "{failure}");
+}
+
+#[test]
+fn the_service_stops_the_work_and_answers_500_if_its_lock_is_lost() {
+    let server = testkit::Redis::start();
+    let mut service = Service::start(&server.url());
+    let client = tenure::block_on(tenure::open(&testkit::patient(&server.url()))).unwrap();
+    let _busy = tenure::block_on(client.lock("ledger")).unwrap();
+    std::thread::scope(|threads| {
+        let request = threads.spawn(|| service.pay(1));
+        // The work has begun once it waits for the ledger.
+        while tenure::block_on(client.info("ledger")).unwrap().waiters.is_empty() {
+            assert!(!request.is_finished(), "the request has ended before it waited for the ledger");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        tenure::block_on(client.break_lock("order-1")).unwrap();
+        assert_eq!(request.join().unwrap(), 500);
+    });
+    let failure = service.failure();
+    assert!(failure.contains("order-1") && failure.contains("no longer held"), "{failure}");
 }
 
 #[test]

@@ -3,22 +3,40 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing::post};
-use tenure::{Client, ErrorKind, WorkError};
+use tenure::{Client, ErrorKind, Fence, WorkError};
 use tokio::signal::unix::{SignalKind, signal};
 
 async fn pay(State(client): State<Client>, Path(order): Path<u64>) -> Result<String, StatusCode> {
     let lock = client.lock(format!("order-{order}")).timeout(Duration::from_secs(2));
-    let paid = lock.run(async |guard| Ok(format!("paid with fence {}", guard.fence()))).await;
-    paid.map_err(status)
+    let guard = lock.await.map_err(not_begun)?;
+    match guard.protect(charge(&client, order, guard.fence())).await {
+        Ok(Ok(receipt)) => Ok(receipt),
+        Ok(Err(error)) => Err(failed(error)),
+        Err(lost) => Err(failed(lost.into())),
+    }
 }
 
-fn status(error: WorkError) -> StatusCode {
-    eprintln!("the request failed: {error}");
-    match error.downcast_ref().map(tenure::Error::kind) {
-        Some(ErrorKind::Timeout) => StatusCode::CONFLICT,
-        Some(ErrorKind::Unavailable | ErrorKind::NoReply | ErrorKind::Overloaded) => StatusCode::SERVICE_UNAVAILABLE,
+/// The work. It takes a second lock after it has charged the card.
+async fn charge(client: &Client, order: u64, fence: Fence) -> Result<String, WorkError> {
+    let receipt = format!("order {order} is paid with fence {fence}");
+    let _ledger = client.lock("ledger").timeout(Duration::from_secs(5)).await?;
+    Ok(receipt)
+}
+
+/// The handler did not get its lock, so the work has not begun, and the caller may try again.
+fn not_begun(error: tenure::Error) -> StatusCode {
+    eprintln!("the work has not begun: {error}");
+    match error.kind() {
+        ErrorKind::Timeout => StatusCode::CONFLICT,
+        ErrorKind::Unavailable | ErrorKind::NoReply | ErrorKind::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     }
+}
+
+/// The work has failed, or a loss of the lock has stopped it. Some of it may be done.
+fn failed(error: WorkError) -> StatusCode {
+    eprintln!("the work has failed: {error}");
+    StatusCode::INTERNAL_SERVER_ERROR
 }
 
 #[tokio::main]
@@ -40,7 +58,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     })?;
 
     let app = Router::new().route("/orders/{order}/pay", post(pay)).with_state(client.clone());
-    let (job, candidate) = (cleaning.clone(), leading.clone());
+    let job = cleaning.clone();
+    let candidate = leading.clone();
     let shutdown = async move {
         tokio::select! {
             _ = terminate.recv() => {}
