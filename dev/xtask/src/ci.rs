@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::Instant;
 
+use crate::passed::Passed;
 use crate::run::{command, output, read, run, target_folder};
 use crate::test::{self, Tier};
 use crate::{
@@ -54,13 +55,18 @@ const OF_A_RELEASE: &[Step] = &[
 /// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each group in one process.
 const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "docs"], &["loom"]];
 
+/// These steps write the files of a release. Each run makes them again, so that none is left from another commit.
+const MAKE_FILES: [&str; 2] = ["crates", "package"];
+
 /// Runs the steps of a change, or those named.
 pub(crate) fn main(args: &[&str]) -> Outcome {
     let (named, skipped) = names(args)?;
     servers::ensure_protoc()?;
     let mut table = Table { skipped, ..Table::default() };
     if !named.is_empty() {
-        steps().filter(|step| named.contains(&step.0)).for_each(|step| table.run(step));
+        for step in steps().filter(|step| named.contains(&step.0)) {
+            table.run(step);
+        }
         return table.outcome();
     }
     let mut beside = Vec::new();
@@ -68,7 +74,9 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
         match BESIDE_TESTS.into_iter().find(|group| group.contains(&step.0)) {
             Some(group) if group[0] == step.0 => beside.push((group, Instant::now(), start_beside_tests(group, args))),
             Some(_) => {}
-            None => table.run(step),
+            None => {
+                table.run(step);
+            }
         }
     }
     for (group, since, child) in beside {
@@ -77,7 +85,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     table.outcome()
 }
 
-/// Runs all steps. One that cannot run on this machine fails, unless it is skipped by name.
+/// Runs all steps that have not passed on this commit. One that cannot run on this machine fails, unless it is skipped by name.
 pub(crate) fn release(args: &[&str]) -> Outcome {
     let (named, skipped) = names(args)?;
     if let [name, ..] = named[..] {
@@ -87,9 +95,19 @@ pub(crate) fn release(args: &[&str]) -> Outcome {
     servers::ensure_protoc()?;
     let _ = std::fs::remove_dir_all(package::dist()?);
     let mut table = Table { skipped, is_release: true, ..Table::default() };
-    steps().for_each(|step| table.run(step));
+    let passed = Passed::on_this_commit()?;
+    for step in steps() {
+        let name = step.0;
+        if MAKE_FILES.contains(&name) {
+            table.run(step);
+        } else if let Some(remark) = passed.remark(name) {
+            table.rows += &format!("\n{name:24}ok      earlier  {remark}");
+        } else if let Some(remark) = table.run(step) {
+            passed.add(name, &remark)?;
+        }
+    }
     // The files of a failed or incomplete release must not look ready.
-    if table.errors.is_empty() && !table.skipped.iter().any(|name| ["crates", "package"].contains(name)) {
+    if table.errors.is_empty() && !table.skipped.iter().any(|name| MAKE_FILES.contains(name)) {
         table.run(&("checksums", package::checksums));
     }
     table.outcome()
@@ -123,14 +141,20 @@ struct Table<'a> {
 }
 
 impl Table<'_> {
-    fn run(&mut self, (name, step): &Step) {
+    /// Returns the step's remark if it has run and passed.
+    fn run(&mut self, (name, step): &Step) -> Option<String> {
         if self.skipped.contains(name) {
             self.rows += &format!("\n{name:24}skipped");
-            return;
+            return None;
         }
         println!("\n== {name}");
         let since = Instant::now();
-        self.add(name, since, step().inspect_err(|error| println!("{error}")));
+        let outcome = step();
+        if let Err(error) = &outcome {
+            println!("{error}");
+        }
+        self.add(name, since, outcome.clone());
+        outcome.ok().filter(|remark| !remark.contains(NOT_RUN))
     }
 
     fn add(&mut self, name: &str, since: Instant, outcome: Outcome) {
@@ -196,7 +220,8 @@ mod tests {
         let steps: [Step; 2] = [("wine", || Ok(format!("{NOT_RUN}: no tool"))), ("fmt", || Ok("later".to_owned()))];
         let run = |is_release, args| {
             let mut table = Table { skipped: names(args).unwrap().1, is_release, ..Table::default() };
-            steps.iter().for_each(|step| table.run(step));
+            let passed: Vec<_> = steps.iter().filter_map(|step| table.run(step)).collect();
+            assert_eq!(passed, ["later"], "only a step that has run counts as passed");
             table.outcome()
         };
         let error = run(true, &[]).unwrap_err();

@@ -46,12 +46,37 @@ pub(crate) fn deny() -> Outcome {
     run(&mut cargo_deny("check bans licenses sources")?).map(|()| String::new())
 }
 
-/// Unlike the other checks of cargo-deny, this one needs a git host.
+/// Unlike the other checks of cargo-deny, this one needs a git host, or a clone of the database in the folder `ADVISORY_DB`.
 pub(crate) fn advisories() -> Outcome {
-    if run(cargo_deny("fetch db")?.env("GIT_TERMINAL_PROMPT", "0")).is_err() {
-        return Ok(format!("{NOT_RUN}: their database cannot be fetched from here"));
+    let mut fetch = cargo_deny("fetch db")?;
+    fetch.env("GIT_TERMINAL_PROMPT", "0");
+    let remark = if let Ok(folder) = std::env::var("ADVISORY_DB") {
+        let date = date_of_advisories(&folder)?;
+        let folder = std::path::absolute(&folder).map_err(|error| format!("ADVISORY_DB={folder}: {error}"))?;
+        // cargo-deny takes no folder, so git gets one in place of the address.
+        fetch.env("GIT_CONFIG_COUNT", "1");
+        fetch.env("GIT_CONFIG_KEY_0", format!("url.{}.insteadOf", folder.display()));
+        fetch.env("GIT_CONFIG_VALUE_0", "https://github.com/RustSec/advisory-db");
+        run(&mut fetch)?;
+        format!("with the database of {date}")
+    } else if run(&mut fetch).is_ok() {
+        String::new()
+    } else {
+        return Ok(format!(
+            "{NOT_RUN}: their database cannot be fetched from here, and ADVISORY_DB names no clone of it"
+        ));
+    };
+    run(&mut cargo_deny("check --disable-fetch advisories")?)?;
+    Ok(remark)
+}
+
+/// The date of the last commit with an advisory. Any other repository would pass the check without one, so it is refused.
+fn date_of_advisories(folder: &str) -> Result<String, String> {
+    let log = ["-C", folder, "log", "-1", "--format=%cs", "--", "crates/*/RUSTSEC-*.md"];
+    match output(command("git").args(log)) {
+        Some(date) if !date.trim().is_empty() => Ok(date.trim().to_owned()),
+        _ => Err(format!("ADVISORY_DB={folder} has no advisories. Name a git clone of RustSec's advisory-db")),
     }
-    run(&mut cargo_deny("check advisories")?).map(|()| String::new())
 }
 
 fn cargo_deny(args: &str) -> Result<Command, String> {

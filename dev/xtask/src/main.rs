@@ -3,7 +3,7 @@
 //! | file | command |
 //! | --- | --- |
 //! | `test/` | `test`; `servers.rs` and `install.sh` install the servers that it needs |
-//! | `ci.rs` | `ci` and `release`, with steps in `lint.rs`, `tree.rs`, `subcommands.rs`, `systems.rs` and `kubernetes.rs` |
+//! | `ci.rs` | `ci` and `release`, with steps in `lint.rs`, `tree.rs`, `subcommands.rs`, `systems.rs` and `kubernetes.rs`; `passed.rs` remembers those of a release |
 //! | `layers.rs` | `layers`; `imports.rs` reads the imports |
 //! | `simulate.rs`, `chaos.rs`, `compat.rs`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `bugs.rs` | `simulate --bugs`, `chaos --bugs` |
@@ -26,6 +26,7 @@ mod layers;
 mod lint;
 mod notices;
 mod package;
+mod passed;
 mod peers;
 mod publish;
 mod run;
@@ -55,7 +56,9 @@ cargo xtask: tests, checks and benchmarks of tenure
       tree layers fmt python deny advisories test build clippy docs loom slow kubernetes page examples kubeconfig.
   cargo xtask release [--skip STEP…]
       Also runs long features systems msrv cfg crates servers compat semver wine simulate bugs deb package, and ends with one
-      table. A step that cannot run on this machine fails, unless it is skipped.
+      table. A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
+      checks that have passed; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder names a clone of
+      RustSec's advisory-db.
   cargo xtask compat [api] [fixtures] [fleet] [--record] [network [OPTION…]]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
