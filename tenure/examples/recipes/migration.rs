@@ -14,10 +14,9 @@ const MIGRATIONS: [&str; 3] = ["create orders", "add orders.state", "index order
 
 /// Each instance calls this when it starts. The schema does not change while it keeps the guard.
 pub(crate) async fn start(client: &Client, schema: &Row<Vec<&'static str>>, known: usize) -> Result<Guard> {
-    let (read, write) = (client.read("schema").build()?, client.write("schema").build()?);
     if schema.get().len() < known {
         // Waits until all old instances have stopped.
-        let guard = write.lock().await?;
+        let guard = client.write("schema").await?;
         // Another instance may have applied some of them while this one waited.
         for migration in &MIGRATIONS[..known] {
             if !schema.read(guard.fence())?.contains(migration) {
@@ -27,7 +26,7 @@ pub(crate) async fn start(client: &Client, schema: &Row<Vec<&'static str>>, know
         }
         guard.release().await?;
     }
-    let guard = read.lock().await?;
+    let guard = client.read("schema").await?;
     match schema.get().len() == known {
         true => Ok(guard),
         false => Err(Error::new(ErrorKind::Unsupported, "a newer instance has changed the schema. Start that version")),

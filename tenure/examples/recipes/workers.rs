@@ -8,10 +8,10 @@ use tenure::store::Store;
 use tenure::{Client, Result};
 
 /// How many videos may be encoded at the same time.
-const SLOTS: u32 = 3;
+const PERMITS: u32 = 3;
 
 pub(crate) async fn encode(client: &Client, video: u32, encoder: impl AsyncFn(u32)) -> Result<()> {
-    let guard = client.semaphore("encoders", SLOTS).await?;
+    let guard = client.semaphore("encoders", PERMITS).await?;
     // A worker that loses its permit stops, because somebody else will get it.
     guard.protect(encoder(video)).await?;
     guard.release().await?;
@@ -32,6 +32,6 @@ pub(crate) async fn show(store: &Arc<dyn Store>) -> Result<()> {
     futures_util::future::join_all(all).await.into_iter().collect::<Result<()>>()?;
     let (most, done) = (most.into_inner(), done.into_inner());
     println!("{done} videos, at most {most} at once");
-    assert_eq!((most, done), (SLOTS, 20), "no permit is granted twice, and none is unused");
+    assert_eq!((most, done), (PERMITS, 20), "no permit is granted twice, and none is unused");
     Ok(())
 }
