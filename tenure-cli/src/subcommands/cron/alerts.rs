@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tenure::job::internals::{Plan, RETRIES};
+use tenure::job::internals::{Alert, Plan, RETRIES};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use super::crontab::Job;
@@ -17,21 +17,24 @@ use crate::shared::store::Choice;
 
 /// How many jobs report at once. After an outage, all lines of a file may have missed slots.
 const PARALLEL: usize = 8;
-/// For so long after a job has ended here, we wait for the store to name its last alerts.
+/// After a job has ended on this machine, we wait this long for the store to return its last alerts.
 const LAST_ALERTS: Duration = Duration::from_secs(3);
 
+/// Something to report, for which no future exists yet.
 enum Duty {
-    /// The alerts in a job's history, for as long as somebody sends the job's latest line.
-    History(Rc<Plan>, watch::Receiver<Rc<Job>>),
-    /// A cause that the store cannot record. It is reported without the store, so each machine does it.
-    Own(Rc<Job>, FailedAttempt),
+    /// The alerts in a job's history. `line` receives the job's latest line, and the duty ends when its sender is dropped.
+    History { plan: Rc<Plan>, line: watch::Receiver<Rc<Job>> },
+    /// A failure that the store cannot record. It is reported without the store, so each machine does it.
+    Unrecorded { job: Rc<Job>, failed: FailedAttempt },
 }
 
 pub(super) struct Alerts<'a> {
     store: &'a Choice,
     log: &'a Log,
     waiting: RefCell<Vec<Duty>>,
+    /// It is notified when [`take_futures`](Self::take_futures) has something new.
     pub(super) added: Notify,
+    /// One permit for each job that may report at once.
     room: Semaphore,
     /// The number of hooks that run.
     running: Cell<usize>,
@@ -42,14 +45,22 @@ pub(super) struct Alerts<'a> {
 
 impl<'a> Alerts<'a> {
     pub(super) fn new(store: &'a Choice, log: &'a Log) -> Self {
-        let (waiting, added, running, in_outage, is_stopping) = Default::default();
-        Self { store, log, waiting, added, room: Semaphore::new(PARALLEL), running, in_outage, is_stopping }
+        Self {
+            store,
+            log,
+            waiting: RefCell::default(),
+            added: Notify::new(),
+            room: Semaphore::new(PARALLEL),
+            running: Cell::new(0),
+            in_outage: RefCell::default(),
+            is_stopping: watch::Sender::new(false),
+        }
     }
 
     /// Reports the alerts in the job's history until the result is dropped. Send each new version of the line to it.
     pub(super) fn follow(&self, plan: Rc<Plan>, job: Rc<Job>) -> watch::Sender<Rc<Job>> {
         let (sender, line) = watch::channel(job);
-        self.add(Duty::History(plan, line));
+        self.add(Duty::History { plan, line });
         sender
     }
 
@@ -61,7 +72,7 @@ impl<'a> Alerts<'a> {
 
     /// Reports a failure that is in no history.
     pub(super) fn unrecorded(&self, job: Rc<Job>, failed: FailedAttempt) {
-        self.add(Duty::Own(job, failed));
+        self.add(Duty::Unrecorded { job, failed });
     }
 
     /// Reports an outage, unless another job has done so with the same hook.
@@ -88,11 +99,11 @@ impl<'a> Alerts<'a> {
     }
 
     /// A future for each duty that was added since the last call.
-    pub(super) fn take(&self) -> impl Iterator<Item = impl Future<Output = ()>> {
+    pub(super) fn take_futures(&self) -> impl Iterator<Item = impl Future<Output = ()>> {
         self.waiting.take().into_iter().map(move |duty| async move {
             match duty {
-                Duty::History(plan, line) => self.report_history(&plan, line).await,
-                Duty::Own(job, failed) => self.report_own(&job, failed).await,
+                Duty::History { plan, line } => self.report_history(&plan, line).await,
+                Duty::Unrecorded { job, failed } => self.report_unrecorded(&job, failed).await,
             }
         })
     }
@@ -102,46 +113,65 @@ impl<'a> Alerts<'a> {
         self.added.notify_one();
     }
 
+    /// Reports each alert in the job's history, until the sender of `line` is dropped.
     async fn report_history(&self, plan: &Plan, mut line: watch::Receiver<Rc<Job>>) {
-        let (alerts, latest) = (plan.alerts(), line.clone());
-        let mut ended = async |grace| {
-            while line.changed().await.is_ok() {}
-            clock::sleep(grace).await;
-        };
+        let alerts = plan.alerts();
         loop {
             tokio::select! {
                 biased;
                 () = alerts.until_due() => {}
-                () = ended(Duration::ZERO) => return,
+                () = after_end_of_job(&mut line, Duration::ZERO) => return,
             }
+            // Report all alerts that are due.
             loop {
-                let (_room, next) = tokio::select! {
-                    next = async { (self.room.acquire().await, alerts.next().await) } => next,
-                    () = ended(LAST_ALERTS) => return,
+                let claim_next = async {
+                    let permit = self.room.acquire().await;
+                    let next = alerts.next().await;
+                    (permit, next)
                 };
-                let (Ok(Some(alert)), job) = (next, latest.borrow().clone()) else { break };
-                if let Some(message) = &alert.message {
-                    let message = format!("{} {message}", clock::timestamp(clock::wall()));
-                    self.log.say(if alert.attempt == 0 { "overdue" } else { "interrupted" }, Some(&job.name), &message);
-                }
-                alerts.settle(&alert, self.run_hook(&job, &(&alert).into()).await).await;
+                let (_permit, next) = tokio::select! {
+                    claimed = claim_next => claimed,
+                    () = after_end_of_job(&mut line, LAST_ALERTS) => return,
+                };
+                // After an error of the store, `until_due` waits for the time to ask again.
+                let Ok(Some(alert)) = next else { break };
+                let job = line.borrow().clone();
+                self.log_alert(&job, &alert);
+                let has_succeeded = self.run_hook(&job, &FailedAttempt::from(&alert)).await;
+                alerts.settle(&alert, has_succeeded).await;
             }
         }
     }
 
-    async fn report_own(&self, job: &Job, failed: FailedAttempt) {
-        let (mut pauses, mut is_stopping) = (RETRIES.into_iter(), self.is_stopping.subscribe());
-        let try_once = async || {
-            let _room = self.room.acquire().await;
-            self.run_hook(job, &failed).await
-        };
-        while !try_once().await
-            && let Some(pause) = pauses.next()
-            && clock::timeout(pause, is_stopping.wait_for(|is_stopping| *is_stopping)).await.is_none()
-        {}
+    fn log_alert(&self, job: &Job, alert: &Alert) {
+        // A failed attempt has no message, because its own machine has logged it.
+        let Some(message) = &alert.message else { return };
+        let is_for_missed_slots = alert.attempt == 0;
+        let event = if is_for_missed_slots { "overdue" } else { "interrupted" };
+        self.log.say(event, Some(&job.name), &format!("{} {message}", clock::timestamp(clock::wall())));
     }
 
-    /// Returns whether it has succeeded.
+    /// Runs the hook until it succeeds, its retries are used up, or we stop.
+    async fn report_unrecorded(&self, job: &Job, failed: FailedAttempt) {
+        let mut pauses = RETRIES.into_iter();
+        let mut is_stopping = self.is_stopping.subscribe();
+        loop {
+            let permit = self.room.acquire().await;
+            let has_succeeded = self.run_hook(job, &failed).await;
+            drop(permit);
+            if has_succeeded {
+                return;
+            }
+            let Some(pause) = pauses.next() else { return };
+            let until_stop = is_stopping.wait_for(|is_stopping| *is_stopping);
+            let has_stopped_in_pause = clock::timeout(pause, until_stop).await.is_some();
+            if has_stopped_in_pause {
+                return;
+            }
+        }
+    }
+
+    /// Runs the job's `--on-failure`, and returns whether it has succeeded.
     async fn run_hook(&self, job: &Job, failed: &FailedAttempt) -> bool {
         self.running.set(self.running.get() + 1);
         let ended = process::hook(job, failed, self.store, self.log).await;
@@ -151,4 +181,11 @@ impl<'a> Alerts<'a> {
         self.log.say("hook-failed", Some(name), &format!("the command of --on-failure for {name} failed: {cause}"));
         false
     }
+}
+
+/// Waits until the sender of `line` is dropped, which ends the job on this machine, and then for `grace`.
+async fn after_end_of_job(line: &mut watch::Receiver<Rc<Job>>, grace: Duration) {
+    // `changed` only fails when the sender is gone.
+    while line.changed().await.is_ok() {}
+    clock::sleep(grace).await;
 }

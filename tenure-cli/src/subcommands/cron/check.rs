@@ -9,28 +9,27 @@ use crate::shared::clock;
 use crate::shared::exit::Result;
 use crate::shared::output::{Output, table};
 
+/// How many of a job's next times are shown.
 const TIMES: usize = 3;
 /// The tasks of Laravel, Crunz, Yii, Magento and Symfony's bundles that start whatever is due in their minute.
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 
 pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
-    let (mut rows, mut values) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut values = Vec::new();
     for job in jobs {
         warn_of_dispatcher(job, out);
-        let (schedule, times) = (job.schedule.to_string(), next_times(job)?);
-        let zone = TimeZone::get(&job.zone).or_else(|_| TimeZoneDatabase::bundled().get(&job.zone));
-        let zone = zone.unwrap_or(TimeZone::UTC);
-        let format = if times.iter().all(|time| time.as_second() % 60 == 0) { "%a %F %R" } else { "%a %F %T" };
-        let local = times.iter().map(|time| zone.to_datetime(*time).strftime(format).to_string());
-        let next = local.collect::<Vec<_>>().join(", ");
-        rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), next, job.command.clone()]);
-        let next: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
+        let schedule = job.schedule.to_string();
+        let times = next_times(job)?;
+        let local_times = in_zone(&times, &job.zone);
+        rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), local_times, job.command.clone()]);
+        let utc_times: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
         values.push(json!({
             "file": job.file,
             "line": job.line,
             "name": job.name,
             "schedule": schedule,
-            "next_slots": next,
+            "next_slots": utc_times,
             "command": job.command,
             "stored_command": job.label,
         }));
@@ -38,12 +37,28 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
     out.print(&values, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
 }
 
+/// The times as a list such as `Fri 2026-03-27 12:15, Fri 2026-03-27 12:30`. It shows seconds if one of the times needs them.
+fn in_zone(times: &[Timestamp], zone_name: &str) -> String {
+    let zone =
+        TimeZone::get(zone_name).or_else(|_| TimeZoneDatabase::bundled().get(zone_name)).unwrap_or(TimeZone::UTC);
+    let are_whole_minutes = times.iter().all(|time| time.as_second() % 60 == 0);
+    let format = if are_whole_minutes { "%a %F %R" } else { "%a %F %T" };
+    let texts: Vec<String> = times.iter().map(|time| zone.to_datetime(*time).strftime(format).to_string()).collect();
+    texts.join(", ")
+}
+
+/// Warns if the job runs one of the [`DISPATCHERS`], unless it does so in the background and with its output redirected.
 fn warn_of_dispatcher(job: &Job, out: Output) {
-    // This leaves out a comment at the end of the line.
-    let command = shlex::split(&job.command).map_or_else(|| job.command.clone(), |words| words.join(" "));
+    // Splitting the command as a shell does leaves out a comment at the end of the line.
+    let command = match shlex::split(&job.command) {
+        Some(words) => words.join(" "),
+        None => job.command.clone(),
+    };
     let mut words = command.split(|letter: char| letter.is_whitespace() || ";&|<>()".contains(letter));
     let Some(dispatcher) = words.find(|word| DISPATCHERS.contains(word)) else { return };
-    if command.ends_with('&') && command.split_once(dispatcher).is_some_and(|(_, rest)| redirects_all_output(rest)) {
+    let is_in_background = command.ends_with('&');
+    let is_redirected = command.split_once(dispatcher).is_some_and(|(_, rest)| redirects_all_output(rest));
+    if is_in_background && is_redirected {
         return;
     }
     let Job { file, line, name, .. } = job;
@@ -58,24 +73,28 @@ fn warn_of_dispatcher(job: &Job, out: Output) {
 
 /// Whether these words redirect both stdout and stderr. `&>` does not count, because `/bin/sh` may read it as `&` and `>`.
 fn redirects_all_output(words: &str) -> bool {
-    let (mut has_stdout, mut has_stderr) = (false, false);
+    let mut redirects_stdout = false;
+    let mut redirects_stderr = false;
     for word in words.split_whitespace() {
         if word.starts_with("2>&1") {
-            has_stderr = has_stdout;
+            // This sends stderr to where stdout leads at this point.
+            redirects_stderr = redirects_stdout;
         } else if word.starts_with("2>") {
-            has_stderr = true;
+            redirects_stderr = true;
         } else if word.contains('>') && !word.contains("&>") {
-            has_stdout = true;
+            redirects_stdout = true;
         }
     }
-    has_stdout && has_stderr
+    redirects_stdout && redirects_stderr
 }
 
 fn next_times(job: &Job) -> Result<Vec<Timestamp>> {
-    let (mut time, mut times) = (clock::unix_ms(clock::wall()) * 1_000, Vec::new());
+    let mut micros = clock::unix_ms(clock::wall()) * 1_000;
+    let mut times = Vec::new();
     for _ in 0..TIMES {
-        time = job.schedule.around(time)?.1;
-        times.push(Timestamp::from_microsecond(time as i64).unwrap_or(Timestamp::MAX));
+        let (_latest_slot, next_slot) = job.schedule.around(micros)?;
+        times.push(Timestamp::from_microsecond(next_slot as i64).unwrap_or(Timestamp::MAX));
+        micros = next_slot;
     }
     Ok(times)
 }

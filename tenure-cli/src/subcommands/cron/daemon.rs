@@ -1,28 +1,27 @@
 //! The life of `tenure cron`: connect, keep the jobs, reload on HUP, and stop on TERM.
 
-use std::future::{pending, poll_fn};
-use std::io;
+use std::future::pending;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::Signal;
 use tenure::Client;
 use tenure::internals::{Layout, opened_after_outage};
 use tenure::job::internals::longest_outage;
-use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::watch;
 
 use super::Cron;
 use super::alerts::Alerts;
-use super::crontab::{self, Crontab, Job};
-use super::jobs::{Jobs, Shared};
+use super::crontab::{self, Crontab};
+use super::jobs::Jobs;
 use super::log::Log;
 use super::reload::{self, Reloader};
 use super::reload_socket::{Request, Socket};
+use super::runner::Runner;
+use super::signals::{self, Received, Signals};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::locking::acquire::LAST_WORDS;
 use crate::shared::output::{Output, count};
@@ -39,41 +38,29 @@ const PARALLEL_ON_POSTGRES: u16 = 8;
 /// Each run needs up to three of our open files, of which there are 1,024 by default.
 const PARALLEL: u16 = 100;
 
-/// Scripts for supercronic reload with USR2.
-const RELOAD: [Signal; 2] = [Signal::SIGHUP, Signal::SIGUSR2];
-const STOP: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT];
-/// By default, these signals would end all schedules without a word. Scripts for logrotate often send USR1.
-const IGNORED: [Signal; 7] = [
-    Signal::SIGUSR1,
-    Signal::SIGALRM,
-    Signal::SIGVTALRM,
-    Signal::SIGPROF,
-    Signal::SIGIO,
-    Signal::SIGXCPU,
-    Signal::SIGXFSZ,
-];
-
-/// Keeps the jobs until a signal stops us. `given` is the value of `--store`.
-pub(super) async fn run(options: &Cron, root: &clap::Command, given: Option<&str>, out: Output) -> Result<()> {
+/// Runs the jobs until a signal stops us. `store_option` is the value of `--store`.
+pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Option<&str>, out: Output) -> Result<()> {
     let mut signals = Signals::default();
-    signals.listen(&RELOAD)?;
-    signals.listen(&IGNORED)?;
+    signals.listen(&signals::RELOAD)?;
+    signals.listen(&signals::IGNORED)?;
     // The file may be a pipe that nobody writes to. So TERM and INT keep their usual effect until we have read it.
     let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
-    signals.listen(&STOP)?;
-    let chosen = reload::store_of(&crontab, given, options)?;
-    chosen.check()?;
-    chosen.warn_of_other_settings(out);
-    let store = folder::follow(&chosen);
+    signals.listen(&signals::STOP)?;
+
+    let chosen_store = reload::store_of(&crontab, store_option, options)?;
+    chosen_store.check()?;
+    chosen_store.warn_of_other_settings(out);
+    // Our working directory may be a link that moves to each new release. The resolved URL means the same store in all of them.
+    let resolved_store = folder::follow(&chosen_store);
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
     let socket = Socket::listen(&log);
     let reloader = Reloader {
         options,
         root,
         log: &log,
-        given,
-        store: &chosen,
-        resolved: &store,
+        store_option,
+        chosen_store: &chosen_store,
+        resolved_store: &resolved_store,
         url_in_crontab: crontab.store_url(),
     };
     let end = serve(options, crontab, reloader, &log, &socket, &mut signals, out).await;
@@ -81,6 +68,7 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, given: Option<&str
     end
 }
 
+/// Connects to the store, and then runs the jobs. We can be reloaded and stopped in both phases.
 async fn serve(
     options: &Cron,
     crontab: Crontab,
@@ -90,7 +78,72 @@ async fn serve(
     signals: &mut Signals,
     out: Output,
 ) -> Result<()> {
-    let store = reloader.resolved;
+    let store = reloader.resolved_store;
+    log_warnings(store, log);
+    let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
+
+    // No job has a scheduler before the store is open. So we raise the alerts ourselves if it stays down for long.
+    let early_alerts = Alerts::new(store, log);
+    let mut early_hooks = FuturesUnordered::new();
+    let started_at = clock::now();
+    let (failures, mut last_failure) = watch::channel(String::new());
+    let mut opening = pin!(open(store, log, &failures, out));
+    let client = loop {
+        tokio::select! {
+            client = &mut opening => break client?,
+            Ok(()) = last_failure.changed() => {
+                for job in &lines {
+                    let down_for = clock::now() - started_at;
+                    if down_for >= longest_outage(&job.schedule, clock::wall()) {
+                        early_alerts.outage(job.clone(), &last_failure.borrow());
+                    }
+                }
+                early_hooks.extend(early_alerts.take_futures());
+            }
+            Some(()) = early_hooks.next() => {}
+            order = next_order(signals, socket, log) => match order {
+                Order::Reload(request) => {
+                    if let Some(new_lines) = reloader.reload(request) {
+                        lines = new_lines;
+                    }
+                }
+                Order::Stop => return Ok(()),
+            },
+        }
+    };
+
+    let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
+    let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
+    let runner = Runner::new(client.clone(), store, log, parallel);
+    let number = count(lines.len(), "job");
+    let file = options.file().display();
+    log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().place()));
+    let mut jobs = Jobs::new(&runner);
+    jobs.replace(lines);
+    loop {
+        tokio::select! {
+            biased;
+            order = next_order(signals, socket, log) => match order {
+                Order::Reload(request) => {
+                    if let Some(new_lines) = reloader.reload(request) {
+                        jobs.replace(new_lines);
+                    }
+                }
+                Order::Stop => break,
+            },
+            // If no job is left, we go on waiting for orders, because a reload may add one.
+            () = async { jobs.drive().await; pending().await } => {}
+            Some(()) = early_hooks.next() => {}
+        }
+    }
+    stop(jobs, options.grace, log, signals).await;
+    // A request that is still under way must not leave a lock behind.
+    clock::timeout(LAST_WORDS, client.close()).await;
+    Ok(())
+}
+
+/// Warns if the jobs will not be shared with other machines, or will not follow a deployment.
+fn log_warnings(store: &Choice, log: &Log) {
     if store.is_default() {
         let why = store.ignored().map(|why| format!(", because {why}")).unwrap_or_default();
         let advice = store.how_to_choose();
@@ -100,76 +153,37 @@ async fn serve(
     if let Some(warning) = folder::warning() {
         log.say("folder-kept", None, &warning);
     }
-    let (alerts, mut hooks, begun) = (Alerts::new(store, log), FuturesUnordered::new(), clock::now());
-    let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
-    let (failure, mut last_failure) = watch::channel(String::new());
-    let mut opening = pin!(open(store, log, &failure, out));
-    let client = loop {
-        tokio::select! {
-            client = &mut opening => break client?,
-            Ok(()) = last_failure.changed() => {
-                let is_long = |job: &&Rc<Job>| clock::now() - begun >= longest_outage(&job.schedule, clock::wall());
-                lines.iter().filter(is_long).for_each(|job| alerts.outage(job.clone(), &failure.borrow()));
-                hooks.extend(alerts.take());
-            }
-            Some(()) = hooks.next() => {}
-            order = next_order(signals, socket, log) => match order {
-                Order::Reload(request) => lines = reloader.reload(request).unwrap_or(lines),
-                Order::Stop => return Ok(()),
-            },
-        }
-    };
-
-    let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
-    let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
-    let shared = Shared::new(client.clone(), store, log, parallel);
-    let (number, file) = (count(lines.len(), "job"), options.file().display());
-    log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().place()));
-    let mut jobs = Jobs::new(&shared);
-    jobs.replace(lines);
-    loop {
-        tokio::select! {
-            biased;
-            order = next_order(signals, socket, log) => match order {
-                Order::Reload(request) => {
-                    if let Some(lines) = reloader.reload(request) {
-                        jobs.replace(lines);
-                    }
-                }
-                Order::Stop => break,
-            },
-            () = async { jobs.keep().await; pending().await } => {}
-            Some(()) = hooks.next() => {}
-        }
-    }
-    stop(jobs, options.grace, log, signals).await;
-    // A request that is still under way must not leave a lock behind.
-    clock::timeout(LAST_WORDS, client.close()).await;
-    Ok(())
 }
 
 enum Order {
-    /// A signal has no request that waits for an answer.
+    /// It has a request if `tenure cron --reload` waits for an answer, and none if a signal has given the order.
     Reload(Option<Request>),
     Stop,
 }
 
 async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order {
     tokio::select! {
-        signal = signals.next(log) => if signal == Signal::SIGHUP { Order::Reload(None) } else { Order::Stop },
+        received = signals.next(log) => match received {
+            Received::Reload => Order::Reload(None),
+            Received::Stop(_) => Order::Stop,
+        },
         request = socket.next() => Order::Reload(Some(request)),
     }
 }
 
 /// Opens the store, reports our start to systemd, and waits for the store as long as it is down.
-async fn open(store: &Choice, log: &Log, last_failure: &watch::Sender<String>, out: Output) -> Result<Client> {
+///
+/// From the second attempt on, it sends the message of each failure to `failures`.
+async fn open(store: &Choice, log: &Log, failures: &watch::Sender<String>, out: Output) -> Result<Client> {
+    // A store that is down is no error here, because systemd would take an error for a failed start.
     let first_attempt = async {
         match store.open().await {
+            Ok(client) => Ok(Some(client)),
             Err(failure) if failure.is_transient => {
                 log.say("store-down", None, &format!("waiting for the store: {}", failure.message));
                 Ok(None)
             }
-            opened => opened.map(Some),
+            Err(failure) => Err(failure),
         }
     };
     if let Some(client) = systemd::report_start_after(first_attempt, out).await? {
@@ -182,7 +196,9 @@ async fn open(store: &Choice, log: &Log, last_failure: &watch::Sender<String>, o
                 opened_after_outage(&client);
                 return Ok(client);
             }
-            Err(failure) if failure.is_transient => _ = last_failure.send_replace(failure.message),
+            Err(failure) if failure.is_transient => {
+                failures.send_replace(failure.message);
+            }
             Err(failure) => return Err(failure),
         }
     }
@@ -190,59 +206,21 @@ async fn open(store: &Choice, log: &Log, last_failure: &watch::Sender<String>, o
 
 /// Starts no further run, and ends the running ones after the grace.
 async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Signals) {
-    let running = jobs.stop();
-    if running > 0 {
-        let (running, grace) = (count(running, "running job"), duration::text(grace));
+    let runs = jobs.stop();
+    if runs > 0 {
+        let running = count(runs, "running job");
+        let grace = duration::text(grace);
         log.say("stopping", None, &format!("stopping: waiting up to {grace} for {running}"));
     }
     for (limit, signal) in [(grace, Signal::SIGTERM), (LAST_CHANCE, Signal::SIGKILL)] {
         tokio::select! {
             biased;
-            () = jobs.keep() => return,
+            () = jobs.drive() => return,
             () = clock::sleep(limit) => {}
-            // A second TERM does not shorten the wait: timeout(1) sends each signal twice.
-            () = async { while signals.next(log).await != Signal::SIGINT {} } => {}
+            // Only INT shortens the wait. A second TERM does not, because timeout(1) sends each signal twice.
+            () = signals.until_interrupt(log) => {}
         }
         jobs.signal(signal);
     }
-    clock::timeout(LAST_CHANCE, jobs.keep()).await;
-}
-
-/// The signals that we catch. Unlike `tenure run`, we also hear HUP under nohup.
-#[derive(Default)]
-struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    fn listen(&mut self, signals: &[Signal]) -> Result<()> {
-        let cannot_listen = |error: io::Error| Failure::system("cannot listen for signals", error);
-        for &signal in signals {
-            self.0.push((signal, unix::signal(SignalKind::from_raw(signal as i32)).map_err(cannot_listen)?));
-        }
-        // Our parent may have blocked them. Without CHLD, we would not notice the end of a run.
-        let heard: SigSet = signals.iter().copied().chain([Signal::SIGCHLD]).collect();
-        heard.thread_unblock().map_err(|error| cannot_listen(error.into()))
-    }
-
-    /// The next signal that stops us, or HUP for each one that reloads.
-    async fn next(&mut self, log: &Log) -> Signal {
-        loop {
-            let received = poll_fn(|context| {
-                let signal = self
-                    .0
-                    .iter_mut()
-                    .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-                signal.map_or(Poll::Pending, Poll::Ready)
-            });
-            match received.await {
-                signal if RELOAD.contains(&signal) => return Signal::SIGHUP,
-                signal if STOP.contains(&signal) => return signal,
-                // Our log may be the file that is too large, and then a message would cause the next signal.
-                Signal::SIGXFSZ => {}
-                signal => {
-                    let message = format!("ignored {signal}. Send HUP to reload the file, or TERM to stop");
-                    log.say("signal-ignored", None, &message);
-                }
-            }
-        }
-    }
+    clock::timeout(LAST_CHANCE, jobs.drive()).await;
 }

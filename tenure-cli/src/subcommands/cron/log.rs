@@ -1,7 +1,7 @@
 //! The output of `tenure cron`: its own messages, the start and the end of each run, and the lines of its jobs with their names.
 //!
-//! Threads do all the writing, so schedules and signals go on if nobody reads our output. A job that prints only waits for a short
-//! time then: it holds its lock, so no other machine could run it either.
+//! Threads do all the writing, so schedules and signals go on if nobody reads our output. A job that prints then waits only for a short
+//! time, after which its lines are dropped. A job that waited would hold its lock, so that no other machine could run it either.
 
 use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write, stderr, stdout};
 use std::os::unix::process::ExitStatusExt;
@@ -33,13 +33,33 @@ const LAST_LINES: Duration = Duration::from_secs(2);
 /// A first attempt that begins later than this after its slot is a catch-up.
 const ON_TIME: Duration = Duration::from_secs(5);
 
-/// An attempt with the time of its start, or the error that has prevented it.
-type Announced = Result<(Began, Instant), String>;
+/// The first line on the stdout of a `tenure run`, which is for us.
+pub(super) enum Announcement {
+    /// The run has begun an attempt, and we have learnt of it `at` that moment.
+    Attempt { began: Began, at: Instant },
+    /// This error has prevented the attempt.
+    Error(String),
+}
 
 #[derive(Clone, Copy)]
 pub(super) enum Stream {
     Stdout,
     Stderr,
+}
+
+impl Stream {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Stdout => "stdout",
+            Self::Stderr => "stderr",
+        }
+    }
+}
+
+/// A line for one of our own streams, with its line end.
+struct Line {
+    stream: Stream,
+    bytes: Vec<u8>,
 }
 
 pub(super) struct Log {
@@ -53,8 +73,10 @@ struct Printer {
     out: Output,
     /// Whether to leave out the starts and ends of runs.
     is_quiet: bool,
+    /// Our own messages. This queue has no limit.
     messages: Sender<String>,
-    lines: SyncSender<(Stream, Vec<u8>)>,
+    /// The lines of jobs, and the starts and ends of runs. This queue holds [`QUEUE`] lines.
+    lines: SyncSender<Line>,
     writing: Arc<Mutex<Option<Writing>>>,
 }
 
@@ -66,11 +88,12 @@ struct Writing {
 
 impl Log {
     pub(super) fn start(out: Output, is_quiet: bool) -> io::Result<Self> {
-        let ((messages, of_messages), (lines, queue)) = (start_writer()?, sync_channel(QUEUE));
+        let (messages, message_writer) = start_writer()?;
+        let (lines, queue) = sync_channel(QUEUE);
         let printer = Printer { out, is_quiet, messages, lines, writing: Arc::default() };
         let writing = printer.writing.clone();
-        let of_lines = thread::Builder::new().spawn(move || write_lines(queue, &writing))?;
-        Ok(Self { printer, writers: [of_messages, of_lines] })
+        let line_writer = thread::Builder::new().spawn(move || write_lines(queue, &writing))?;
+        Ok(Self { printer, writers: [message_writer, line_writer] })
     }
 
     /// Prints a message to stderr. `name` is the job that it is about.
@@ -86,30 +109,36 @@ impl Log {
     /// A pipe whose lines are printed with the job's name, until all processes have closed it.
     pub(super) fn pipe(&self, name: &str, stream: Stream) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
-        let (name, printer) = (name.to_owned(), self.printer.clone());
+        let name = name.to_owned();
+        let printer = self.printer.clone();
         thread::Builder::new().spawn(move || relay(BufReader::new(reader), &name, stream, &printer))?;
         Ok(writer)
     }
 
-    /// The same for the stdout of a `tenure run`. If the run announces an attempt there, this logs the start and sends the
-    /// announcement.
-    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Announced>)> {
-        let ((reader, writer), (sender, receiver)) = (io::pipe()?, oneshot::channel());
-        let (name, printer) = (name.to_owned(), self.printer.clone());
+    /// The same for the stdout of a `tenure run`. If its first line is an [`Announcement`], the receiver gets that, and the line is not
+    /// printed. The start of an attempt is logged.
+    pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Announcement>)> {
+        let (reader, writer) = io::pipe()?;
+        let (sender, receiver) = oneshot::channel();
+        let name = name.to_owned();
+        let printer = self.printer.clone();
         thread::Builder::new().spawn(move || {
-            let (mut reader, mut first) = (BufReader::new(reader), Vec::new());
-            let _ = reader.by_ref().take(PIECE).read_until(b'\n', &mut first);
-            match serde_json::from_slice(&first) {
-                Ok(began) => {
-                    printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
-                    let _ = sender.send(Ok((began, clock::now())));
-                    first.clear();
-                }
-                Err(_) => {
-                    _ = serde_json::from_slice(&first).map(|error| sender.send(Err(error))).map(|_| first.clear())
-                }
+            let mut reader = BufReader::new(reader);
+            let mut first_line = Vec::new();
+            let _ = reader.by_ref().take(PIECE).read_until(b'\n', &mut first_line);
+            if let Ok(began) = serde_json::from_slice::<Began>(&first_line) {
+                printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
+                let _ = sender.send(Announcement::Attempt { began, at: clock::now() });
+                first_line.clear();
+            } else if let Ok(error) = serde_json::from_slice::<String>(&first_line) {
+                let _ = sender.send(Announcement::Error(error));
+                first_line.clear();
+            } else {
+                // The receiver learns now that there is no announcement, and not only when the pipe closes.
+                drop(sender);
             }
-            relay(first.as_slice().chain(reader), &name, Stream::Stdout, &printer);
+            let output = first_line.as_slice().chain(reader);
+            relay(output, &name, Stream::Stdout, &printer);
         })?;
         Ok((writer, receiver))
     }
@@ -123,13 +152,15 @@ impl Log {
             "signal": status.signal(),
             "duration_ms": clock::ms(took),
         });
-        let text = match status.success() {
-            true => format!("succeeded after {}", duration::text(took)),
-            false => format!("failed after {}: {}", duration::text(took), Ending::from(status)),
+        let text = if status.success() {
+            format!("succeeded after {}", duration::text(took))
+        } else {
+            format!("failed after {}: {}", duration::text(took), Ending::from(status))
         };
         self.printer.report_run(name, began, event, &text);
     }
 
+    /// Waits a short time for the last lines to be written.
     pub(super) async fn finish(self) {
         drop(self.printer);
         let written = async {
@@ -161,7 +192,8 @@ impl Printer {
         let mut message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
         let is_catch_up = attempt == 1 && delay > ON_TIME;
         if is_catch_up {
-            message += &format!(" as a catch-up, {} late", duration::text(Duration::from_secs(delay.as_secs())));
+            let whole_seconds = Duration::from_secs(delay.as_secs());
+            message += &format!(" as a catch-up, {} late", duration::text(whole_seconds));
         }
         event["time"] = json!(time);
         event["name"] = json!(name);
@@ -170,7 +202,8 @@ impl Printer {
         event["attempts"] = json!(attempts);
         event["catch_up"] = json!(is_catch_up);
         event["message"] = json!(message);
-        let line = (Stream::Stderr, (self.out.line(&event, &message) + "\n").into_bytes());
+        let bytes = (self.out.line(&event, &message) + "\n").into_bytes();
+        let line = Line { stream: Stream::Stderr, bytes };
         if let Err(TrySendError::Full(line)) = self.lines.try_send(line) {
             // The caller keeps the schedules, so it must not wait.
             let printer = self.clone();
@@ -178,13 +211,14 @@ impl Printer {
         }
     }
 
-    /// Waits for room in the queue, unless our reader has stopped.
-    fn print(&self, mut line: (Stream, Vec<u8>)) {
+    /// Queues the line, and waits for room if the queue is full. Drops the line if our reader has stopped.
+    fn print(&self, mut line: Line) {
         while let Err(TrySendError::Full(unsent)) = self.lines.try_send(line) {
             if let Some(writing) = &mut *self.writing.lock()
                 && clock::now() - writing.since >= DROP_AFTER
             {
-                if !std::mem::replace(&mut writing.has_dropped_others, true) {
+                if !writing.has_dropped_others {
+                    writing.has_dropped_others = true;
                     let message = "nobody reads our output, so the lines of jobs are dropped until it is read again";
                     self.say("output-dropped", None, message);
                 }
@@ -197,36 +231,49 @@ impl Printer {
 }
 
 /// One thread writes to both streams, because they often lead to one pipe, where the long lines of two threads would mix.
-fn write_lines(queue: Receiver<(Stream, Vec<u8>)>, writing: &Mutex<Option<Writing>>) {
-    let set = |state| *writing.lock() = state;
-    for (stream, line) in queue {
-        set(Some(Writing { since: clock::now(), has_dropped_others: false }));
+fn write_lines(queue: Receiver<Line>, writing: &Mutex<Option<Writing>>) {
+    for Line { stream, bytes } in queue {
+        let since = clock::now();
+        *writing.lock() = Some(Writing { since, has_dropped_others: false });
         // Jobs go on if our output is closed.
         let _ = match stream {
-            Stream::Stdout => stdout().write_all(&line),
-            Stream::Stderr => stderr().write_all(&line),
+            Stream::Stdout => stdout().write_all(&bytes),
+            Stream::Stderr => stderr().write_all(&bytes),
         };
-        set(None);
+        *writing.lock() = None;
     }
 }
 
+/// Prints each line from the `pipe` with the job's name, until the pipe is closed.
 fn relay(mut pipe: impl BufRead, name: &str, stream: Stream, printer: &Printer) {
-    let (prefix, mut piece) = (format!("{}: ", printable(name)), Vec::new());
-    while pipe.by_ref().take(PIECE).read_until(b'\n', &mut piece).is_ok() && !piece.is_empty() {
-        // A character must not be cut in two.
-        let whole = match std::str::from_utf8(&piece) {
-            Err(error) if error.error_len().is_none() && piece.len() as u64 >= PIECE => error.valid_up_to(),
-            _ => piece.len(),
-        };
-        let text = piece[..whole].strip_suffix(b"\n").unwrap_or(&piece[..whole]);
-        let mut line = if printer.out.json {
-            let (stream, text) = (["stdout", "stderr"][stream as usize], String::from_utf8_lossy(text));
-            output::json(&json!({ "event": "output", "name": name, "stream": stream, "text": text })).into_bytes()
+    let prefix = format!("{}: ", printable(name));
+    let mut piece = Vec::new();
+    loop {
+        let read = pipe.by_ref().take(PIECE).read_until(b'\n', &mut piece);
+        if read.is_err() || piece.is_empty() {
+            return;
+        }
+        let length = length_without_cut_character(&piece);
+        let text = &piece[..length];
+        let text = text.strip_suffix(b"\n").unwrap_or(text);
+        let mut bytes = if printer.out.json {
+            let text = String::from_utf8_lossy(text);
+            let event = json!({ "event": "output", "name": name, "stream": stream.name(), "text": text });
+            output::json(&event).into_bytes()
         } else {
             [prefix.as_bytes(), text].concat()
         };
-        line.push(b'\n');
-        printer.print((stream, line));
-        piece.drain(..whole);
+        bytes.push(b'\n');
+        printer.print(Line { stream, bytes });
+        // The first bytes of a cut character stay, and begin the next piece.
+        piece.drain(..length);
     }
+}
+
+/// The length of the piece, without the first bytes of a character that the limit of [`PIECE`] has cut in two.
+fn length_without_cut_character(piece: &[u8]) -> usize {
+    let Err(error) = std::str::from_utf8(piece) else { return piece.len() };
+    let ends_within_character = error.error_len().is_none();
+    let is_full = piece.len() as u64 >= PIECE;
+    if ends_within_character && is_full { error.valid_up_to() } else { piece.len() }
 }

@@ -4,23 +4,30 @@
 //!   tenure cron FILE
 //!     ├── read the jobs                                  crontab/
 //!     ├── with --check: print them, and exit             check.rs
-//!     ├── connect, wait for signals, and stop on TERM    daemon.rs
+//!     ├── connect, wait for signals, and stop on TERM    daemon.rs, signals.rs
 //!     ├── choose the store, and reload on HUP            reload.rs
 //!     ├── answer `tenure cron --reload`                  reload_socket.rs
-//!     ├── for each job: wait until a slot is due         jobs.rs, by the library's scheduler
+//!     ├── add and remove jobs                            jobs.rs
+//!     ├── for each job: wait until a slot is due         runner.rs, by the library's scheduler
+//!     ├── wait for --parallel, and for the store         room.rs, outage.rs
 //!     ├── for each alert: run --on-failure               alerts.rs
-//!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, log.rs
+//!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, environment.rs, log.rs
 //! ```
 
 mod alerts;
 mod check;
 mod crontab;
 mod daemon;
+mod environment;
 mod jobs;
 mod log;
+mod outage;
 mod process;
 mod reload;
 mod reload_socket;
+mod room;
+mod runner;
+mod signals;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -49,7 +56,7 @@ pub(crate) struct Cron {
     reload: bool,
 
     /// The application, with which the default names of jobs begin [env: TENURE_APP] [default: the file's name]
-    #[arg(long, value_name = "NAME", value_parser = app)]
+    #[arg(long, value_name = "NAME", value_parser = parse_app)]
     app: Option<String>,
 
     /// The time zone of lines without CRON_TZ, such as Europe/Berlin [default: this machine's]
@@ -88,7 +95,7 @@ impl Cron {
     }
 }
 
-fn app(name: &str) -> Result<String, String> {
+fn parse_app(name: &str) -> Result<String, String> {
     let is_plain = name.starts_with(char::is_alphanumeric) && !name.contains(char::is_whitespace) && name.len() <= 128;
     if is_plain {
         return Ok(name.to_owned());
@@ -100,11 +107,12 @@ fn app(name: &str) -> Result<String, String> {
 /// `store` is the value of `--store`.
 pub(crate) async fn cron(store: Option<&str>, options: &Cron, root: fn() -> Command, out: Output) -> Result<u8> {
     if options.reload {
-        return reload_socket::ask().map(|()| 0);
-    }
-    if options.check {
+        reload_socket::ask()?;
+    } else if options.check {
         let crontab = crontab::read(options, &root(), &|event, text| out.report(event, text))?;
-        return check::print(&crontab.jobs, out).map(|()| 0);
+        check::print(&crontab.jobs, out)?;
+    } else {
+        daemon::run(options, &root(), store, out).await?;
     }
-    daemon::run(options, &root(), store, out).await.map(|()| 0)
+    Ok(0)
 }

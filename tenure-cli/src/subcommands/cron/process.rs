@@ -1,35 +1,29 @@
 //! One attempt at a job: a `tenure run` as a process of its own, which takes the lock, supervises the command and records its end.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::future::pending;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::rc::Rc;
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, Uid, User};
+use nix::unistd::Pid;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::sync::watch;
 
 use super::crontab::Job;
-use super::log::{Log, Stream};
-use super::reload_socket;
+use super::environment::{self, DEFAULT_SHELL};
+use super::log::{Announcement, Log, Stream};
 use crate::shared::attempt::Began;
 use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::process::exec::{explain_own_start, this_program};
 use crate::shared::process::signals::KILL_COMMAND;
-use crate::shared::process::{folder, systemd};
-use crate::shared::store::{Choice, kubernetes, op_timeout};
+use crate::shared::store::Choice;
 
-const SHELL: &str = "/bin/sh";
-/// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
-const HIDDEN: &str = "TENURE_CRON_";
 /// After the order to kill its command, a run has this long to record that and to release its lock.
 const LAST_STEPS: Duration = Duration::from_secs(4);
 
@@ -52,50 +46,72 @@ pub(super) struct Ended {
 
 /// Runs the attempt to its end, and logs its start and its end. Each new value of `signals` is sent to its command.
 pub(super) async fn run(
-    order @ Order { job, .. }: &Order,
+    order: &Order,
     store: &Choice,
     log: &Log,
     signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<Ended> {
-    let ends = signal(SignalKind::child())?;
-    let ((stdout, began), stderr) = (log.stdout_of_run(&job.name)?, log.pipe(&job.name, Stream::Stderr)?);
-    let child = command(order, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn();
-    let child = child.map_err(explain_own_start)?;
-    let status = wait(child, ends, signals).await?;
-    let announced = began.await.ok().transpose();
-    let (began, start) = announced.clone().unwrap_or_default().unzip();
-    let ended = Ended { status, began, error: announced.err() };
-    if let Some((began, start)) = ended.began.zip(start) {
-        log.run_ended(&job.name, began, ended.status, clock::now() - start);
+    let job = &order.job;
+    let child_signals = signal(SignalKind::child())?;
+    let (stdout, announcement) = log.stdout_of_run(&job.name)?;
+    let stderr = log.pipe(&job.name, Stream::Stderr)?;
+    // The `Command` owns our copies of the pipes. It is dropped with this statement, so that the pipes close when the run ends.
+    let spawned = command(order, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn();
+    let child = spawned.map_err(explain_own_start)?;
+    let status = wait(child, child_signals, signals).await?;
+    match announcement.await.ok() {
+        Some(Announcement::Attempt { began, at }) => {
+            log.run_ended(&job.name, began, status, clock::now() - at);
+            Ok(Ended { status, began: Some(began), error: None })
+        }
+        Some(Announcement::Error(error)) => Ok(Ended { status, began: None, error: Some(error) }),
+        None => Ok(Ended { status, began: None, error: None }),
     }
-    Ok(ended)
 }
 
+/// Waits for the end of the `run`, and sends it each new value of `signals`.
 async fn wait(
     mut run: Child,
-    mut ends: unix::Signal,
+    mut child_signals: unix::Signal,
     mut signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<ExitStatus> {
-    let (pid, mut kill_at) = (Pid::from_raw(run.id() as i32), None);
+    let pid = Pid::from_raw(run.id() as i32);
+    let mut kill_at = None;
     loop {
         if let Some(status) = run.try_wait()? {
             return Ok(status);
         }
         tokio::select! {
-            _ = ends.recv() => {}
-            Ok(()) = signals.changed() => match *signals.borrow() {
-                // Only the run knows all processes of its command.
-                Some(Signal::SIGKILL) => {
-                    let _ = kill(pid, KILL_COMMAND).and_then(|()| kill(pid, Signal::SIGCONT));
+            // One of our children has ended, which may be this run.
+            _ = child_signals.recv() => {}
+            Ok(()) = signals.changed() => {
+                let signal = *signals.borrow();
+                if signal == Some(Signal::SIGKILL) {
+                    // Only the run knows all processes of its command. So it kills them, and we only kill the run if it takes too long.
+                    let _ = order_to_kill_command(pid);
                     kill_at = Some(clock::now() + LAST_STEPS);
+                } else {
+                    let _ = kill(pid, signal);
                 }
-                signal => _ = kill(pid, signal),
-            },
-            () = clock::sleep_until(kill_at.unwrap_or_else(clock::now)), if kill_at.is_some() => {
+            }
+            () = sleep_until_or_forever(kill_at) => {
                 kill_at = None;
                 run.kill()?;
             }
         }
+    }
+}
+
+fn order_to_kill_command(run: Pid) -> nix::Result<()> {
+    kill(run, KILL_COMMAND)?;
+    // A run that is stopped could not obey.
+    kill(run, Signal::SIGCONT)
+}
+
+async fn sleep_until_or_forever(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => clock::sleep_until(moment).await,
+        None => pending().await,
     }
 }
 
@@ -105,149 +121,62 @@ async fn wait(
 pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
     let prepare = |hook: &mut Command| {
-        hide_service(hook);
-        let has_shell = job.variable("SHELL").is_none_or(|shell| !shell.starts_with('/') || Path::new(shell).is_file());
-        match (job.options.has_own_hook && has_shell).then(|| set_surroundings(hook, job, store)) {
-            Some(Ok(shell)) => hook.args(shell),
-            _ => set_own_surroundings(hook, job, store).args([SHELL, "-c"]),
-        };
-        hook.arg(script);
-        hook.stdout(log.pipe(&job.name, Stream::Stdout)?).stderr(log.pipe(&job.name, Stream::Stderr)?);
+        environment::hide_service(hook);
+        let shell_words = set_hook_environment(hook, job, store);
+        hook.args(shell_words).arg(script);
+        hook.stdout(log.pipe(&job.name, Stream::Stdout)?);
+        hook.stderr(log.pipe(&job.name, Stream::Stderr)?);
         Ok(())
     };
-    hook::run(&job.name, failed, prepare, pending).await
+    let no_signals = pending;
+    hook::run(&job.name, failed, prepare, no_signals).await
 }
 
-fn command(Order { job, zone, slot, is_triggered }: &Order, store: &Choice) -> io::Result<Command> {
-    let time = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
+/// Sets the folder and the variables of a hook, and returns the words that start its shell.
+///
+/// A line's own hook runs like the line's command, if the line's shell and folder exist. Any other hook gets our own environment.
+fn set_hook_environment(hook: &mut Command, job: &Job, store: &Choice) -> Vec<String> {
+    let is_shell_missing =
+        job.variable("SHELL").is_some_and(|shell| shell.starts_with('/') && !Path::new(shell).is_file());
+    if job.options.has_own_hook && !is_shell_missing {
+        // This fails if the folder is missing, and then it has set nothing.
+        let shell_words = environment::set_of_line(hook, job, store);
+        if let Ok(shell_words) = shell_words {
+            return shell_words;
+        }
+    }
+    environment::set_ours(hook, job, store);
+    vec![DEFAULT_SHELL.to_owned(), "-c".to_owned()]
+}
+
+/// The `tenure run` that makes the attempt.
+fn command(order: &Order, store: &Choice) -> io::Result<Command> {
+    let Order { job, zone, slot, is_triggered } = order;
+    let slot_micros = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
-    hide_service(&mut run);
-    run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &time, "--from-cron"]);
-    run.args(is_triggered.then_some("--triggered")).args(&job.options.words);
+    environment::hide_service(&mut run);
+    run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot_micros, "--from-cron"]);
+    if *is_triggered {
+        run.arg("--triggered");
+    }
+    run.args(&job.options.words);
+    // A name from the job's comment is among those words already.
     if job.options.name.is_none() {
         run.arg(&job.name);
     }
-    let shell = set_surroundings(&mut run, job, store)?;
-    run.arg("--").args(shell).arg(&job.command);
+    let shell_words = environment::set_of_line(&mut run, job, store)?;
+    run.arg("--").args(shell_words).arg(&job.command);
     Ok(run)
 }
 
-/// A command must neither report to systemd in our name, nor replace our socket.
-fn hide_service(command: &mut Command) {
-    command.env_remove(systemd::VARIABLE).env_remove(reload_socket::VARIABLE);
-}
-
-/// For a hook that has to report even a missing HOME, SHELL or release. The crontab's variables only add to ours, and replace none.
-fn set_own_surroundings<'a>(hook: &'a mut Command, job: &Job, store: &Choice) -> &'a mut Command {
-    let is_new =
-        |(name, _): &(&str, &str)| std::env::var_os(name).is_none() && !["HOME", "SHELL", "PATH"].contains(name);
-    let usual = usual_variables();
-    if let Some(folder) = own_folder(&usual).filter(|folder| folder.is_dir()) {
-        hook.current_dir(folder);
-    }
-    hook.envs(usual).envs(job.variables().filter(is_new)).envs(store.variables())
-}
-
-/// The variables that cron sets, and that our environment lacks.
-fn usual_variables() -> Vec<(&'static str, OsString)> {
-    let user = User::from_uid(Uid::effective()).ok().flatten();
-    let usual = user.into_iter().flat_map(|user| [("HOME", user.dir.into_os_string()), ("LOGNAME", user.name.into())]);
-    usual.filter(|(name, _)| std::env::var_os(name).is_none()).collect()
-}
-
-/// Sets the folder and the variables of the line. Returns the words that run a text, as their next word, with the line's shell.
-fn set_surroundings(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
-    let usual = usual_variables();
-    if let Some(folder) = folder_of(job, &usual)? {
-        run.current_dir(folder);
-    }
-    let shell = job.variable("SHELL").filter(|shell| !shell.is_empty()).unwrap_or(SHELL);
-    let script = set_variables(run.envs(usual), job, store);
-    run.env("SHELL", shell);
-
-    let restore = if script.is_empty() { &[][..] } else { &[SHELL, "-c", &format!("{script}exec \"$@\""), "sh"] };
-    Ok(restore.iter().chain(&[shell, "-c"]).map(|word| (*word).to_owned()).collect())
-}
-
-/// Sets the variables of the crontab and our store, and returns a script that has to run before the command.
-///
-/// `tenure run` must use our store, with its password, but the command must get the crontab's variables. So we rename some
-/// variables, and the script restores their names. It contains no value, because other users can read arguments.
-fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
-    let (url, for_command) = (store.absolute_url(), store.url_for_command());
-    let mut hidden = BTreeMap::new();
-    if for_command.as_ref() != Some(&url) {
-        hidden.insert("TENURE_STORE", for_command.as_deref());
-    }
-    let context = kubernetes::context_variable();
-    run.envs(op_timeout::variable());
-    for (name, value) in job.variables() {
-        if name == "TENURE_STORE" && url.starts_with("sqlite:") {
-            // The path as it is written may mean another file in each release.
-            hidden.insert(name, Some(&url));
-        } else if chooses_store(name) || (context.is_some() && may_change_login(name)) {
-            hidden.insert(name, Some(value));
-        } else {
-            run.env(name, value);
-        }
-    }
-    run.env("TENURE_STORE", &url).envs(context);
-    let mut script = String::new();
-    for (name, value) in hidden {
-        script += &match value {
-            Some(_) => format!("export {name}=\"${HIDDEN}{name}\"; unset {HIDDEN}{name}; "),
-            None => format!("unset {name}; "),
-        };
-        run.envs(value.map(|value| (format!("{HIDDEN}{name}"), value)));
-    }
-    script
-}
-
-/// Whether a variable could change the store of `tenure run`, its login, or its time zones. A crontab sets PGHOST for `pg_dump`.
-fn chooses_store(name: &str) -> bool {
-    let is_postgres = name.starts_with("PG") && name.bytes().all(|letter| letter.is_ascii_uppercase());
-    let is_pod = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].contains(&name);
-    is_postgres || is_pod || ["TENURE_STORE", "HOME", "SSL_CERT_FILE", "SSL_CERT_DIR", "TZDIR"].contains(&name)
-}
-
-/// A kubeconfig's credential plugin may read any variable, such as PATH or AWS_PROFILE. So we hide all that a shell can restore.
-fn may_change_login(name: &str) -> bool {
-    let is_word = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || letter == b'_');
-    let is_special =
-        ["SHELL", "UID", "EUID", "PPID", "SHELLOPTS", "BASHOPTS"].contains(&name) || name.starts_with("TENURE_");
-    is_word && !is_special && !name.starts_with(|first: char| first.is_ascii_digit())
-}
-
-/// The folder of the command; `None` for ours.
-fn folder_of(job: &Job, usual: &[(&str, OsString)]) -> io::Result<Option<PathBuf>> {
-    let home = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
-    if home.as_ref().is_none_or(|home| home.is_relative()) {
-        folder::check().map_err(io::Error::other)?;
-    }
-    if let Some(home) = home {
-        let missing = || io::Error::other(format!("the crontab's HOME, {}, is no folder", home.display()));
-        let path = folder::join(&home);
-        return if path.is_dir() { Ok(Some(path)) } else { Err(missing()) };
-    }
-    Ok(own_folder(usual))
-}
-
-/// Cron starts commands in the home. A container or a service that has chosen a working directory expects that one.
-fn own_folder(usual: &[(&str, OsString)]) -> Option<PathBuf> {
-    let home = std::env::var_os("HOME").or_else(|| Some(usual.iter().find(|(name, _)| *name == "HOME")?.1.clone()));
-    let is_at_root = std::env::current_dir().is_ok_and(|folder| folder.parent().is_none());
-    match home.map(PathBuf::from) {
-        Some(home) if is_at_root && home.is_dir() => Some(home),
-        _ => folder::followed().map(Path::to_owned),
-    }
-}
-
+/// A stdin from which the command can read `text`.
 fn input(text: &str) -> io::Result<Stdio> {
     if text.is_empty() {
         return Ok(Stdio::null());
     }
-    let ((reader, mut writer), text) = (io::pipe()?, text.to_owned());
-    // The pipe may be smaller than the text, and the command need not read it.
+    let (reader, mut writer) = io::pipe()?;
+    let text = text.to_owned();
+    // The write may block, because the pipe may be smaller than the text, and the command need not read it. So a thread does it.
     thread::Builder::new().spawn(move || writer.write_all(text.as_bytes()))?;
-    Ok(reader.into())
+    Ok(Stdio::from(reader))
 }

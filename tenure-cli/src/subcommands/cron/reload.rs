@@ -5,7 +5,7 @@ use std::rc::Rc;
 use tenure::internals::has_secrets;
 
 use super::Cron;
-use super::crontab::{self, Crontab, Job};
+use super::crontab::{self, Crontab, Job, StoreVariable};
 use super::log::Log;
 use super::reload_socket::Request;
 use crate::shared::exit::{Failure, Result};
@@ -13,29 +13,31 @@ use crate::shared::output::count;
 use crate::shared::process::folder;
 use crate::shared::store::Choice;
 
-/// The store of the crontab. `given` is the value of `--store`.
+/// The store of the crontab. `store_option` is the value of `--store`.
 ///
 /// Under cron, TENURE_STORE in the file is the store of its lines. So it must not be ignored here.
-pub(super) fn store_of(crontab: &Crontab, given: Option<&str>, options: &Cron) -> Result<Choice> {
+pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &Cron) -> Result<Choice> {
     let file = options.file().display();
-    let configured = Choice::configured(given)?;
-    let Some((url, line)) = &crontab.store else {
-        let is_empty = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
+    let configured = Choice::configured(store_option)?;
+    let Some(StoreVariable { url, line }) = &crontab.store else {
+        let has_empty_variable = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
         return match configured {
             Some(store) => Ok(store),
-            None if is_empty => Err(Failure::usage(format!(
+            None if has_empty_variable => Err(Failure::usage(format!(
                 "{file}: TENURE_STORE is empty, and no store is configured. Write the store's URL there"
             ))),
             None => Choice::default_file(),
         };
     };
-    let at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
-    let own = Choice::of(Some(url)).map_err(|failure| at_line(failure.message))?;
-    let Some(configured) = configured else { return Ok(own) };
-    let ours = own.name().store;
-    if ours != configured.name().store {
-        let theirs = configured.name();
-        return Err(at_line(format!("TENURE_STORE is {ours}, but the store is {theirs}. Remove one of them")));
+    let error_at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
+    let in_crontab = Choice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
+    let Some(configured) = configured else { return Ok(in_crontab) };
+    let name_in_crontab = in_crontab.name().store;
+    if name_in_crontab != configured.name().store {
+        return Err(error_at_line(format!(
+            "TENURE_STORE is {name_in_crontab}, but the store is {}. Remove one of them",
+            configured.name()
+        )));
     }
     Ok(configured)
 }
@@ -45,30 +47,34 @@ pub(super) struct Reloader<'a> {
     pub(super) root: &'a clap::Command,
     pub(super) log: &'a Log,
     /// The value of `--store`.
-    pub(super) given: Option<&'a str>,
+    pub(super) store_option: Option<&'a str>,
     /// The store as it was chosen at the start.
-    pub(super) store: &'a Choice,
-    /// The same store as the jobs get it.
-    pub(super) resolved: &'a Choice,
+    pub(super) chosen_store: &'a Choice,
+    /// The same store as the jobs get it, with a URL that means the same in each working directory.
+    pub(super) resolved_store: &'a Choice,
     /// TENURE_STORE in the crontab whose jobs we keep.
     pub(super) url_in_crontab: Option<String>,
 }
 
 impl Reloader<'_> {
-    /// The new jobs; `None` if the old ones stay. The log and the `request` learn of each change that has not taken effect.
+    /// Reads the crontab again, and returns its jobs; `None` if the old jobs stay.
+    ///
+    /// If a change has not taken effect, it says so in the log and in its answer to the `request`.
     pub(super) fn reload(&mut self, request: Option<Request>) -> Option<Vec<Rc<Job>>> {
-        let (jobs, problem) = match self.read() {
+        let mut new_jobs = None;
+        let problem = match self.read() {
             Ok(Reloaded { jobs, store_problem }) => {
                 self.log_success(jobs.len());
+                new_jobs = Some(jobs.into_iter().map(Rc::new).collect());
                 if let Some(problem) = &store_problem {
                     self.log.say("store-kept", None, problem);
                 }
-                (Some(jobs.into_iter().map(Rc::new).collect()), store_problem)
+                store_problem
             }
             Err(why) => {
                 let problem = format!("kept the old jobs: {why}");
                 self.log.say("not-reloaded", None, &problem);
-                (None, Some(problem))
+                Some(problem)
             }
         };
         if let Some(warning) = folder::warning() {
@@ -77,9 +83,10 @@ impl Reloader<'_> {
         if let Some(request) = request {
             request.answer(problem);
         }
-        jobs
+        new_jobs
     }
 
+    /// The error says why the old jobs have to stay.
     fn read(&mut self) -> Result<Reloaded, String> {
         let file = self.options.file().display();
         folder::check()?;
@@ -90,8 +97,8 @@ impl Reloader<'_> {
         let crontab = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
         let crontab = crontab.map_err(|failure| failure.message)?;
         let has_new_url = crontab.store_url() != self.url_in_crontab;
-        let store_problem = match store_of(&crontab, self.given, self.options) {
-            Ok(store) if store.url() == self.store.url() => self.overruled_password(&crontab),
+        let store_problem = match store_of(&crontab, self.store_option, self.options) {
+            Ok(store) if store.url() == self.chosen_store.url() => self.overruled_password(&crontab),
             // These jobs are meant for another store.
             Ok(_) if has_new_url => return Err(format!("{file}: TENURE_STORE has changed, which needs a restart")),
             Err(failure) if has_new_url => return Err(failure.message),
@@ -108,28 +115,31 @@ impl Reloader<'_> {
 
     /// The problem if the crontab has a new URL with a password, while we use the configured URL of the same store.
     fn overruled_password(&self, crontab: &Crontab) -> Option<String> {
-        let (url, line) = crontab.store.as_ref()?;
+        let StoreVariable { url, line } = crontab.store.as_ref()?;
         let is_new = self.url_in_crontab.as_ref() != Some(url);
-        if !is_new || url == self.store.url() || !has_secrets(url) {
+        let is_overruled = is_new && url != self.chosen_store.url() && has_secrets(url);
+        if !is_overruled {
             return None;
         }
         Some(format!(
             "kept the old login: the new TENURE_STORE of {}:{line} only reaches the commands, because tenure itself uses {}. \
              Change the password there too, which needs a restart",
             self.options.file().display(),
-            self.store.name()
+            self.chosen_store.name()
         ))
     }
 
     /// The problem if a password or a certificate is missing, as in a new release.
     fn missing_file(&self) -> Option<String> {
-        let failure = self.resolved.check().err()?;
+        let failure = self.resolved_store.check().err()?;
         Some(format!("the jobs cannot use the store: {}", failure.message))
     }
 
     fn log_success(&self, jobs: usize) {
         let mut message = format!("reloaded {}: {}", self.options.file().display(), count(jobs, "job"));
-        if let Some(folder) = folder::current().filter(|_| folder::followed().is_some()) {
+        if let Some(folder) = folder::current()
+            && folder::followed().is_some()
+        {
             message += &format!("; the working directory is {}", folder.display());
         }
         self.log.say("reloaded", None, &message);

@@ -25,15 +25,17 @@ pub(super) const VARIABLE: &str = "TENURE_RELOAD_SOCKET";
 /// The pause after we could not accept a connection, as at the limit of open files.
 const AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// After an upgrade, two versions exchange this.
+/// The daemon's answer. After an upgrade, the daemon and `tenure cron --reload` have different versions, and both must understand it.
 #[derive(Deserialize, Serialize)]
 struct Answer {
     /// The change that has not taken effect.
     problem: Option<String>,
     /// The working directory of the jobs; `None` if it has been removed.
     folder: Option<String>,
+    /// Whether the daemon's working directory is a link, which it follows to each new release.
     #[serde(default)]
     follows_link: bool,
+    /// The hash of TENURE_STORE in the daemon's environment.
     store_variable_hash: Option<u64>,
 }
 
@@ -106,7 +108,8 @@ pub(super) fn ask() -> Result<()> {
     if let Some(problem) = answer.problem {
         return Err(Failure::usage(problem));
     }
-    if store_variable_hash().is_some_and(|ours| answer.store_variable_hash != Some(ours)) {
+    let has_other_store = store_variable_hash().is_some_and(|ours| answer.store_variable_hash != Some(ours));
+    if has_other_store {
         return Err(Failure::usage("TENURE_STORE has changed in the service's environment, which needs a restart"));
     }
     let Some(theirs) = answer.folder else {
@@ -126,7 +129,8 @@ pub(super) fn ask() -> Result<()> {
 }
 
 fn read_answer(path: &Path) -> io::Result<Answer> {
-    Ok(serde_json::from_reader(io::BufReader::new(UnixStream::connect(path)?))?)
+    let stream = UnixStream::connect(path)?;
+    Ok(serde_json::from_reader(io::BufReader::new(stream))?)
 }
 
 /// Our working directory, unless it is the home. From there, a script may have taken the daemon to any folder.
@@ -139,7 +143,8 @@ fn chosen_folder() -> Option<String> {
 
 /// The variable may have a password, so only its hash is sent.
 fn store_variable_hash() -> Option<u64> {
-    Some(SipHasher13::new().hash(env::var_os("TENURE_STORE")?.as_encoded_bytes()))
+    let url = env::var_os("TENURE_STORE")?;
+    Some(SipHasher13::new().hash(url.as_encoded_bytes()))
 }
 
 fn path() -> Option<PathBuf> {

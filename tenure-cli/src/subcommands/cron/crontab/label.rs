@@ -17,44 +17,107 @@ const SCRIPTS: [&str; 7] = [".sh", ".py", ".php", ".rb", ".js", ".pl", ".jar"];
 /// The command with all its arguments, as far as it fits.
 pub(super) fn whole(command: &str) -> String {
     let command = command.trim();
-    match command.chars().nth(LABEL_MAX) {
-        Some(_) => command.chars().take(LABEL_MAX - 1).chain(HIDDEN.chars()).collect(),
-        None => command.to_owned(),
+    if command.chars().count() <= LABEL_MAX {
+        return command.to_owned();
     }
+    let beginning: String = command.chars().take(LABEL_MAX - 1).collect();
+    beginning + HIDDEN
 }
 
 /// The programs, scripts, tasks and names of long options in the command.
 pub(super) fn without_secrets(command: &str) -> String {
-    let (words, program) = (shlex::split(command).unwrap_or_default(), name::program(command));
-    let (mut shown, mut expects_task, mut previous) = (Vec::new(), false, "");
-    let mut expects_program = false;
-    for written in &words {
-        let word = written.trim_matches(['(', ')', ';']);
-        let file = word.rsplit('/').next().filter(|_| !word.contains([':', '=', ' '])).unwrap_or_default();
-        let is_url = word.split_once('/').is_some_and(|(host, _)| host.trim_start_matches('.').contains('.'));
-        let is_script = is_name(file) && !is_url && SCRIPTS.iter().any(|end| file.ends_with(end));
-        // Elsewhere, a word such as `wp` or `git` may be a user, whose password follows.
-        let is_program = expects_program || expects_task || is_script || program.as_deref() == Some(file);
-        let is_runner = is_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
-        let is_module = word == "-m" && previous.starts_with("python");
-        let option = word.split('=').next().filter(|option| option.strip_prefix("--").is_some_and(is_name));
-        // The word after an option may be its value, whatever it looks like.
-        let may_be_value = previous.starts_with('-') && !shown.is_empty();
-        match option {
-            _ if is_module || (expects_task && is_name(word)) => shown.push(word),
-            _ if program.as_deref() == Some(file) || ((is_runner || is_script) && !may_be_value) => shown.push(file),
-            _ if shown.is_empty() => {}
-            Some(option) if option == word => shown.push(option),
-            Some(option) => shown.extend([option, HIDDEN]),
-            None => shown.push(HIDDEN),
-        }
-        expects_program =
-            expects_task || written.ends_with(';') || BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
-        expects_task = (is_runner && !may_be_value) || is_module || (expects_task && ["run", "exec"].contains(&word));
-        previous = file;
+    let words = shlex::split(command).unwrap_or_default();
+    let main_program = name::program(command);
+    let mut label = Label {
+        main_program: main_program.as_deref(),
+        shown: Vec::new(),
+        previous_file: "",
+        expects_program: false,
+        expects_task: false,
+    };
+    for word in &words {
+        label.add(word);
     }
-    shown.dedup();
-    if shown.is_empty() { HIDDEN.to_owned() } else { whole(&shown.join(" ")) }
+    // Several hidden words in a row become one mark.
+    label.shown.dedup();
+    if label.shown.is_empty() { HIDDEN.to_owned() } else { whole(&label.shown.join(" ")) }
+}
+
+/// The label of the words so far, and what they say about the next word.
+struct Label<'a> {
+    /// The program after which the job is named.
+    main_program: Option<&'a str>,
+    shown: Vec<&'a str>,
+    /// The [`file_name`] of the previous word.
+    previous_file: &'a str,
+    /// The next word stands where a program does, as after `&&`.
+    expects_program: bool,
+    /// The next word names a task, as after `rake`.
+    expects_task: bool,
+}
+
+impl<'a> Label<'a> {
+    /// Shows the next word of the command, or hides it.
+    fn add(&mut self, written: &'a str) {
+        let word = written.trim_matches(['(', ')', ';']);
+        let file = file_name(word);
+        let has_begun = !self.shown.is_empty();
+        let is_main_program = self.main_program == Some(file);
+        let is_script = is_script(word);
+        // A task runner only counts where a program stands. Elsewhere, a word such as `wp` or `git` may be a user, whose password follows.
+        let is_program = self.expects_program || self.expects_task || is_script || is_main_program;
+        let is_runner = is_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
+        // In `python -m NAME`, the name counts as a task.
+        let is_module_option = word == "-m" && self.previous_file.starts_with("python");
+        let is_task = self.expects_task && is_name(word);
+        // The word after an option may be its value, whatever it looks like.
+        let may_be_value = has_begun && self.previous_file.starts_with('-');
+        let is_harmless_file = (is_runner || is_script) && !may_be_value;
+
+        if is_module_option || is_task {
+            self.shown.push(word);
+        } else if is_main_program || is_harmless_file {
+            self.shown.push(file);
+        } else if has_begun {
+            self.add_argument(word);
+        }
+
+        let ends_command = written.ends_with(';');
+        let precedes_program = BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
+        // A task may start a further program or task, as in `bundle exec rake` and `npm run build`.
+        self.expects_program = ends_command || precedes_program || self.expects_task;
+        let starts_further_task = self.expects_task && ["run", "exec"].contains(&word);
+        self.expects_task = (is_runner && !may_be_value) || is_module_option || starts_further_task;
+        self.previous_file = file;
+    }
+
+    /// Shows the name of a long option, and hides its value and every other argument.
+    fn add_argument(&mut self, word: &'a str) {
+        match word.split_once('=') {
+            None if is_long_option(word) => self.shown.push(word),
+            Some((option, _value)) if is_long_option(option) => self.shown.extend([option, HIDDEN]),
+            _ => self.shown.push(HIDDEN),
+        }
+    }
+}
+
+/// The last part of a path. It is empty if the word is no plain path, such as a URL or an assignment.
+fn file_name(word: &str) -> &str {
+    if word.contains([':', '=', ' ']) {
+        return "";
+    }
+    word.rsplit('/').next().unwrap_or_default()
+}
+
+fn is_script(word: &str) -> bool {
+    let file = file_name(word);
+    // A URL may lack its scheme, as `example.com/cron.php` does. The dots of `./` and `../` make no host.
+    let is_url = word.split_once('/').is_some_and(|(host, _)| host.trim_start_matches('.').contains('.'));
+    is_name(file) && !is_url && SCRIPTS.iter().any(|end| file.ends_with(end))
+}
+
+fn is_long_option(word: &str) -> bool {
+    word.strip_prefix("--").is_some_and(is_name)
 }
 
 fn is_name(word: &str) -> bool {

@@ -2,6 +2,8 @@
 
 use tenure::job::internals::Schedule;
 
+/// Some editors begin a file with this character.
+pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Programs to which people give input with `%`.
 const INPUT_READERS: [&str; 12] =
     ["bash", "cat", "mail", "mailx", "mutt", "mysql", "psql", "sendmail", "sh", "sqlite3", "tee", "wall"];
@@ -11,7 +13,11 @@ pub(super) enum Line<'a> {
     Nothing,
     /// The text after `# tenure:`.
     Options(&'a str),
-    Variable(&'a str, &'a str),
+    Variable {
+        name: &'a str,
+        value: &'a str,
+    },
+    /// `when` is the schedule, and `rest` is the command with its input.
     Job {
         when: String,
         rest: &'a str,
@@ -21,88 +27,150 @@ pub(super) enum Line<'a> {
 pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
     let line = line.trim_start();
     if let Some(comment) = line.strip_prefix('#') {
-        let options = comment.split_once(':').filter(|(word, _)| word.trim().eq_ignore_ascii_case("tenure"));
-        return Ok(options.map_or(Line::Nothing, |(_, options)| Line::Options(options)));
+        return match comment.split_once(':') {
+            Some((word, options)) if word.trim().eq_ignore_ascii_case("tenure") => Ok(Line::Options(options)),
+            _ => Ok(Line::Nothing),
+        };
     }
     if line.is_empty() {
         return Ok(Line::Nothing);
     }
-    if let Some((name, value)) = line.split_once('=')
-        && let Some(name) = unquoted(name.trim_end()).filter(|name| !name.is_empty())
-        && !name.contains(char::is_whitespace)
+    if let Some((left, right)) = line.split_once('=')
+        && let Some(name) = variable_name(left)
     {
-        let value = unquoted(value.trim());
-        return value.map(|value| Line::Variable(name, value)).ok_or_else(|| {
-            format!("the value of {name} begins with a quote, but does not end at the matching one. Quote all of it")
-        });
+        let Some(value) = unquoted(right.trim()) else {
+            return Err(format!(
+                "the value of {name} begins with a quote, but does not end at the matching one. Quote all of it"
+            ));
+        };
+        return Ok(Line::Variable { name, value });
     }
     let (when, rest) = line.split_at(schedule_length(line));
     // The message quotes nothing, because such a line may hold a password.
     if when.is_empty() {
         return Err("this is neither a variable nor a job. Write NAME=VALUE, or five fields and a command".to_owned());
     }
-    Ok(Line::Job { when: when.split_whitespace().collect::<Vec<_>>().join(" "), rest: rest.trim_start() })
+    let when = when.split_whitespace().collect::<Vec<_>>().join(" ");
+    Ok(Line::Job { when, rest: rest.trim_start() })
+}
+
+/// The name in the text before a line's first `=`. `None` unless that text is one word, because a job's command may have a `=` too.
+fn variable_name(text: &str) -> Option<&str> {
+    let name = unquoted(text.trim_end())?;
+    if name.is_empty() || name.contains(char::is_whitespace) {
+        return None;
+    }
+    Some(name)
 }
 
 /// Whether a comment was probably meant as `# tenure: NAME OPTIONS`. To read it so would rename a job that is in use.
-pub(super) fn resembles_options(comment: &str) -> bool {
-    let text = comment.trim_start_matches('\u{feff}').trim_start().trim_start_matches('#').trim_start().to_lowercase();
-    let (word, rest) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(text.len()));
-    let is_similar = word.starts_with("te") && word.len() >= 5 && word.chars().all(|c| "tenure".contains(c));
+pub(super) fn resembles_options(line: &str) -> bool {
+    let comment = line.trim_start_matches(BYTE_ORDER_MARK).trim_start();
+    let text = comment.trim_start_matches('#').trim_start().to_lowercase();
+    let end_of_first_word = text.find(|c: char| !c.is_alphabetic()).unwrap_or(text.len());
+    let (first_word, rest) = text.split_at(end_of_first_word);
+    // This is true of `tenure` itself, and of misspellings such as `tenur` and `tenrue`.
+    let resembles_tenure =
+        first_word.starts_with("te") && first_word.len() >= 5 && first_word.chars().all(|c| "tenure".contains(c));
+    // A sentence about tenure has several words, and no option at its beginning.
     let words: Vec<&str> = rest.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).collect();
-    // A sentence about tenure has more words.
-    is_similar && (words.len() == 1 || words.iter().take(2).any(|word| word.starts_with('-')))
+    let is_only_name = words.len() == 1;
+    let has_early_option = words.iter().take(2).any(|word| word.starts_with('-'));
+    resembles_tenure && (is_only_name || has_early_option)
 }
 
-/// `None` if the text begins with a quote and does not end at the next one.
+/// The text without the quotes around it. `None` if it begins with a quote and does not end at the next one.
 fn unquoted(text: &str) -> Option<&str> {
-    let Some(quote) = text.chars().next().filter(|first| ['"', '\''].contains(first)) else { return Some(text) };
-    text[1..].strip_suffix(quote).filter(|inner| !inner.contains(quote))
+    for quote in ['"', '\''] {
+        if let Some(rest) = text.strip_prefix(quote) {
+            let inner = rest.strip_suffix(quote)?;
+            return if inner.contains(quote) { None } else { Some(inner) };
+        }
+    }
+    Some(text)
 }
 
-/// Where the schedule ends, in bytes.
+/// Where the schedule ends, in bytes; 0 if the line does not begin with a schedule.
 fn schedule_length(line: &str) -> usize {
     if line.starts_with("cron(") || line.starts_with("rate(") {
-        return line.find(')').map_or(0, |end| end + 1);
+        return line.find(')').map_or(0, |bracket| bracket + 1);
     }
-    let is_duration = |word: &str| {
-        word.starts_with(|c: char| c.is_ascii_digit())
-            && word.trim_end_matches(['d', 'h', 'm', 's']).parse::<f64>().is_ok()
-    };
-    let is_field = |word: &str| {
-        let is_path = word.starts_with('/') && !word[1..].starts_with(|c: char| c.is_ascii_digit());
-        !is_path && !word.starts_with('-') && word.chars().all(|c| c.is_alphanumeric() || "*?,-/#+~()–".contains(c))
-    };
-    let first = line.split_whitespace().next().unwrap_or_default();
-    let belongs = |(index, word): &(usize, &str)| match index {
-        0 => word.starts_with('@') || (is_field(word) && word.starts_with(|c: char| !c.is_alphabetic() || c == 'H')),
-        _ if first.eq_ignore_ascii_case("@every") => is_duration(word) || (*index == 1 && is_field(word)),
-        _ if first.starts_with('@') => false,
+    let first_word = line.split_whitespace().next().unwrap_or_default();
+    let mut rest = line;
+    for (index, word) in line.split_whitespace().enumerate() {
+        if !belongs_to_schedule(first_word, index, word) {
+            break;
+        }
+        rest = &rest.trim_start()[word.len()..];
+    }
+    line.len() - rest.len()
+}
+
+/// Whether the `word` at this `index` of a line is a part of the schedule, if all words before it are.
+fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
+    if index == 0 {
+        // The first field has no names, as months and weekdays have. Jenkins's `H` counts as a field.
+        let begins_with_name = word.starts_with(|c: char| c.is_alphabetic() && c != 'H');
+        return word.starts_with('@') || (is_field(word) && !begins_with_name);
+    }
+    if first_word.eq_ignore_ascii_case("@every") {
+        // A period may have several words, such as `1h 30m`. Its first word may have any form, which the library checks.
+        return is_duration(word) || (index == 1 && is_field(word));
+    }
+    // The other schedules with `@`, such as `@daily`, are one word.
+    if first_word.starts_with('@') {
+        return false;
+    }
+    match index {
         1..5 => is_field(word),
-        // With seconds or a year, the last field would otherwise run as the command, and the others would be misread.
+        // A schedule with seconds or a year has six or seven fields. If we stopped at five, its last field would run as the command,
+        // and the others would be misread.
         5..7 => Schedule::is_last_field(word),
         _ => false,
-    };
-    let words = line.split_whitespace().enumerate().take_while(belongs);
-    words.fold(0, |end, (_, word)| end + line[end..].find(word).unwrap_or(0) + word.len())
+    }
+}
+
+/// Whether the word is a number with or without a unit, such as `90s`.
+fn is_duration(word: &str) -> bool {
+    let number = word.trim_end_matches(['d', 'h', 'm', 's']);
+    word.starts_with(|c: char| c.is_ascii_digit()) && number.parse::<f64>().is_ok()
+}
+
+/// Whether the word has the form of a schedule's field. The library checks its value.
+fn is_field(word: &str) -> bool {
+    // `/5` is a step, and `/bin/true` is a path.
+    let is_path = word.strip_prefix('/').is_some_and(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()));
+    let is_option = word.starts_with('-');
+    let has_characters_of_field = word.chars().all(|c| c.is_alphanumeric() || "*?,-/#+~()–".contains(c));
+    has_characters_of_field && !is_path && !is_option
 }
 
 /// The command and its input. The first `%` separates them, and each further one is a line break.
 pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
-    let (mut command, mut input, mut chars) = (String::new(), String::new(), rest.chars().peekable());
+    let mut chars = rest.chars().peekable();
+    let mut command = String::new();
     loop {
-        let Some(c) = chars.next() else { return (command, None) };
-        match c {
-            '%' => break,
-            '\\' => command.push(chars.next_if(|next| ['%', '\\'].contains(next)).unwrap_or(c)),
-            _ => command.push(c),
+        match chars.next() {
+            None => return (command, None),
+            Some('%') => break,
+            Some('\\') => {
+                // In the command, a backslash escapes `%` and itself. Before any other character, it stays.
+                let escaped = chars.next_if(|next| ['%', '\\'].contains(next));
+                command.push(escaped.unwrap_or('\\'));
+            }
+            Some(other) => command.push(other),
         }
     }
-    while let Some(c) = chars.next() {
-        match c {
+    let mut input = String::new();
+    while let Some(character) = chars.next() {
+        match character {
             '%' => input.push('\n'),
-            '\\' => input.push(chars.next_if_eq(&'%').unwrap_or(c)),
-            _ => input.push(c),
+            '\\' => {
+                // In the input, a backslash only escapes `%`.
+                let escaped = chars.next_if_eq(&'%');
+                input.push(escaped.unwrap_or('\\'));
+            }
+            other => input.push(other),
         }
     }
     if !input.is_empty() && !input.ends_with('\n') {
@@ -113,25 +181,45 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
 
 /// Whether the `%` after this command was probably meant as a percent sign.
 pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
-    // The cut has left a quote open.
+    // A shell cannot split the command if the cut has left a quote open.
     let Some(words) = shlex::split(command) else { return true };
-    // The cut is in a comment of the shell, where a further word changes nothing.
-    if shlex::split(&format!("{command} word")).as_ref() == Some(&words) {
+    // If a further word changes nothing, the cut is in a comment of the shell, where it does no harm.
+    let with_further_word = shlex::split(&format!("{command} word"));
+    if with_further_word == Some(words) {
         return false;
     }
-    let is_open = command.matches(['(', '{']).count() > command.matches([')', '}']).count()
-        || command.matches('`').count() % 2 == 1;
-    let last = command.rsplit(char::is_whitespace).next().unwrap_or_default();
-    let is_in_value = last.contains("://") || last.contains('=') || last.starts_with(['-', '+']);
+    let has_open_bracket = command.matches(['(', '{']).count() > command.matches([')', '}']).count();
+    let has_open_backtick = command.matches('`').count() % 2 == 1;
+    // The cut is in a URL, an assignment, an option, or a format such as `date +%F`.
+    let last_word = command.rsplit(char::is_whitespace).next().unwrap_or_default();
+    let is_in_value = last_word.contains("://") || last_word.contains('=') || last_word.starts_with(['-', '+']);
     let reads_input = super::name::program(command).is_some_and(|program| INPUT_READERS.contains(&program.as_str()));
-    input.is_empty() || is_open || is_in_value || !reads_input
+    input.is_empty() || has_open_bracket || has_open_backtick || is_in_value || !reads_input
 }
 
 /// Whether the command seems to start a tenure that takes the lock of that name.
 pub(super) fn takes_lock(command: &str, name: &str) -> bool {
     let words: Vec<_> = command.split_whitespace().map(|word| word.trim_matches(['"', '\'', '(', ';'])).collect();
-    words.split(|word| word.rsplit('/').next() == Some("tenure")).skip(1).any(|arguments| {
-        let own = arguments.iter().take_while(|word| !["--", "-c", "&&", "||", "|"].contains(word));
-        own.skip_while(|word| !["run", "try", "lead", "acquire"].contains(word)).skip(1).any(|word| *word == name)
-    })
+    let is_tenure = |word: &&str| word.rsplit('/').next() == Some("tenure");
+    // The first part stands before any `tenure`.
+    let mut after_each_tenure = words.split(is_tenure).skip(1);
+    after_each_tenure.any(|arguments| names_lock(arguments, name))
+}
+
+/// Whether these words after `tenure` have a subcommand that takes a lock, and behind it the lock's `name`.
+fn names_lock(arguments: &[&str], name: &str) -> bool {
+    let mut is_after_subcommand = false;
+    for &word in arguments {
+        let begins_other_command = ["--", "-c", "&&", "||", "|"].contains(&word);
+        if begins_other_command {
+            return false;
+        }
+        if is_after_subcommand && word == name {
+            return true;
+        }
+        if ["run", "try", "lead", "acquire"].contains(&word) {
+            is_after_subcommand = true;
+        }
+    }
+    false
 }

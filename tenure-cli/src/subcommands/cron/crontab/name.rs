@@ -10,21 +10,55 @@ use siphasher::sip::SipHasher13;
 const PRELUDES: [&str; 10] = ["cd", "if", ".", "source", "export", "set", "sleep", "test", "[", "command"];
 /// Words whose first argument says more than their own name.
 const RUNNERS: [&str; 11] = ["then", "sh", "bash", "env", "exec", "nice", "node", "perl", "php", "python", "ruby"];
-/// Programs that start the command behind their own arguments: the name, the options without a value, and those with a number.
-const WRAPPERS: [(&str, &[&str], &[&str]); 7] = [
-    ("chronic", &["-e", "-v"], &[]),
-    ("env", &["-i"], &[]),
-    ("flock", &["-n", "-x", "-s", "-o", "-xn", "-nx", "--nonblock"], &["-w", "-E"]),
-    ("ionice", &["-t"], &["-c", "-n"]),
-    ("nice", &[], &["-n", "-"]),
-    ("nohup", &[], &[]),
-    ("timeout", &["-v", "--foreground", "--preserve-status"], &["-k", "-s"]),
+const WRAPPERS: [Wrapper; 7] = [
+    Wrapper { name: "chronic", flags: &["-e", "-v"], numeric_options: &[] },
+    Wrapper { name: "env", flags: &["-i"], numeric_options: &[] },
+    Wrapper {
+        name: "flock",
+        flags: &["-n", "-x", "-s", "-o", "-xn", "-nx", "--nonblock"],
+        numeric_options: &["-w", "-E"],
+    },
+    Wrapper { name: "ionice", flags: &["-t"], numeric_options: &["-c", "-n"] },
+    Wrapper { name: "nice", flags: &[], numeric_options: &["-n", "-"] },
+    Wrapper { name: "nohup", flags: &[], numeric_options: &[] },
+    Wrapper { name: "timeout", flags: &["-v", "--foreground", "--preserve-status"], numeric_options: &["-k", "-s"] },
 ];
+
+/// A program that starts the command behind its own arguments.
+struct Wrapper {
+    name: &'static str,
+    /// The options without a value.
+    flags: &'static [&'static str],
+    /// The options with a number, as in `-n 10` or `-n10`.
+    numeric_options: &'static [&'static str],
+}
+
+impl Wrapper {
+    /// The words behind the wrapper's options. `None` if there is an option that we do not know.
+    fn skip_options<'a, 'w>(&self, mut words: &'a [&'w str]) -> Option<&'a [&'w str]> {
+        while let [option, rest @ ..] = words
+            && option.starts_with('-')
+        {
+            let has_number_attached =
+                self.numeric_options.iter().any(|known| option.strip_prefix(known).is_some_and(is_number));
+            let has_number_behind =
+                self.numeric_options.contains(option) && rest.first().is_some_and(|next| is_number(next));
+            if self.flags.contains(option) || has_number_attached {
+                words = rest;
+            } else if has_number_behind {
+                words = &rest[1..];
+            } else {
+                return None;
+            }
+        }
+        Some(words)
+    }
+}
 
 /// Makes the names of one file's jobs.
 pub(super) struct Namer {
     app: String,
-    /// The variables so far. Without a name for the application, they are our best way to tell two applications apart.
+    /// The hash of the variables so far, if the application has no name. They are then our best way to tell two applications apart.
     variables: Option<SipHasher13>,
 }
 
@@ -42,8 +76,9 @@ impl Namer {
         self.variables.is_some() && ["crontab", "cron", "cronjobs", "jobs", "root"].contains(&self.app.as_str())
     }
 
-    pub(super) fn variable(&mut self, name: &str, value: &str) {
-        // These do not change what a command does. Machines whose zones differ must notice that, and not run two jobs.
+    pub(super) fn add_variable(&mut self, name: &str, value: &str) {
+        // These variables do not change what a command does. If two machines have different zones, their jobs must get the same
+        // name, so that they notice the difference and do not both run.
         if let Some(hasher) = &mut self.variables
             && !["CRON_TZ", "MAILTO", "MAILFROM", "TENURE_STORE"].contains(&name)
         {
@@ -55,55 +90,81 @@ impl Namer {
     pub(super) fn name(&self, when: &str, rest: &str, command: &str) -> String {
         let mut hasher = self.variables.unwrap_or_default();
         hasher.write(when.to_lowercase().as_bytes());
-        rest.split_whitespace().for_each(|word| hasher.write(format!(" {word}").as_bytes()));
-        format!("{}/{}-{:08x}", self.app, program(command).as_deref().unwrap_or("job"), hasher.finish() >> 32)
+        for word in rest.split_whitespace() {
+            hasher.write(format!(" {word}").as_bytes());
+        }
+        let upper_half = hasher.finish() >> 32;
+        let program = program(command).unwrap_or_else(|| "job".to_owned());
+        format!("{}/{program}-{upper_half:08x}", self.app)
     }
 }
 
 /// The program or the script that a command runs. Other arguments may be secrets, and must not reach the store.
 pub(super) fn program(command: &str) -> Option<String> {
     let words = shlex::split(command)?;
-    let parts = words.split_inclusive(|word| word == "&&" || word == "||" || word.ends_with(';'));
-    let mut parts = parts.map(|part| {
-        let all: Vec<&str> = part.iter().map(|word| word.trim_matches(['(', ')', ';'])).collect();
-        let mut words = &all[..];
-        while let Some(inner) = wrapped(words) {
-            words = inner;
-        }
-        words.iter().copied().filter(|word| !word.is_empty() && !word.contains(['=', '>'])).collect::<Vec<_>>()
-    });
-    let words = parts.find(|words| words.first().is_some_and(|first| !PRELUDES.contains(first)))?;
-    let files = words.iter().take_while(|word| !word.starts_with('-')).filter_map(|word| word.rsplit('/').next());
-    let is_runner = |file: &&str| RUNNERS.contains(&file.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'));
-    plain(files.clone().find(|file| !is_runner(file)).or(files.last())?)
+    let ends_part = |word: &String| word == "&&" || word == "||" || word.ends_with(';');
+    let mut parts = words.split_inclusive(ends_part).map(program_and_arguments);
+    let main_part = parts.find(|part| part.first().is_some_and(|program| !PRELUDES.contains(program)))?;
+
+    // Of `python3 /srv/report.py --daily`, these are `python3` and `report.py`.
+    let before_options = main_part.iter().take_while(|word| !word.starts_with('-'));
+    let files: Vec<&str> = before_options.map(|word| file_name(word)).collect();
+    let first_after_runners = files.iter().find(|file| !is_runner(file));
+    let file = first_after_runners.or(files.last())?;
+    plain(file)
+}
+
+/// The words of one command in a list such as `a && b`, without its wrappers, assignments and redirections.
+fn program_and_arguments(part: &[String]) -> Vec<&str> {
+    let trimmed: Vec<&str> = part.iter().map(|word| word.trim_matches(['(', ')', ';'])).collect();
+    let mut words = trimmed.as_slice();
+    while let Some(inner) = wrapped(words) {
+        words = inner;
+    }
+    words.iter().copied().filter(|word| !word.is_empty() && !word.contains(['=', '>'])).collect()
 }
 
 /// The command that a wrapper starts. `None` at any word that we do not know, because we could take an argument for the program.
 fn wrapped<'a, 'w>(words: &'a [&'w str]) -> Option<&'a [&'w str]> {
-    let is_plain = |word: &str| word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-~".contains(c));
-    let is_number = |word: &str| is_plain(word) && word.starts_with(|c: char| c.is_ascii_digit());
-    let (first, mut rest) = words[words.iter().position(|word| !word.contains('='))?..].split_first()?;
-    let (name, flags, options) = WRAPPERS.iter().find(|(name, ..)| first.rsplit('/').next() == Some(name))?;
-    while let Some((word, more)) = rest.split_first().filter(|(word, _)| word.starts_with('-')) {
-        let has_its_number = options.iter().any(|option| word.strip_prefix(option).is_some_and(is_number));
-        rest = match more {
-            _ if flags.contains(word) || has_its_number => more,
-            [value, more @ ..] if options.contains(word) && is_number(value) => more,
-            _ => return None,
-        };
-    }
-    let command = match (*name, rest) {
+    // Assignments such as `LANG=C` may stand before the program.
+    let program_index = words.iter().position(|word| !word.contains('='))?;
+    let program = file_name(words[program_index]);
+    let wrapper = WRAPPERS.iter().find(|wrapper| wrapper.name == program)?;
+    let operands = wrapper.skip_options(&words[program_index + 1..])?;
+    // Two wrappers have an operand of their own before the command.
+    let command = match (wrapper.name, operands) {
         ("timeout", [time, command @ ..]) if is_number(time) => command,
-        ("flock", [file, command @ ..]) if is_plain(file) => command,
+        ("flock", [file, command @ ..]) if is_plain_path(file) => command,
         ("timeout" | "flock", _) => return None,
-        _ => rest,
+        _ => operands,
     };
-    command.first().filter(|word| !word.starts_with('-') && !word.contains(['<', '>'])).map(|_| command)
+    let first_word = command.first()?;
+    let is_option_or_redirection = first_word.starts_with('-') || first_word.contains(['<', '>']);
+    if is_option_or_redirection { None } else { Some(command) }
+}
+
+/// Whether the file is one of the [`RUNNERS`], with or without a version as in `python3.12`.
+fn is_runner(file: &str) -> bool {
+    let without_version = file.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    RUNNERS.contains(&without_version)
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
+}
+
+fn is_plain_path(word: &str) -> bool {
+    word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-~".contains(c))
+}
+
+/// Whether the word is a number, which may have a unit as in `10m`.
+fn is_number(word: &str) -> bool {
+    is_plain_path(word) && word.starts_with(|c: char| c.is_ascii_digit())
 }
 
 /// The first characters of a word, as far as they need no quotes in a shell or a URL.
 fn plain(word: &str) -> Option<String> {
     let chars = word.chars().skip_while(|c| !c.is_ascii_alphanumeric());
     let plain: String = chars.take_while(|c| c.is_ascii_alphanumeric() || "._-".contains(*c)).take(40).collect();
-    Some(plain).filter(|plain| !plain.is_empty())
+    if plain.is_empty() { None } else { Some(plain) }
 }

@@ -8,6 +8,9 @@ use clap::{ArgMatches, Command};
 
 use crate::shared::store::without_password;
 
+/// The words of `tenure run` that give a schedule or a command.
+const GIVEN_BY_LINE: [&str; 6] = ["--cron", "--every", "--command", "-c", "--exact-slot", "--"];
+
 #[derive(Debug, PartialEq)]
 pub(crate) struct Options {
     /// The words of the comment without `zone` and `on_failure`. They include `name`, if the comment has it.
@@ -43,69 +46,100 @@ impl Options {
         if keep_output && !self.words.iter().any(|word| word == "--keep-output") {
             self.words.push("--keep-output".to_owned());
         }
-        self.on_failure = self.on_failure.take().or_else(|| on_failure.map(str::to_owned));
+        if self.on_failure.is_none() {
+            self.on_failure = on_failure.map(str::to_owned);
+        }
     }
 }
 
-pub(super) struct Reader(Command);
+pub(super) struct Reader {
+    /// The definition of `tenure run`.
+    run: Command,
+}
 
 impl Reader {
     pub(super) fn new(root: &Command) -> Self {
         let run = root.find_subcommand("run").expect("the subcommand exists").clone();
-        Self(
-            run.disable_help_flag(true)
-                .mut_arg("name", |name| name.required(false).index(1))
-                .mut_arg("command", |it| it.index(2)),
-        )
+        // A comment need not name its job. The indices keep the name before the command.
+        let run = run
+            .disable_help_flag(true)
+            .mut_arg("name", |name| name.required(false).index(1))
+            .mut_arg("command", |command| command.index(2));
+        Self { run }
     }
 
+    /// `comment` is the text after `# tenure:`.
     pub(super) fn read(&mut self, comment: &str) -> Result<Options, String> {
         let mut words = shlex::split(comment).ok_or("a quote in the options is not closed. Close it")?;
-        let mut names = words.iter().filter_map(|word| word.split('=').next());
-        if let Some(name) =
-            names.find(|name| ["--cron", "--every", "--command", "-c", "--exact-slot", "--"].contains(name))
-        {
-            return Err(format!("the line below gives the schedule and the command. Leave out {name}"));
-        }
-        let line = ["run", "--every=1s"].into_iter().chain(words.iter().map(String::as_str)).chain(["--", "true"]);
-        let matches = self.0.try_get_matches_from_mut(line).map_err(|error| {
-            let text = error.render().to_string();
-            let words = text.lines().next().unwrap_or_default().trim_start_matches("error: ").split(' ');
-            let why = words.map(without_password).collect::<Vec<_>>().join(" ");
-            format!("{why}. After `# tenure:`, write the job's name and options of `tenure run`")
-        })?;
-        let is_given = |id: &&str| matches.value_source(id) == Some(ValueSource::CommandLine);
-        if ["wait", "no_wait", "busy_code"].iter().any(is_given) {
-            return Err(
-                "a job of a crontab waits for its lock until its next slot, so -w, -n and -E do not apply. To limit \
-                        the wait, give --late"
-                    .to_owned(),
-            );
-        }
-        let (name, ttl) = (value::<String>(&matches, "name"), value::<Duration>(&matches, "ttl"));
-        if name.as_ref().is_some_and(|name| name.starts_with("name=")) {
-            return Err("the job's name stands alone. Leave out `name=`".to_owned());
-        }
-        if value::<Duration>(&matches, "grace").zip(ttl).is_some_and(|(grace, ttl)| grace > ttl / 2) {
-            return Err("--grace is more than half of --ttl. Give less".to_owned());
-        }
+        let matches = self.parse(&words)?;
+        check(&matches)?;
+        // `tenure cron` runs the hook itself, and gives each run its zone.
+        remove_option(&mut words, "--on-failure");
+        remove_option(&mut words, "--tz");
         let on_failure = value::<OsString>(&matches, "on_failure").map(|hook| hook.to_string_lossy().into_owned());
-        for option in ["--on-failure", "--tz"] {
-            if let Some(index) = words.iter().position(|word| word.starts_with(option)) {
-                words.drain(index..=index + usize::from(!words[index].contains('=')));
-            }
-        }
-        let attempts = value(&matches, "attempts").unwrap_or(1);
         Ok(Options {
             words,
-            name,
+            name: value(&matches, "name"),
             zone: value(&matches, "tz"),
             has_own_hook: on_failure.is_some(),
             on_failure,
-            attempts,
+            attempts: value(&matches, "attempts").unwrap_or(1),
             late: value(&matches, "late"),
-            ttl,
+            ttl: value(&matches, "ttl"),
         })
+    }
+
+    /// Parses the words as `tenure run` would.
+    fn parse(&mut self, words: &[String]) -> Result<ArgMatches, String> {
+        for word in words {
+            let option = word.split_once('=').map_or(word.as_str(), |(option, _value)| option);
+            if GIVEN_BY_LINE.contains(&option) {
+                return Err(format!("the line below gives the schedule and the command. Leave out {option}"));
+            }
+        }
+        // The options of a job need a schedule and a command, so we add placeholders for both.
+        let mut arguments = vec!["run", "--every=1s"];
+        arguments.extend(words.iter().map(String::as_str));
+        arguments.extend(["--", "true"]);
+        self.run.try_get_matches_from_mut(arguments).map_err(|error| explain(&error))
+    }
+}
+
+/// The first line of clap's error, without passwords, and with our advice.
+fn explain(error: &clap::Error) -> String {
+    let text = error.render().to_string();
+    let first_line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+    let why = first_line.split(' ').map(without_password).collect::<Vec<_>>().join(" ");
+    format!("{why}. After `# tenure:`, write the job's name and options of `tenure run`")
+}
+
+/// Refuses mistakes that clap lets pass.
+fn check(matches: &ArgMatches) -> Result<(), String> {
+    let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    if is_given("wait") || is_given("no_wait") || is_given("busy_code") {
+        let why = "a job of a crontab waits for its lock until its next slot, so -w, -n and -E do not apply. To limit \
+                   the wait, give --late";
+        return Err(why.to_owned());
+    }
+    if value::<String>(matches, "name").is_some_and(|name| name.starts_with("name=")) {
+        return Err("the job's name stands alone. Leave out `name=`".to_owned());
+    }
+    if let Some(grace) = value::<Duration>(matches, "grace")
+        && let Some(ttl) = value::<Duration>(matches, "ttl")
+        && grace > ttl / 2
+    {
+        return Err("--grace is more than half of --ttl. Give less".to_owned());
+    }
+    Ok(())
+}
+
+/// Removes an option with its value, which is either `--option=VALUE` or `--option VALUE`.
+fn remove_option(words: &mut Vec<String>, option: &str) {
+    let Some(index) = words.iter().position(|word| word.starts_with(option)) else { return };
+    let word = words.remove(index);
+    let is_value_next_word = !word.contains('=');
+    if is_value_next_word {
+        words.remove(index);
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::Job;
+use super::job::Job;
 
 /// Jobs that have asked for the same name.
 pub(super) struct Repeat {
@@ -26,30 +26,40 @@ impl Names {
         self.jobs.get(name).map(|jobs| jobs[0])
     }
 
-    /// The name, with a number if another job has it. Earlier versions have stored these names, so this rule can never change.
+    /// Gives the job at `index` the name, with a number behind it if another job has it.
+    ///
+    /// Earlier versions have stored these names, so this rule can never change.
     pub(super) fn take(&mut self, name: String, index: usize) -> String {
         let jobs = self.jobs.entry(name.clone()).or_default();
         jobs.push(index);
         match jobs.len() {
             1 => name,
+            // Another job may have the numbered name too.
             number => self.take(format!("{name}-{number}"), index),
         }
     }
 
+    /// One entry for each name that several of the `jobs` have asked for, in the order of the file.
     pub(super) fn repeats(&self, jobs: &[Job]) -> Vec<Repeat> {
-        let mut groups: Vec<&Vec<usize>> = self.jobs.values().filter(|group| group.len() > 1).collect();
+        let mut groups: Vec<&Vec<usize>> = self.jobs.values().filter(|indices| indices.len() > 1).collect();
         groups.sort();
-        groups.iter().map(|group| repeat(&group.iter().map(|index| &jobs[*index]).collect::<Vec<_>>())).collect()
+        let mut repeats = Vec::new();
+        for indices in groups {
+            let group: Vec<&Job> = indices.iter().map(|index| &jobs[*index]).collect();
+            repeats.push(repeat(&group));
+        }
+        repeats
     }
 }
 
-/// One message has all comments, because the numbers of the other lines change when only some lines get theirs.
+/// The message for two or more jobs that have asked for the same name.
+///
+/// It proposes the comments for all of them together. If only some lines got a comment, the numbers of the others would change.
 fn repeat(jobs: &[&Job]) -> Repeat {
-    let comment =
-        |job: &&Job| format!("`# tenure: {}` above line {}", shlex::try_quote(&job.name).unwrap_or_default(), job.line);
-    let comments: Vec<String> = jobs.iter().filter(|job| job.options.name.is_none()).map(comment).collect();
-    let is_error = !jobs.iter().all(|job| is_copy(job, jobs[0]));
-    let (first, comments) = (jobs[0].line, comments.join(", "));
+    let unnamed = jobs.iter().filter(|job| job.options.name.is_none());
+    let comments = unnamed.map(|job| proposed_comment(job)).collect::<Vec<_>>().join(", ");
+    let is_error = jobs.iter().any(|job| !is_copy(job, jobs[0]));
+    let first = jobs[0].line;
     let message = if is_error {
         format!(
             "this line repeats line {first}, and equal lines with different variables or options need names. Otherwise an edit \
@@ -65,9 +75,14 @@ fn repeat(jobs: &[&Job]) -> Repeat {
     Repeat { line: jobs[1].line, is_error, message }
 }
 
+fn proposed_comment(job: &Job) -> String {
+    let name = shlex::try_quote(&job.name).unwrap_or_default();
+    format!("`# tenure: {name}` above line {}", job.line)
+}
+
 /// Whether it makes no difference which of the two jobs runs.
 fn is_copy(one: &Job, other: &Job) -> bool {
-    one.variables.above == other.variables.above
+    one.variables.count_above == other.variables.count_above
         && one.options == other.options
         && one.command.trim_end() == other.command.trim_end()
         && one.input == other.input

@@ -1,0 +1,61 @@
+//! A job of a crontab: one line, with the comment and the variables above it.
+
+use std::sync::Arc;
+
+use tenure::Client;
+use tenure::job::internals::{Plan, Schedule};
+
+use super::options::Options;
+
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub(crate) name: String,
+    /// The crontab's path as it was given.
+    pub(crate) file: String,
+    pub(crate) line: usize,
+    /// The command as readers of the store may see it.
+    pub(crate) label: String,
+    /// The schedule as it is written.
+    pub(crate) when: String,
+    pub(crate) zone: String,
+    /// Whether the zone is only that of this machine, which other machines may not share.
+    pub(crate) is_machine_zone: bool,
+    pub(crate) schedule: Schedule,
+    pub(crate) options: Options,
+    pub(crate) command: String,
+    /// The command's stdin: the text after the first `%`.
+    pub(crate) input: String,
+    pub(super) variables: Variables,
+}
+
+impl Job {
+    /// The variables above the job's line, in their order. A later one overrides an earlier one.
+    pub(crate) fn variables(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+        let above = &self.variables.all[..self.variables.count_above];
+        above.iter().map(|variable| (variable.name.as_str(), variable.value.as_str()))
+    }
+
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
+        self.variables().rfind(|(other, _)| *other == name).map(|(_, value)| value)
+    }
+
+    pub(crate) fn plan(&self, client: &Client, schedule: Schedule) -> tenure::Result<Plan> {
+        let plan = Plan::new(client, &self.name, schedule, self.options.attempts, self.options.late)?;
+        Ok(plan.with_hook(self.options.on_failure.is_some()))
+    }
+}
+
+/// The variables of a job. All jobs share one list, so that memory grows only with the size of the file.
+#[derive(Debug)]
+pub(super) struct Variables {
+    /// All variables of the file. The list is empty until the whole file has been read.
+    pub(super) all: Arc<[Variable]>,
+    /// How many of them stand above the job's line.
+    pub(super) count_above: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Variable {
+    pub(super) name: String,
+    pub(super) value: String,
+}

@@ -1,0 +1,346 @@
+//! Turns the lines of a crontab into jobs, one line after another, and warns of common mistakes.
+
+use std::collections::HashMap;
+use std::env;
+use std::ffi::OsString;
+use std::sync::Arc;
+
+use nix::unistd::User;
+use tenure::Client;
+use tenure::job::internals::Schedule;
+
+use super::job::{Job, Variable, Variables};
+use super::label;
+use super::line::{self, Line};
+use super::name::Namer;
+use super::options::{self, Options};
+use super::repeats::Names;
+use crate::shared::output::excerpt;
+use crate::subcommands::cron::{Cron, parse_app};
+
+/// The longest line, in bytes. Linux limits the size of each argument and each variable.
+const LINE_MAX: usize = 32 << 10;
+
+/// `TENURE_STORE` in the crontab.
+pub(crate) struct StoreVariable {
+    pub(crate) url: String,
+    pub(crate) line: usize,
+}
+
+pub(super) struct Warning {
+    pub(super) line: usize,
+    pub(super) text: String,
+}
+
+/// One or more lines in a row that begin with `# tenure:`.
+struct Comment {
+    /// The words of all those lines.
+    words: String,
+    options: Options,
+}
+
+/// The state between two lines.
+pub(super) struct Parser {
+    pub(super) file: String,
+    keep_commands: bool,
+    pub(super) line_number: usize,
+    pub(super) jobs: Vec<Job>,
+    pub(super) warnings: Vec<Warning>,
+    pub(super) variables: Vec<Variable>,
+    /// For each name, the index of its latest value in `variables`.
+    latest: HashMap<String, usize>,
+    pub(super) store: Option<StoreVariable>,
+    /// The value of --tz.
+    zone: Option<String>,
+    /// A machine whose zone has no name is only an error if a job needs that zone.
+    machine_zone: Result<String, String>,
+    /// The comment that ends directly above the next line.
+    comment: Option<Comment>,
+    /// Whether the line above the next one looks like a misspelt `# tenure:`.
+    is_below_misspelling: bool,
+    options_reader: options::Reader,
+    pub(super) namer: Namer,
+    /// Whether --app or the environment has named the application.
+    has_app: bool,
+    pub(super) names: Names,
+    /// Lets the library check the options.
+    client: Client,
+}
+
+impl Parser {
+    pub(super) fn new(cron: &Cron, app: Option<String>, root: &clap::Command) -> Self {
+        let namer = match &app {
+            Some(app) => Namer::of_app(app),
+            None => Namer::of_file(&cron.file().file_stem().unwrap_or_default().to_string_lossy()),
+        };
+        Self {
+            file: cron.file().display().to_string(),
+            keep_commands: cron.keep_commands,
+            line_number: 0,
+            jobs: Vec::new(),
+            warnings: Vec::new(),
+            variables: Vec::new(),
+            latest: HashMap::new(),
+            store: None,
+            zone: cron.tz.clone(),
+            machine_zone: Schedule::machine_zone().map_err(|error| error.to_string()),
+            comment: None,
+            is_below_misspelling: false,
+            options_reader: options::Reader::new(root),
+            namer,
+            has_app: app.is_some(),
+            names: Names::default(),
+            client: Client::new(tenure::store::Memory::new()),
+        }
+    }
+
+    pub(super) fn read_line(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.line_number += 1;
+        let comment_above = self.comment.take();
+        let text = String::from_utf8_lossy(bytes);
+        let line = line::read(text.trim_start_matches(line::BYTE_ORDER_MARK).trim_end_matches('\r'))?;
+        let is_ignored = matches!(line, Line::Nothing);
+        // A comment with options belongs to the job below it, and may go on in further comments.
+        let takes_comment = matches!(line, Line::Options(_) | Line::Job { .. });
+
+        if self.is_below_misspelling && takes_comment {
+            self.warn_of_line_above(
+                "this comment is ignored. If it has a job's name or options, begin it with `# tenure:`",
+            );
+        }
+        self.is_below_misspelling = is_ignored && line::resembles_options(&text);
+        if !is_ignored {
+            check_encoding_and_length(bytes, comment_above.as_ref())?;
+        }
+        // If a job is commented out, its name must not pass to the next one.
+        if comment_above.is_some() && !takes_comment {
+            self.warn_of_line_above("no job stands directly below this comment, so it is ignored");
+        }
+
+        match line {
+            Line::Nothing => Ok(()),
+            Line::Options(further_words) => {
+                let earlier_words = comment_above.map(|comment| comment.words).unwrap_or_default();
+                let words = format!("{earlier_words}\n{further_words}");
+                let options = self.options_reader.read(&words)?;
+                self.comment = Some(Comment { words, options });
+                Ok(())
+            }
+            Line::Variable { name, value } => self.add_variable(name, value),
+            Line::Job { when, rest } => {
+                let options = comment_above.map(|comment| comment.options).unwrap_or_default();
+                self.add_job(when, rest, options)
+            }
+        }
+    }
+
+    fn warn(&mut self, text: impl Into<String>) {
+        self.warnings.push(Warning { line: self.line_number, text: text.into() });
+    }
+
+    fn warn_of_line_above(&mut self, text: &str) {
+        self.warnings.push(Warning { line: self.line_number - 1, text: text.to_owned() });
+    }
+
+    /// The value of a variable at this line, unless it is empty.
+    fn value(&self, name: &str) -> Option<&str> {
+        let index = *self.latest.get(name)?;
+        let value = &self.variables[index].value;
+        if value.is_empty() { None } else { Some(value) }
+    }
+
+    /// The zone of a schedule without CRON_TZ.
+    fn default_zone(&self) -> Option<&str> {
+        self.zone.as_deref().or(self.machine_zone.as_deref().ok())
+    }
+
+    fn add_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
+        if !value.is_empty() {
+            self.interpret_variable(name, value)?;
+        }
+        self.namer.add_variable(name, value);
+        self.latest.insert(name.to_owned(), self.variables.len());
+        self.variables.push(Variable { name: name.to_owned(), value: value.to_owned() });
+        Ok(())
+    }
+
+    /// Checks a variable, and acts on it if it has a meaning for us.
+    fn interpret_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match name {
+            "CRON_TZ" | "TZ" if value.split_whitespace().count() > 2 => {
+                return Err(format!("{name} needs a line of its own. Move the job to the next line"));
+            }
+            "CRON_TZ" => {
+                // Any schedule shows whether the zone exists.
+                Schedule::cron("@daily", Some(value)).map_err(|error| error.to_string())?;
+            }
+            "TZ" if self.may_be_meant_for_schedules(value) => {
+                self.warn("TZ only sets the zone of the commands. For the zone of the schedules, set CRON_TZ before it")
+            }
+            "MAILTO" => self.warn(
+                "MAILTO is ignored, because tenure sends no mail. It prints the output of jobs. For alerts, start \
+                 `tenure cron` with --on-failure CMD, or write `# tenure: --on-failure CMD` above a line",
+            ),
+            "RANDOM_DELAY" => self.warn("RANDOM_DELAY is ignored: jobs start at their time"),
+            "PATH" if value.contains(['$', '~']) => {
+                self.warn("$ and ~ are not expanded in a crontab. Write PATH in full")
+            }
+            "TENURE_APP" if !self.has_app => self.namer = Namer::of_app(&parse_app(value)?),
+            "TENURE_STORE" => match &self.store {
+                None => self.store = Some(StoreVariable { url: value.to_owned(), line: self.line_number }),
+                Some(StoreVariable { url, line }) if url != value => {
+                    return Err(format!("line {line} has named another store. Use one file for each store"));
+                }
+                Some(_same_store) => {}
+            },
+            _ if ["$HOME", "${", "$("].iter().any(|start| value.starts_with(start)) => {
+                self.warn(format!("$ is not expanded in a crontab's variables. Write {name} in full"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Whether the user may expect this value of TZ to change the zone of the schedules.
+    fn may_be_meant_for_schedules(&self, zone: &str) -> bool {
+        let is_default_zone = self.default_zone() == Some(zone.trim_start_matches("Etc/"));
+        self.value("CRON_TZ").is_none() && !is_default_zone
+    }
+
+    /// `when` is the line's schedule, and `rest` is all that follows it. A line that can never run only gets a warning.
+    fn add_job(&mut self, when: String, rest: &str, options: Options) -> Result<(), String> {
+        if when.eq_ignore_ascii_case("@reboot") {
+            self.warn("@reboot is not run. Start the command as a service, or by `tenure lead` if only one machine may run it");
+            return Ok(());
+        }
+        let given_zone = options.zone.as_deref().or(self.value("CRON_TZ")).or(self.zone.as_deref());
+        let is_machine_zone = given_zone.is_none_or(|zone| zone.eq_ignore_ascii_case("localtime"));
+        let zone = match given_zone {
+            Some(zone) => zone.to_owned(),
+            None => self.machine_zone.clone()?,
+        };
+        let schedule = match Schedule::cron(&when, Some(&zone)) {
+            Ok(schedule) => schedule,
+            Err(_) if Schedule::never_matches(&when) => {
+                self.warn(format!("{when:?} has no day that exists, so this job never runs"));
+                return Ok(());
+            }
+            Err(error) => return Err(error.to_string()),
+        };
+        self.warn_of_schedule(&when, &schedule);
+
+        let (command, input) = line::command_and_input(rest);
+        self.check_command(&command)?;
+        if input.as_ref().is_some_and(|input| line::is_cut_by_mistake(&command, input)) {
+            self.warn("the command ends at the first %, also in quotes, and the rest is its input. For a percent sign, write \\%");
+        }
+
+        let name = match &options.name {
+            Some(name) => {
+                self.check_is_unused(name)?;
+                name.clone()
+            }
+            None => self.namer.name(&when, rest, &command),
+        };
+        if line::takes_lock(&command, &name) {
+            self.warn(format!(
+                "the command asks tenure for {name:?}, which this job holds already, so it would never run. Write only the command behind `--`"
+            ));
+        }
+
+        let mut job = Job {
+            name,
+            file: self.file.clone(),
+            line: self.line_number,
+            label: if self.keep_commands { label::whole(&command) } else { label::without_secrets(&command) },
+            when,
+            zone,
+            is_machine_zone,
+            schedule,
+            options,
+            command,
+            input: input.unwrap_or_default(),
+            variables: Variables { all: Arc::default(), count_above: self.variables.len() },
+        };
+        self.check_with_library(&job).map_err(|error| error.to_string())?;
+        // A default name gets a number if an earlier line has it too.
+        job.name = self.names.take(job.name, self.jobs.len());
+        self.jobs.push(job);
+        Ok(())
+    }
+
+    fn warn_of_schedule(&mut self, when: &str, schedule: &Schedule) {
+        for warning in schedule.warnings() {
+            self.warn(warning);
+        }
+        // The library writes a range such as 22-2 as a list, so its text then has more commas than the user's.
+        let has_backward_range = schedule.to_string().matches(',').count() > when.matches(',').count();
+        if has_backward_range {
+            self.warn(format!(
+                "a range ends before it begins. tenure reads the schedule as \"{schedule}\", but Debian's cron ignores such a range"
+            ));
+        }
+    }
+
+    fn check_is_unused(&self, name: &str) -> Result<(), String> {
+        let Some(owner) = self.names.owner(name) else { return Ok(()) };
+        let line = self.jobs[owner].line;
+        Err(format!("the job in line {line} has the name {name:?} too. Give each job its own"))
+    }
+
+    /// Fails if the library would refuse the job's name or options.
+    fn check_with_library(&self, job: &Job) -> tenure::Result<()> {
+        job.plan(&self.client, job.schedule.clone())?;
+        if let Some(ttl) = job.options.ttl {
+            self.client.lock(job.name.as_str()).ttl(ttl).build()?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a line that was written for another kind of crontab.
+    fn check_command(&mut self, command: &str) -> Result<(), String> {
+        let mut words = command.split_whitespace();
+        let first = words.next().ok_or("the schedule has no command. Write five fields and then the command")?;
+        if first.starts_with('-') {
+            return Err(format!("flags of other crons, such as {}, are not supported. Leave it out", excerpt(first)));
+        }
+        // In a system crontab, the first word is a user, and the command follows. But some users have the name of a program, such as
+        // `mail` and `node`.
+        let may_have_user_column = words.next().is_some_and(|second| !second.starts_with('-'));
+        if may_have_user_column && is_user(first) && !self.is_program(first) {
+            return Err(format!(
+                "{first} is a user, so this looks like a line of /etc/crontab or /etc/cron.d. Remove that column, and start \
+                 `tenure cron` as that user"
+            ));
+        }
+        if command.contains("# tenure:") || command.contains("#tenure:") {
+            self.warn("`# tenure:` is ignored behind a command. Move it above the line");
+        }
+        Ok(())
+    }
+
+    /// Whether the PATH of this line has a program of that name.
+    fn is_program(&self, word: &str) -> bool {
+        let path = match self.value("PATH") {
+            Some(path) => OsString::from(path),
+            None => env::var_os("PATH").unwrap_or(OsString::from("/usr/bin:/bin")),
+        };
+        env::split_paths(&path).any(|folder| folder.join(word).is_file())
+    }
+}
+
+fn is_user(word: &str) -> bool {
+    matches!(User::from_name(word), Ok(Some(_)))
+}
+
+/// The comment above a line counts towards its length.
+fn check_encoding_and_length(line: &[u8], comment_above: Option<&Comment>) -> Result<(), String> {
+    if std::str::from_utf8(line).is_err() {
+        return Err("the line is not UTF-8. Save the file in that encoding".to_owned());
+    }
+    let comment_length = comment_above.map_or(0, |comment| comment.words.len());
+    if line.len() + comment_length > LINE_MAX {
+        return Err("the line is longer than 32 KiB. Move its text into a script".to_owned());
+    }
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! Logs the beginning and the end of an outage of the store once, however many jobs notice it.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use tenure::Client;
+use tokio::sync::Notify;
+
+use super::log::Log;
+use crate::shared::clock;
+
+/// How often we ask a store that is down.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Outage<'a> {
+    log: &'a Log,
+    /// During an outage, the name of the job that has noticed it first.
+    noticed_by: RefCell<Option<String>>,
+    began: Notify,
+}
+
+impl<'a> Outage<'a> {
+    pub(super) fn new(log: &'a Log) -> Self {
+        Self { log, noticed_by: RefCell::new(None), began: Notify::new() }
+    }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        self.noticed_by.borrow().is_some()
+    }
+
+    /// Logs that the store has failed for the job `name`, unless an outage is under way already.
+    pub(super) fn begin(&self, name: &str, error: &tenure::Error) {
+        if self.is_under_way() {
+            return;
+        }
+        self.log.say("store-down", None, &format!("waiting for the store: {error}"));
+        self.noticed_by.replace(Some(name.to_owned()));
+        self.began.notify_one();
+    }
+
+    /// During an outage, asks the store once, and ends the outage if it answers. Otherwise waits until an outage begins.
+    ///
+    /// Call this in a loop.
+    pub(super) async fn probe(&self, client: &Client) {
+        let noticed_by = self.noticed_by.borrow().clone();
+        let Some(name) = noticed_by else {
+            self.began.notified().await;
+            return;
+        };
+        clock::sleep(PROBE_INTERVAL).await;
+        let answer = client.job(name).info().await;
+        let is_still_down = answer.is_err_and(|error| error.is_transient());
+        if !is_still_down {
+            self.noticed_by.replace(None);
+            self.log.say("store-up", None, "the store answers again");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! `--parallel`: the limit on the runs of this machine.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::log::Log;
+use crate::shared::clock;
+
+/// If a job waits this long because of --parallel, we print a message.
+const LONG_WAIT: Duration = Duration::from_secs(10);
+/// The least time between two such messages, of all jobs together.
+const BETWEEN_REPORTS: Duration = Duration::from_secs(60);
+
+pub(super) struct Room<'a> {
+    log: &'a Log,
+    /// One permit for each run that --parallel allows.
+    permits: Semaphore,
+    /// When we last reported a long wait.
+    reported_at: Cell<Option<Instant>>,
+}
+
+impl<'a> Room<'a> {
+    pub(super) fn new(log: &'a Log, parallel: u16) -> Self {
+        Self { log, permits: Semaphore::new(usize::from(parallel)), reported_at: Cell::new(None) }
+    }
+
+    /// A permit for one run, if one is free now.
+    pub(super) fn try_acquire(&self) -> Option<SemaphorePermit<'_>> {
+        self.permits.try_acquire().ok()
+    }
+
+    /// Waits for a permit for one run of the job `name`.
+    pub(super) async fn acquire(&self, name: &str) -> SemaphorePermit<'_> {
+        // The same future goes on after the message, so that it keeps its place in the queue.
+        let mut acquiring = pin!(async { self.permits.acquire().await.expect("nobody closes the semaphore") });
+        if let Some(permit) = clock::timeout(LONG_WAIT, &mut acquiring).await {
+            return permit;
+        }
+        self.report_long_wait(name);
+        acquiring.await
+    }
+
+    fn report_long_wait(&self, name: &str) {
+        let has_reported_recently = self.reported_at.get().is_some_and(|time| clock::now() - time < BETWEEN_REPORTS);
+        if has_reported_recently {
+            return;
+        }
+        self.reported_at.set(Some(clock::now()));
+        let message = format!("{name} is due, but waits for other jobs here. To run more at once, raise --parallel");
+        self.log.say("waiting", Some(name), &message);
+    }
+}
