@@ -12,39 +12,59 @@ use crate::shared::{clock, duration};
 
 /// How often a server is asked. The fastest answer counts.
 const TRIES: usize = 5;
-/// From when on a difference is a note, and from when on a warning, in microseconds. Two servers that differ by twice as much
-/// cannot both be close to this machine.
+/// A larger difference is a note, in microseconds.
 const NOTE: i64 = 100_000;
+/// A larger difference is a warning, in microseconds. Of two servers that differ by twice as much, at least one is that far from this
+/// machine.
 const WARNING: i64 = 500_000;
+
+/// One comparison of the two clocks, in microseconds.
+struct Reading {
+    /// How far the server's clock is ahead.
+    offset: i64,
+    /// The true offset is at most this much higher or lower.
+    error: i64,
+}
 
 /// Checks nothing if this user may not ask for the time.
 pub(super) async fn check(session: &Session, findings: &mut Findings) -> Result<(), Error> {
-    let mut best = (i64::MAX, 0);
+    let mut readings = Vec::new();
     for _ in 0..TRIES {
-        let (sent, start) = (clock::wall(), clock::now());
-        let answer = session.ask(&["TIME"]).await?;
-        let half = ((clock::now() - start) / 2).as_micros() as i64;
-        let [seconds, micros] = answer.items() else { return Ok(()) };
-        let number = |answer: &RedisValue| answer.text().parse::<i64>().unwrap_or(0);
-        let theirs = number(seconds) * 1_000_000 + number(micros);
-        let ours = sent.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64 + half;
-        best = best.min((half + 1, theirs - ours));
+        let Some(reading) = read(session).await? else { return Ok(()) };
+        readings.push(reading);
     }
-    let (error, offset) = best;
-    judge(offset, error, findings);
+    let most_exact = readings.into_iter().min_by_key(|reading| (reading.error, reading.offset));
+    if let Some(reading) = most_exact {
+        judge(reading, findings);
+    }
     Ok(())
 }
 
-/// `offset` is how far the server's clock is ahead, in microseconds. It is at most `error` higher or lower.
-fn judge(offset: i64, error: i64, findings: &mut Findings) {
+/// `None` if the server does not tell its time.
+async fn read(session: &Session) -> Result<Option<Reading>, Error> {
+    let wall_time_at_start = clock::wall();
+    let start = clock::now();
+    let answer = session.ask(&["TIME"]).await?;
+    let half_round_trip = ((clock::now() - start) / 2).as_micros() as i64;
+    let [seconds, micros] = answer.items() else { return Ok(None) };
+    let number = |item: &RedisValue| item.text().parse::<i64>().unwrap_or(0);
+    let theirs = number(seconds) * 1_000_000 + number(micros);
+    let ours_at_start = wall_time_at_start.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
+    let ours = ours_at_start + half_round_trip;
+    // The times are rounded down to microseconds, which adds one to the error.
+    Ok(Some(Reading { offset: theirs - ours, error: half_round_trip + 1 }))
+}
+
+fn judge(Reading { offset, error }: Reading, findings: &mut Findings) {
     let text = |micros: i64| duration::text(Duration::from_micros(micros.unsigned_abs()));
     let side = if offset < 0 { "behind" } else { "ahead of" };
     let found = format!("{} {side} this machine's clock, ± {}", text(offset), text(error));
-    let difference = offset.abs() - error;
-    if difference <= NOTE {
-        return findings.ok("clock", found);
+    let least_difference = offset.abs() - error;
+    if least_difference <= NOTE {
+        findings.ok("clock", found);
+        return;
     }
-    let level = if difference <= WARNING { Level::Note } else { Level::Warning };
+    let level = if least_difference <= WARNING { Level::Note } else { Level::Warning };
     let why = "Locks expire correctly anyway. But after a failover or a loss of data, fences only keep rising if the clocks \
                of the servers differ by less than the failover took.";
     let fix = ["run NTP on all machines: `chronyc tracking` or `timedatectl timesync-status` shows its state"];
@@ -67,7 +87,7 @@ mod tests {
             (-502_000, 1_000, Level::Warning),
         ] {
             let mut findings = Findings::default();
-            judge(offset, error, &mut findings);
+            judge(Reading { offset, error }, &mut findings);
             assert_eq!(findings.worst(), expected, "{offset} ± {error}");
         }
     }

@@ -8,12 +8,12 @@ use crate::shared::store::op_timeout;
 /// Asks the first node that answers. Returns the masters, or that node if it does not tell them.
 pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Server> {
     let Some((seed, session)) = connect(seeds, findings).await else { return Vec::new() };
-    let answers = session.ask_many(&[&["CLUSTER", "INFO"], &["CLUSTER", "NODES"]]).await;
-    if let Ok([RedisValue::Text(info), RedisValue::Text(nodes)]) = answers.as_deref() {
+    let answers = session.ask_many(&[&["CLUSTER", "INFO"], &["CLUSTER", "NODES"]]).await.unwrap_or_default();
+    if let [RedisValue::Text(info), RedisValue::Text(nodes)] = answers.as_slice() {
         check_slots(&String::from_utf8_lossy(info), findings);
         return check_nodes(seed, &String::from_utf8_lossy(nodes), findings);
     }
-    let refusal = answers.into_iter().flatten().find_map(|answer| match answer {
+    let refusal = answers.into_iter().find_map(|answer| match answer {
         RedisValue::Refused(error) => Some(error),
         _ => None,
     });
@@ -26,11 +26,13 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
     vec![seed.clone()]
 }
 
+/// Connects to each seed, and warns of those that do not answer. Returns the first one that answers.
 async fn connect<'a>(seeds: &'a [Server], findings: &mut Findings) -> Option<(&'a Server, Session)> {
     let mut first = None;
     for seed in seeds {
         match op_timeout::connect(|| seed.connect()).await {
-            Ok(session) => first = first.or(Some((seed, session))),
+            Ok(session) if first.is_none() => first = Some((seed, session)),
+            Ok(_) => {}
             Err(error) => {
                 let why = "A client that reaches none of the nodes in the URL does not find the cluster.";
                 findings.warning("seed", error.to_string(), why, &["start it, or name other nodes in the URL"]);
@@ -41,37 +43,79 @@ async fn connect<'a>(seeds: &'a [Server], findings: &mut Findings) -> Option<(&'
 }
 
 fn check_slots(info: &str, findings: &mut Findings) {
-    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or("?");
-    let (state, slots) = (field("cluster_state"), field("cluster_slots_ok"));
+    // Each line is `name:value`.
+    let field = |name: &str| {
+        let prefix = format!("{name}:");
+        info.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or("?")
+    };
+    let state = field("cluster_state");
+    let slots = field("cluster_slots_ok");
     let found = format!("state {state}, {slots} of 16384 slots are served");
-    if (state, slots) == ("ok", "16384") {
-        return findings.ok("slots", found);
+    if state == "ok" && slots == "16384" {
+        findings.ok("slots", found);
+        return;
     }
     let why =
         "Locks in the other slots cannot be taken or renewed; with cluster-require-full-coverage yes, no lock can.";
     findings.error("slots", found, why, &["redis-cli --cluster check HOST:PORT    then: --cluster fix"]);
 }
 
-/// Each line of `nodes` is `id ip:port@bus[,host] flags master … slots`. Returns the masters with slots.
-fn check_nodes(seed: &Server, nodes: &str, findings: &mut Findings) -> Vec<Server> {
-    let nodes = nodes.lines().map(|line| line.split(' ').collect::<Vec<&str>>()).filter(|fields| fields.len() >= 8);
-    let is_down = |fields: &Vec<&str>| fields[2].split(',').any(|flag| flag.starts_with("fail") || flag == "noaddr");
-    let (down, up): (Vec<_>, Vec<_>) = nodes.partition(is_down);
-    for fields in down {
+/// A line of the answer to `CLUSTER NODES`.
+struct Node<'a> {
+    id: &'a str,
+    /// `ip:port@bus[,host]`.
+    endpoints: &'a str,
+    /// A list with commas, such as `myself,master`.
+    flags: &'a str,
+    /// The id of its master, if it is a replica.
+    master_id: &'a str,
+    has_slots: bool,
+}
+
+impl<'a> Node<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let [id, endpoints, flags, master_id, _ping, _pong, _epoch, _link, slots @ ..] = fields.as_slice() else {
+            return None;
+        };
+        Some(Self { id, endpoints, flags, master_id, has_slots: !slots.is_empty() })
+    }
+
+    /// `ip:port`.
+    fn address(&self) -> &'a str {
+        self.endpoints.split(['@', ',']).next().unwrap_or_default()
+    }
+
+    fn is_down(&self) -> bool {
+        self.flags.split(',').any(|flag| flag.starts_with("fail") || flag == "noaddr")
+    }
+
+    fn is_master_with_slots(&self) -> bool {
+        self.flags.contains("master") && self.has_slots
+    }
+}
+
+/// `answer` is that of the `seed` to `CLUSTER NODES`. Returns the masters with slots.
+fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Server> {
+    let (down, up): (Vec<Node>, Vec<Node>) = answer.lines().filter_map(Node::parse).partition(Node::is_down);
+    for node in down {
         let why =
             "If it is a master, its locks wait for a replica to take over. If it is a replica, it cannot take over.";
         let fix = ["start it, or redis-cli --cluster del-node HOST:PORT ID"];
-        findings.warning("node", format!("{} is {}", fields[1], fields[2]), why, &fix);
+        findings.warning("node", format!("{} is {}", node.endpoints, node.flags), why, &fix);
     }
-    let (mut masters, mut without_replica) = (Vec::new(), Vec::new());
-    for fields in up.iter().filter(|fields| fields[2].contains("master") && fields.len() > 8) {
-        let address = fields[1].split(['@', ',']).next().unwrap_or_default();
-        let Some((host, port)) = address.rsplit_once(':') else { continue };
-        if !up.iter().any(|other| other[3] == fields[0]) {
-            without_replica.push(address);
+    let mut masters = Vec::new();
+    let mut without_replica = Vec::new();
+    for master in up.iter().filter(|node| node.is_master_with_slots()) {
+        let Some((host, port)) = master.address().rsplit_once(':') else { continue };
+        let has_replica = up.iter().any(|node| node.master_id == master.id);
+        if !has_replica {
+            without_replica.push(master.address());
         }
         if let Ok(port) = port.parse() {
-            masters.push(if host.is_empty() { seed.clone() } else { seed.at(host, port) });
+            // A node that does not know its own address leaves the host empty.
+            let server = if host.is_empty() { seed.clone() } else { seed.at(host, port) };
+            masters.push(server);
         }
     }
     if without_replica.is_empty() {

@@ -4,22 +4,22 @@ use super::finding::{Findings, Level};
 use super::server::{Facts, Role};
 use crate::shared::duration;
 
-/// From how many percent of maxmemory on to warn.
-const FULL: u64 = 80;
-/// After how many seconds of silence to warn of a replica. It reports every second.
+/// We warn if this many percent of maxmemory are used.
+const NEARLY_FULL: u64 = 80;
+/// We warn of a replica that has been silent for this many seconds. It reports every second.
 const LAG: u64 = 3;
 
 pub(super) fn check(facts: &Facts, role: Role, wanted_replicas: u32, findings: &mut Findings) {
     if facts.info.is_some() {
-        eviction(facts, findings);
-        memory(facts, findings);
-        persistence(facts, role, findings);
-        replicas(facts, role, wanted_replicas.into(), findings);
+        check_eviction(facts, findings);
+        check_memory(facts, findings);
+        check_persistence(facts, role, findings);
+        check_replicas(facts, role, u64::from(wanted_replicas), findings);
     }
 }
 
-/// Checks a server that has the notes of jobs.
-pub(super) fn notes(facts: &Facts, findings: &mut Findings) {
+/// Checks a server that has the state of jobs.
+pub(super) fn check_for_jobs(facts: &Facts, findings: &mut Findings) {
     if facts.info("aof_enabled") == Some("0") {
         let why = "A restart loses which slots have run, so a job may run again for its latest slot.";
         findings.warning(
@@ -31,7 +31,7 @@ pub(super) fn notes(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-fn eviction(facts: &Facts, findings: &mut Findings) {
+fn check_eviction(facts: &Facts, findings: &mut Findings) {
     let policy = facts.info("maxmemory_policy").unwrap_or_default();
     let why = "The record of a lock has an expiry, so volatile-* evicts it just as allkeys-* does. Then somebody else gets the \
                lock at once, although it is held.";
@@ -48,67 +48,68 @@ fn eviction(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-fn memory(facts: &Facts, findings: &mut Findings) {
-    let (limit, used) = (facts.number("maxmemory"), facts.number("used_memory"));
+fn check_memory(facts: &Facts, findings: &mut Findings) {
+    let limit = facts.number("maxmemory");
     if limit == 0 {
         let why =
             "If the machine runs out of memory, the kernel kills the server, and data that is not on disk is lost.";
-        return findings.note(
-            "memory",
-            "there is no maxmemory",
-            why,
-            &["maxmemory 512mb    or what this server may use"],
-        );
+        findings.note("memory", "there is no maxmemory", why, &["maxmemory 512mb    or what this server may use"]);
+        return;
     }
-    let percent = used.saturating_mul(100) / limit;
+    let percent = facts.number("used_memory").saturating_mul(100) / limit;
     let found = format!("{percent} % of maxmemory is used");
-    let level = match percent {
-        0..FULL => return findings.ok("memory", found),
-        FULL..100 => Level::Warning,
-        _ => Level::Error,
-    };
+    if percent < NEARLY_FULL {
+        findings.ok("memory", found);
+        return;
+    }
+    let level = if percent < 100 { Level::Warning } else { Level::Error };
     let why = "When it is full, locks can still be renewed and released, but no new one can be taken.";
     findings.add(level, "memory", found, why, &["maxmemory 512mb    or more than now; or move other data elsewhere"]);
 }
 
-fn persistence(facts: &Facts, role: Role, findings: &mut Findings) {
+fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     let fsync = facts.config("appendfsync");
     let has_log = facts.info("aof_enabled") == Some("1");
     let has_snapshots = facts.config("save").is_some_and(|save| !save.is_empty());
-    let found = match (has_log, fsync) {
-        (true, Some(fsync)) => format!("appendonly yes, appendfsync {fsync}"),
-        (true, None) => "appendonly yes; appendfsync is unknown".to_owned(),
-        (false, _) if has_snapshots => "only snapshots (save), appendonly no".to_owned(),
-        (false, _) => "appendonly no".to_owned(),
+    let found = if has_log {
+        match fsync {
+            Some(fsync) => format!("appendonly yes, appendfsync {fsync}"),
+            None => "appendonly yes; appendfsync is unknown".to_owned(),
+        }
+    } else if has_snapshots {
+        "only snapshots (save), appendonly no".to_owned()
+    } else {
+        "appendonly no".to_owned()
     };
-    let (level, why) = match (role, has_log, fsync) {
-        (_, true, Some("always")) => return findings.ok("persistence", found),
-        (Role::QuorumNode(longest_ttl), ..) => {
-            let why = format!(
-                "After a restart this node has no vote for {} (longest_ttl), because it may have lost a lock. The other nodes \
-                 must be a majority until then. With appendfsync always it can vote at once.",
-                duration::text(longest_ttl)
-            );
-            (Level::Note, why)
-        }
-        (_, true, fsync) => {
-            let (level, time) = if fsync == Some("no") { (Level::Warning, "30") } else { (Level::Note, "2") };
-            let why = format!(
-                "If the machine crashes, the grants of the last {time} seconds are lost, and others get those locks."
-            );
-            (level, why)
-        }
-        (_, false, _) => {
-            let why = "A restart loses all locks, or those since the last snapshot. Others get them at once, and the former \
-                       holders only notice at their next renewal. A master that restarts empty also empties its replicas. \
-                       A job may run again for its latest slot.";
-            (Level::Warning, why.to_owned())
-        }
-    };
-    findings.add(level, "persistence", found, &why, &["appendonly yes", "appendfsync always"]);
+
+    let fix = ["appendonly yes", "appendfsync always"];
+    if has_log && fsync == Some("always") {
+        findings.ok("persistence", found);
+    } else if let Role::QuorumNode(longest_ttl) = role {
+        let why = format!(
+            "After a restart this node has no vote for {} (longest_ttl), because it may have lost a lock. The other nodes \
+             must be a majority until then. With appendfsync always it can vote at once.",
+            duration::text(longest_ttl)
+        );
+        findings.note("persistence", found, &why, &fix);
+    } else if has_log {
+        let never_syncs = fsync == Some("no");
+        let level = if never_syncs { Level::Warning } else { Level::Note };
+        let seconds = if never_syncs { 30 } else { 2 };
+        let why = format!(
+            "If the machine crashes, the grants of the last {seconds} seconds are lost, and others get those locks."
+        );
+        findings.add(level, "persistence", found, &why, &fix);
+    } else {
+        let why = "A restart loses all locks, or those since the last snapshot. Others get them at once, and the former \
+                   holders only notice at their next renewal. A master that restarts empty also empties its replicas. \
+                   A job may run again for its latest slot.";
+        findings.warning("persistence", found, why, &fix);
+    }
 }
 
-fn replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Findings) {
+/// `wanted` is the option `replicas` of the URL.
+fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Findings) {
     let count = facts.number("connected_slaves");
     if wanted > count {
         let why = "A grant that too few replicas acknowledge is returned, so no lock can be taken.";
@@ -116,40 +117,45 @@ fn replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Findings) {
         findings.error("replicas", format!("replicas={wanted} in the URL, but {count} connected"), why, &[&fix]);
     }
     for number in 0..count {
-        replica_lag(facts.info(&format!("slave{number}")).unwrap_or_default(), findings);
+        let description = facts.info(&format!("slave{number}")).unwrap_or_default();
+        check_replica_lag(description, findings);
     }
     let min_replicas = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
-    match (count, role, min_replicas) {
-        (0, _, Some(min_replicas @ 1..)) => {
-            let why = "The server refuses all writes, so no lock can be taken, renewed or released.";
-            let found = format!("min-replicas-to-write is {min_replicas}, but none is connected");
-            findings.error("replicas", found, why, &["start a replica, or min-replicas-to-write 0"]);
-        }
-        (0, Role::FailsOver, _) => {
-            let why = "If this master dies, no replica can take over, and its locks are lost.";
-            findings.warning("replicas", "none is connected", why, &["start one: replicaof HOST PORT"]);
-        }
-        (0, ..) => findings.ok("replicas", "none"),
-        (_, _, Some(0)) => {
-            let level = if role == Role::FailsOver { Level::Warning } else { Level::Note };
-            let why = "A replica that takes over may lack the last grants, and others get those locks. A master that is cut off \
-                       keeps granting locks that will be lost. Fences keep rising if the clocks are right.";
-            let url = format!("and replicas={count} in the URL");
-            let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2", &url];
-            findings.add(level, "replicas", format!("{count} connected, but min-replicas-to-write is 0"), why, &fix);
-        }
-        _ => findings.ok("replicas", format!("{count} connected")),
+    if count == 0 {
+        check_without_replica(role, min_replicas.unwrap_or(0), findings);
+    } else if min_replicas == Some(0) {
+        let level = if role == Role::FailsOver { Level::Warning } else { Level::Note };
+        let why = "A replica that takes over may lack the last grants, and others get those locks. A master that is cut off \
+                   keeps granting locks that will be lost. Fences keep rising if the clocks are right.";
+        let url = format!("and replicas={count} in the URL");
+        let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2", &url];
+        findings.add(level, "replicas", format!("{count} connected, but min-replicas-to-write is 0"), why, &fix);
+    } else {
+        findings.ok("replicas", format!("{count} connected"));
     }
 }
 
-/// `line` is from `INFO`: `ip=…,port=…,state=online,offset=…,lag=0`.
-fn replica_lag(line: &str, findings: &mut Findings) {
+fn check_without_replica(role: Role, min_replicas: u64, findings: &mut Findings) {
+    if min_replicas > 0 {
+        let why = "The server refuses all writes, so no lock can be taken, renewed or released.";
+        let found = format!("min-replicas-to-write is {min_replicas}, but none is connected");
+        findings.error("replicas", found, why, &["start a replica, or min-replicas-to-write 0"]);
+    } else if role == Role::FailsOver {
+        let why = "If this master dies, no replica can take over, and its locks are lost.";
+        findings.warning("replicas", "none is connected", why, &["start one: replicaof HOST PORT"]);
+    } else {
+        findings.ok("replicas", "none");
+    }
+}
+
+/// `description` is from `INFO`: `ip=…,port=…,state=online,offset=…,lag=0`.
+fn check_replica_lag(description: &str, findings: &mut Findings) {
     let field = |name: &str| {
-        line.split(',')
-            .find_map(|field| field.split_once('=').filter(|(other, _)| *other == name))
-            .map_or("", |it| it.1)
+        let prefix = format!("{name}=");
+        description.split(',').find_map(|pair| pair.strip_prefix(&prefix)).unwrap_or_default()
     };
-    let (state, lag) = (field("state"), field("lag").parse::<u64>().unwrap_or(0));
+    let state = field("state");
+    let lag: u64 = field("lag").parse().unwrap_or(0);
     if state != "online" || lag >= LAG {
         let found = format!("{}:{} is {state}, last seen {lag} s ago", field("ip"), field("port"));
         let why = "If it takes over now, the grants since then are lost.";

@@ -10,9 +10,10 @@ use crate::shared::store::op_timeout;
 /// Returns whether the cluster answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     if url.ends_with("#insecure") {
-        server::insecure(findings);
+        server::warn_of_insecure_tls(findings);
     }
-    let health = match op_timeout::connect(|| EtcdHealth::of(url, true)).await {
+    let waits_for_all_members = true;
+    let health = match op_timeout::connect(|| EtcdHealth::of(url, waits_for_all_members)).await {
         Ok(health) => health,
         Err(error) => {
             let is_up = !error.is_transient();
@@ -34,12 +35,8 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         None => findings.ok("alarm", "there is none"),
         Some(alarm) => {
             let why = "No lock can be taken until the alarm ends.";
-            findings.error(
-                "alarm",
-                alarm.to_string(),
-                why,
-                &["etcdctl alarm list    shows the members that raised it"],
-            );
+            let fix = ["etcdctl alarm list    shows the members that raised it"];
+            findings.error("alarm", alarm.to_string(), why, &fix);
         }
     }
     true

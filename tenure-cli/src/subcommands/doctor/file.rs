@@ -10,8 +10,9 @@ use rustix::io::Errno;
 
 use super::finding::Findings;
 
+const MIB: u64 = 1 << 20;
 /// The least free space, in bytes. The write-ahead log grows to 8 MiB.
-const MIN_SPACE: u64 = 64 << 20;
+const MIN_SPACE: u64 = 64 * MIB;
 pub(super) const FIRST_RUN: &str = "The first `tenure run` creates it.";
 const USE_LOCAL_DISK: &str = "use a path on a local disk; for several machines redis:// or redlock://";
 /// Network file systems, by their `statfs` magic.
@@ -29,24 +30,31 @@ const NETWORK: [(u64, &str); 9] = [
 ];
 #[cfg(target_os = "linux")]
 const FUSE: u64 = 0x6573_5546;
+/// The bit of a file's mode that lets every user write.
+const WRITABLE_BY_ALL: u32 = 0o002;
 
-/// Checks the file without opening it as a database. `is_default`: nobody has chosen it, so its folder need not exist.
+/// Checks the file without opening it as a database. `is_default` says that nobody has chosen the path.
 pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let shown = folder.display();
+    let will_be_created = is_default && !folder.exists();
     if folder.is_dir() {
         check_folder(folder, findings);
         check_file_system(folder, findings);
     } else if access(folder, Access::EXISTS) == Err(Errno::ACCESS) {
+        // We can still see the folder that we cannot enter, but nothing in it.
         let closed = folder.ancestors().find(|above| above.exists()).unwrap_or(folder);
         let found = format!("this user cannot enter {}", closed.display());
-        return findings.error("folder", found, "The file cannot be reached.", &[&give_rights(closed, "x")]);
-    } else if !is_default || folder.exists() {
+        findings.error("folder", found, "The file cannot be reached.", &[&give_rights(closed, "x")]);
+        return;
+    } else if !will_be_created {
         let why = "The file cannot be created.";
-        return findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
+        findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
+        return;
     }
     if path.exists() {
-        check_file(path, findings);
+        check_mode(path, findings);
+        check_log(path, findings);
     } else {
         findings.note("file", "it does not exist yet, so no lock was tried", FIRST_RUN, &[]);
     }
@@ -79,52 +87,69 @@ fn give_rights(path: &Path, rights: &str) -> String {
     }
 }
 
-fn check_file(path: &Path, findings: &mut Findings) {
+fn check_mode(path: &Path, findings: &mut Findings) {
     let mode = path.metadata().map_or(0, |metadata| metadata.permissions().mode() & 0o777);
-    let (found, shown) = (format!("mode {mode:03o}"), path.display());
-    // The check of the folder has reported a read-only file system.
-    if access(path, Access::READ_OK | Access::WRITE_OK).is_err_and(|error| error != Errno::ROFS) {
+    let found = format!("mode {mode:03o}");
+    let shown = path.display();
+    let lacks_rights = match access(path, Access::READ_OK | Access::WRITE_OK) {
+        Ok(()) => false,
+        // The check of the folder has reported a read-only file system.
+        Err(Errno::ROFS) => false,
+        Err(_) => true,
+    };
+    if lacks_rights {
         let why = "No lock can be taken or listed: even reading writes to the index of the log.";
         let fix = give_rights(path, "rw");
         findings.error("mode", format!("{found}: this user cannot read and write it"), why, &[&fix]);
-    } else if mode & 0o002 != 0 {
+    } else if mode & WRITABLE_BY_ALL != 0 {
         let why = "Every user of the machine can break locks or damage the file.";
         let fix = format!("chmod o-rwx {shown} {shown}-wal {shown}-shm    and use a group for those who share it");
         findings.warning("mode", found, why, &[&fix]);
     } else {
         findings.ok("mode", found);
     }
-    // Bytes 18 and 19 are 2 if the database has a write-ahead log.
+}
+
+fn check_log(path: &Path, findings: &mut Findings) {
+    let Ok(mut file) = File::open(path) else { return };
     let mut head = [0; 20];
-    match File::open(path).and_then(|mut file| file.read_exact(&mut head)) {
-        Err(_) => {}
-        Ok(()) if head[18..] == [2, 2] => findings.ok("log", "it has a write-ahead log"),
-        Ok(()) => {
-            let why = "Each commit writes twice as much, and processes that read delay those that take locks.";
-            let fix = format!("sqlite3 {shown} 'PRAGMA journal_mode = WAL'    while nobody uses the file");
-            findings.warning("log", "it has no write-ahead log", why, &[&fix]);
-        }
+    let Ok(()) = file.read_exact(&mut head) else { return };
+    // Bytes 18 and 19 are 2 if the database has a write-ahead log.
+    if head[18..] == [2, 2] {
+        findings.ok("log", "it has a write-ahead log");
+    } else {
+        let why = "Each commit writes twice as much, and processes that read delay those that take locks.";
+        let fix = format!("sqlite3 {} 'PRAGMA journal_mode = WAL'    while nobody uses the file", path.display());
+        findings.warning("log", "it has no write-ahead log", why, &[&fix]);
     }
 }
 
 fn check_file_system(folder: &Path, findings: &mut Findings) {
     #[cfg(target_os = "linux")]
     if let Ok(stat) = rustix::fs::statfs(folder) {
-        // On some architectures the type is signed.
+        // The magic has 32 bits. On some architectures its type is signed, so the conversion may set the upper bits.
         check_magic(stat.f_type as u64 & 0xFFFF_FFFF, findings);
     }
     #[cfg(target_os = "macos")]
     if let Ok(stat) = rustix::fs::statfs(folder) {
-        match stat.f_flags & nix::libc::MNT_LOCAL as u32 {
-            0 => warn_of_network("it is on a network file system".to_owned(), findings),
-            _ => findings.ok("file-system", "local"),
+        let is_local = stat.f_flags & nix::libc::MNT_LOCAL as u32 != 0;
+        if is_local {
+            findings.ok("file-system", "local");
+        } else {
+            warn_of_network("it is on a network file system".to_owned(), findings);
         }
     }
     let Ok(stat) = statvfs(folder) else { return };
-    let space = stat.f_bavail.saturating_mul(stat.f_frsize);
-    if space < MIN_SPACE {
+    // These are the number of free blocks, and the size of a block.
+    let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
+    if free_bytes < MIN_SPACE {
         let why = "If the disk is full, locks can neither be taken nor renewed.";
-        findings.warning("space", format!("only {} MiB are free", space >> 20), why, &["free some space on this disk"]);
+        findings.warning(
+            "space",
+            format!("only {} MiB are free", free_bytes / MIB),
+            why,
+            &["free some space on this disk"],
+        );
     }
 }
 

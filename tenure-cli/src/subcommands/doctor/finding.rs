@@ -33,6 +33,24 @@ pub(super) struct Finding {
     fix: Vec<String>,
 }
 
+impl Finding {
+    /// The finding as lines for a terminal.
+    fn text(&self) -> String {
+        let level = match self.level {
+            Level::Ok => paint(GREEN, "ok     "),
+            Level::Note => "note   ".to_owned(),
+            Level::Warning => paint(YELLOW, "warning"),
+            Level::Error => paint(RED, "error  "),
+        };
+        let mut text = format!("  {level}  {}: {}\n", self.check, printable(&self.found));
+        text += &wrapped(&printable(&self.why));
+        for line in &self.fix {
+            text += &format!("{INDENT}{} {}\n", paint(DIM, "→"), printable(line));
+        }
+        text
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// Where the next findings are made.
@@ -47,16 +65,14 @@ impl Findings {
         self
     }
 
-    /// Reports how the tables differ from the expected ones.
-    pub(super) fn tables(&mut self, differences: tenure::Result<Vec<Difference>>) {
-        match differences {
-            Ok(differences) if differences.is_empty() => {}
-            Ok(differences) => {
-                let why = "With such tables, locks and jobs can fail, be lost in a crash, or be granted twice by earlier versions.";
-                self.error("tables", schema::text(&differences), why, &schema::fixes(&differences));
-            }
-            Err(error) => self.warning("skipped", error.to_string(), "So the tables were not checked.", &[]),
+    /// Reports how the tables differ from the expected ones, if they do.
+    pub(super) fn tables(&mut self, differences: &[Difference]) {
+        if differences.is_empty() {
+            return;
         }
+        let why =
+            "With such tables, locks and jobs can fail, be lost in a crash, or be granted twice by earlier versions.";
+        self.error("tables", schema::text(differences), why, &schema::fixes(differences));
     }
 
     pub(super) fn ok(&mut self, check: &'static str, found: impl Into<String>) {
@@ -76,9 +92,14 @@ impl Findings {
     }
 
     pub(super) fn add(&mut self, level: Level, check: &'static str, found: impl Into<String>, why: &str, fix: &[&str]) {
-        let fix = fix.iter().map(ToString::to_string).collect();
-        let (place, why) = (self.place.clone(), why.to_owned());
-        self.all.push(Finding { level, check, place, found: found.into(), why, fix });
+        self.all.push(Finding {
+            level,
+            check,
+            place: self.place.clone(),
+            found: found.into(),
+            why: why.to_owned(),
+            fix: fix.iter().map(ToString::to_string).collect(),
+        });
     }
 
     pub(super) fn worst(&self) -> Level {
@@ -88,40 +109,45 @@ impl Findings {
     /// Prints a JSON line for each finding, or text with a paragraph for each place.
     pub(super) fn print(&self, out: Output) -> Result<()> {
         if out.json {
-            return self.all.iter().try_for_each(|finding| print(&json(finding)));
+            for finding in &self.all {
+                print(&json(finding))?;
+            }
+            return Ok(());
         }
-        let (mut text, mut place) = (String::new(), "");
+        let mut text = String::new();
+        let mut place = "";
         for finding in &self.all {
             if finding.place != place {
                 place = &finding.place;
-                text += &format!("{}{}\n", if text.is_empty() { "" } else { "\n" }, paint(BOLD, &printable(place)));
+                if !text.is_empty() {
+                    text.push('\n');
+                }
+                text += &format!("{}\n", paint(BOLD, &printable(place)));
             }
-            let level = match finding.level {
-                Level::Ok => paint(GREEN, "ok     "),
-                Level::Note => "note   ".to_owned(),
-                Level::Warning => paint(YELLOW, "warning"),
-                Level::Error => paint(RED, "error  "),
-            };
-            text += &format!("  {level}  {}: {}\n", finding.check, printable(&finding.found));
-            text += &wrapped(&printable(&finding.why));
-            for line in &finding.fix {
-                text += &format!("{INDENT}{} {}\n", paint(DIM, "→"), printable(line));
-            }
+            text += &finding.text();
         }
-        let count_of = |level: Level, name| count(self.all.iter().filter(|one| one.level == level).count(), name);
-        let counts = [(Level::Error, "error"), (Level::Warning, "warning"), (Level::Note, "note")];
-        print(&format!("{text}\n{}", counts.map(|(level, name)| count_of(level, name)).join(", ")))
+        let errors = count(self.count_of(Level::Error), "error");
+        let warnings = count(self.count_of(Level::Warning), "warning");
+        let notes = count(self.count_of(Level::Note), "note");
+        print(&format!("{text}\n{errors}, {warnings}, {notes}"))
+    }
+
+    fn count_of(&self, level: Level) -> usize {
+        self.all.iter().filter(|finding| finding.level == level).count()
     }
 }
 
 const INDENT: &str = "           ";
+/// The longest line of [`wrapped`], in characters.
+const WIDTH: usize = 100;
 
-/// `text` in indented lines of at most 100 characters.
+/// `text` in indented lines.
 fn wrapped(text: &str) -> String {
     let mut lines = Vec::<String>::new();
     for word in text.split_whitespace() {
+        let has_room = |line: &str| line.chars().count() + " ".len() + word.chars().count() <= WIDTH;
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < 100 => *line += &format!(" {word}"),
+            Some(line) if has_room(line) => *line += &format!(" {word}"),
             _ => lines.push(format!("{INDENT}{word}")),
         }
     }

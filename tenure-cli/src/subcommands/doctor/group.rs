@@ -7,7 +7,7 @@ use tenure::ErrorKind;
 use tenure::internals::{Node, RedisValue, Server, Session, is_silent};
 use tenure::store::{Members, NodeStatus, Quorum, Store};
 
-use super::Seen;
+use super::CheckedServer;
 use super::finding::{Finding, Findings, Level};
 use crate::shared::duration;
 use crate::shared::store::op_timeout;
@@ -18,11 +18,15 @@ pub(super) async fn check_quorum(
     url: &str,
     nodes: &[Node],
     longest_ttl: Duration,
-    servers: &[Seen],
+    servers: &[CheckedServer],
     findings: &mut Findings,
 ) {
     let quorum = op_timeout::connect(|| Quorum::connect(url)).await;
-    let votes = quorum.as_ref().map_or(nodes.len() / 2 + 1, Quorum::votes);
+    // The number of nodes that must agree.
+    let votes = match &quorum {
+        Ok(quorum) => quorum.votes(),
+        Err(_) => majority_of(nodes.len()),
+    };
     check_size(nodes.len(), votes, findings);
     let why = "This server has several votes, and the quorum depends on it.";
     check_distinct(Level::Error, why, nodes.len(), servers, findings);
@@ -48,7 +52,7 @@ pub(super) async fn check_quorum(
     }
 }
 
-pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[Seen], findings: &mut Findings) {
+pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServer], findings: &mut Findings) {
     let why = "The locks are spread over names, but not over servers.";
     check_distinct(Level::Warning, why, nodes.len(), servers, findings);
     match op_timeout::connect(|| Quorum::connect(url)).await {
@@ -57,20 +61,19 @@ pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[Seen], find
             check_members(ring.members().await, nodes, findings);
         }
         Err(error) => {
-            findings.error(
-                "open",
-                error.to_string(),
-                "No lock can be taken or renewed.",
-                &[&fix_for(&error, "see the nodes above")],
-            );
+            let fix = fix_for(&error, "see the nodes above");
+            findings.error("open", error.to_string(), "No lock can be taken or renewed.", &[&fix]);
         }
     }
 }
 
 /// Warns if a server that is used alone belongs to a quorum.
 pub(super) async fn check_single(session: &Session, server: &Server, findings: &mut Findings) {
-    let answer = session.ask(&["MGET", &format!("{}:quorum", server.prefix())]).await;
-    if let Ok([RedisValue::Text(_)]) = answer.as_ref().map(RedisValue::items) {
+    // A quorum leaves this marker on each of its nodes.
+    let marker = format!("{}:quorum", server.prefix());
+    let Ok(answer) = session.ask(&["MGET", &marker]).await else { return };
+    let has_marker = matches!(answer.items(), [RedisValue::Text(_)]);
+    if has_marker {
         let why = "A lock from this server alone does not exclude those who take the same lock from the quorum.";
         let fix = ["name all nodes: redlock://HOST,HOST,HOST; or give these locks their own prefix: ?prefix=NAME"];
         findings.warning("quorum", "this server is a node of a quorum", why, &fix);
@@ -89,7 +92,7 @@ pub(super) async fn open(url: &str) -> tenure::Result<Arc<dyn Store>> {
     Ok(Arc::new(group))
 }
 
-/// The way out of an error: `usual`, unless it is a timeout.
+/// The advice after an error. It is the `usual` one, unless the error is a timeout.
 fn fix_for(error: &tenure::Error, usual: &str) -> String {
     if crate::shared::exit::is_silent(error) { fix_for_silence() } else { usual.to_owned() }
 }
@@ -98,58 +101,68 @@ fn fix_for_silence() -> String {
     format!("nodes that do not answer are down or slow; if they run, {}", op_timeout::GROUP_ADVICE)
 }
 
+fn majority_of(nodes: usize) -> usize {
+    nodes / 2 + 1
+}
+
 fn check_size(nodes: usize, votes: usize, findings: &mut Findings) {
     let found = format!("{nodes} nodes; {votes} must agree, so {} may be down", nodes - votes);
     let fix = ["use three nodes, or five"];
-    match nodes {
-        1 | 2 => findings.warning("size", found, "If any node is down, no lock can be taken.", &fix),
-        _ if votes == nodes => {
-            findings.warning("size", found, "If any node is down, no lock can be taken.", &["give fewer votes"])
-        }
-        _ if nodes.is_multiple_of(2) && votes == nodes / 2 + 1 => {
-            findings.note("size", found, "With one node less, just as many may be down, and locks are faster.", &fix);
-        }
-        _ => findings.ok("size", found),
+    if nodes == 1 || nodes == 2 {
+        findings.warning("size", found, "If any node is down, no lock can be taken.", &fix);
+    } else if votes == nodes {
+        findings.warning("size", found, "If any node is down, no lock can be taken.", &["give fewer votes"]);
+    } else if nodes.is_multiple_of(2) && votes == majority_of(nodes) {
+        findings.note("size", found, "With one node less, just as many may be down, and locks are faster.", &fix);
+    } else {
+        findings.ok("size", found);
     }
 }
 
-/// Checks whether two names are the same server.
-fn check_distinct(level: Level, why: &str, nodes: usize, servers: &[Seen], findings: &mut Findings) {
-    let known: Vec<(&String, &String)> = servers.iter().filter_map(|(name, id)| Some((name, id.as_ref()?))).collect();
-    let mut is_distinct = known.len() == nodes;
-    for (i, (name, id)) in known.iter().enumerate() {
-        if let Some((other, _)) = known[..i].iter().find(|(_, other)| other == id) {
-            is_distinct = false;
-            let found = format!("{other} and {name} are the same server");
+/// Checks whether two names are the same server. If they are, the finding has this `level` and says `why`.
+fn check_distinct(level: Level, why: &str, nodes: usize, servers: &[CheckedServer], findings: &mut Findings) {
+    let identified: Vec<&CheckedServer> = servers.iter().filter(|server| server.run_id.is_some()).collect();
+    let mut has_duplicate = false;
+    for (index, server) in identified.iter().enumerate() {
+        let earlier_servers = &identified[..index];
+        if let Some(same) = earlier_servers.iter().find(|earlier| earlier.run_id == server.run_id) {
+            has_duplicate = true;
+            let found = format!("{} and {} are the same server", same.name, server.name);
             findings.add(level, "apart", found, why, &["run each node on its own server and machine"]);
         }
     }
-    if is_distinct {
+    let are_all_identified = identified.len() == nodes;
+    if are_all_identified && !has_duplicate {
         findings.ok("apart", "each node is a server of its own");
     }
 }
 
+/// Checks that at least `votes` of the `nodes` can vote now.
 fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findings: &mut Findings) {
-    let names = |is: fn(&NodeStatus) -> bool| {
-        nodes.iter().filter(|node| is(node)).map(|node| node.name.as_str()).collect::<Vec<_>>()
+    let names_of = |is_chosen: fn(&NodeStatus) -> bool| -> Vec<&str> {
+        nodes.iter().filter(|node| is_chosen(node)).map(|node| node.name.as_str()).collect()
     };
-    let (voting, new) = (names(|node| node.up && node.votes), names(|node| node.up && !node.votes));
-    let (down, silent) = (names(|node| !node.up && !is_silent(node)), names(is_silent));
+    let voting = names_of(|node| node.up && node.votes);
+    let just_started = names_of(|node| node.up && !node.votes);
+    let down = names_of(|node| !node.up && !is_silent(node));
+    let silent = names_of(is_silent);
     let mut found = format!("{} of {} members vote", voting.len(), nodes.len());
-    if !new.is_empty() {
+    if !just_started.is_empty() {
         let time = duration::text(longest_ttl);
-        found += &format!("; no vote until they have run for {time}: {}", new.join(", "));
+        found += &format!("; no vote until they have run for {time}: {}", just_started.join(", "));
     }
     if !down.is_empty() {
         found += &format!("; down: {}", down.join(", "));
     }
-    let usual = [
-        "start the nodes that are down; wait for those that were just started",
-        "tenure quorum init    if nobody has used the quorum yet",
-        "appendfsync always    so that a node can vote right after a restart",
-        "ACL SETUSER USER +info +config|get    if the clients' user may not ask",
-    ];
-    let mut fix = if new.is_empty() && down.is_empty() { Vec::new() } else { usual.to_vec() };
+    let mut fix = Vec::new();
+    if !just_started.is_empty() || !down.is_empty() {
+        fix.extend([
+            "start the nodes that are down; wait for those that were just started",
+            "tenure quorum init    if nobody has used the quorum yet",
+            "appendfsync always    so that a node can vote right after a restart",
+            "ACL SETUSER USER +info +config|get    if the clients' user may not ask",
+        ]);
+    }
     let for_silence = fix_for_silence();
     if !silent.is_empty() {
         found += &format!("; down or slow: {}", silent.join(", "));
@@ -164,37 +177,39 @@ fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findin
     }
 }
 
-fn check_members(members: tenure::Result<Members>, nodes: &[Node], findings: &mut Findings) {
-    let Members { members, becoming, .. } = match members {
+/// Compares the `stored` members with the `nodes` of the URL.
+fn check_members(stored: tenure::Result<Members>, nodes: &[Node], findings: &mut Findings) {
+    let Members { members, becoming, .. } = match stored {
         Ok(members) => members,
         Err(error) if error.kind() == ErrorKind::Invalid => {
             let why =
                 "Two clients with different nodes or options could both get the same lock, so this URL is refused.";
             let fix = ["give the stored members and options in the URL, or change them: tenure quorum --help"];
-            return findings.error("members", error.to_string(), why, &fix);
+            findings.error("members", error.to_string(), why, &fix);
+            return;
         }
         Err(error) => {
             let why =
                 "Clients that cannot read the list of members soon stop granting locks (members_ttl, 10s by default).";
-            return findings.error(
-                "members",
-                error.to_string(),
-                why,
-                &[&fix_for(&error, "start the members that are down")],
-            );
+            let fix = fix_for(&error, "start the members that are down");
+            findings.error("members", error.to_string(), why, &[&fix]);
+            return;
         }
     };
-    let old = members.join(", ");
+    let present = members.join(", ");
     if let Some(becoming) = becoming {
-        let found = format!("a change is in progress or was interrupted: from {old} to {}", becoming.join(", "));
+        let found = format!("a change is in progress or was interrupted: from {present} to {}", becoming.join(", "));
         let why = "Until it ends, a majority of the old and a majority of the new members must agree.";
-        return findings.warning("members", found, why, &["tenure quorum finish    or: tenure quorum undo"]);
+        findings.warning("members", found, why, &["tenure quorum finish    or: tenure quorum undo"]);
+        return;
     }
-    let named: Vec<&str> = nodes.iter().map(Node::name).collect();
-    if named.len() == members.len() && members.iter().all(|name| named.contains(&name.as_str())) {
-        return findings.ok("members", "as in the URL");
+    let in_url: Vec<&str> = nodes.iter().map(Node::name).collect();
+    let are_as_in_url = in_url.len() == members.len() && members.iter().all(|name| in_url.contains(&name.as_str()));
+    if are_as_in_url {
+        findings.ok("members", "as in the URL");
+        return;
     }
-    let found = format!("they are {old}, but the URL names {}", named.join(", "));
+    let found = format!("they are {present}, but the URL names {}", in_url.join(", "));
     let why = "Clients follow changes by themselves, as long as enough of the nodes in the URL are still members.";
     findings.note("members", found, why, &[&format!("name the members in the URL: {}", members.join(","))]);
 }

@@ -5,13 +5,19 @@ use tenure::internals::{RedisValue, Server, Session};
 
 use super::finding::{Findings, Level};
 use super::names::{Names, is_record};
-use super::server::{is_denied, skipped};
+use super::server::{Skipped, is_denied};
 use crate::shared::output::count;
 
 /// How many keys the server scans in one step. SCAN walks over all its keys, ours or not.
 const PAGE: usize = 10_000;
 /// How many keys a finding names.
 const NAMED: usize = 3;
+
+/// A scan begins with this cursor, and the server returns it at the end.
+const START_CURSOR: &str = "0";
+/// The answers of PTTL that are no time.
+const PTTL_NO_KEY: i64 = -2;
+const PTTL_NO_EXPIRY: i64 = -1;
 
 /// Looks at about `limit` keys. Returns whether it saw the note of a job.
 pub(super) async fn check(
@@ -20,66 +26,116 @@ pub(super) async fn check(
     limit: usize,
     findings: &mut Findings,
 ) -> Result<bool, Error> {
-    let (mut locks, mut without_expiry, mut foreign) = (0, Vec::new(), Vec::new());
-    let (mut scanned, mut cursor) = (0, "0".to_owned());
-    let (mut names, mut has_notes) = (Names::default(), false);
-    let (step, note) = (limit.clamp(1, PAGE), format!("{}:note:{{", server.prefix()));
-    while scanned == 0 || (cursor != "0" && scanned < limit) {
-        let page = session.ask(&["SCAN", &cursor, "COUNT", &step.to_string()]).await?;
+    let page_size = limit.clamp(1, PAGE);
+    let note_prefix = format!("{}:note:{{", server.prefix());
+    let mut has_notes = false;
+    let mut names = Names::default();
+    let mut tally = Tally::default();
+    let mut cursor = START_CURSOR.to_owned();
+    let mut scanned = 0;
+    let scope = loop {
+        let page = session.ask(&["SCAN", &cursor, "COUNT", &page_size.to_string()]).await?;
         if let RedisValue::Refused(_) = page {
             let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
             let unchecked = "keys without an expiry, values of other programs, and the option names";
-            skipped("SCAN", is_denied(&page), unchecked, (Level::Note, why), findings);
+            Skipped { command: "SCAN", is_denied: is_denied(&page), unchecked }.report(Level::Note, why, findings);
             return Ok(has_notes);
         }
-        let found = page.items().get(1).map_or(&[][..], RedisValue::items);
-        let (keys, others): (Vec<_>, Vec<_>) =
-            found.iter().map(RedisValue::text).partition(|key| server.is_lock(key.as_bytes()));
-        has_notes |= others.iter().any(|key| key.starts_with(&note));
-        names.look(session, server, &keys, &others).await?;
-        let commands: Vec<[&str; 2]> = keys.iter().flat_map(|key| [["PTTL", key], ["TYPE", key]]).collect();
-        let answers = session.ask_many(&commands.iter().map(|words| &words[..]).collect::<Vec<_>>()).await?;
+        // A page has the next cursor, and a list of keys.
+        cursor = page.items().first().map(RedisValue::text).unwrap_or_default();
+        let keys = page.items().get(1).map(RedisValue::items).unwrap_or_default();
+        let (lock_keys, other_keys): (Vec<String>, Vec<String>) =
+            keys.iter().map(RedisValue::text).partition(|key| server.is_lock(key.as_bytes()));
+        has_notes |= other_keys.iter().any(|key| key.starts_with(&note_prefix));
+        names.look(session, server, &lock_keys, &other_keys).await?;
+
+        let answers = ask_expiries_and_types(session, &lock_keys).await?;
         if answers.iter().any(|answer| matches!(answer, RedisValue::Refused(_))) {
             // Locks need the same permissions, so their check reports what is missing.
             return Ok(has_notes);
         }
-        for (key, answer) in keys.into_iter().zip(answers.chunks_exact(2)) {
-            match (&answer[0], answer[1].text().as_str()) {
-                // It has expired since.
-                (RedisValue::Number(-2), _) | (_, "none") => {}
-                (RedisValue::Number(-1), "string") => without_expiry.push(key),
-                (_, "string") => locks += 1,
-                (_, "hash") if is_record(&session.ask(&["HGET", &key, "h"]).await?) => locks += 1,
-                _ => foreign.push(key),
-            }
+        for (key, pair) in lock_keys.into_iter().zip(answers.chunks_exact(2)) {
+            tally.add(session, key, &pair[0], &pair[1].text()).await?;
         }
-        cursor = page.items().first().map(RedisValue::text).unwrap_or_default();
-        scanned += step;
-    }
-    let scope = if cursor == "0" { String::new() } else { format!(", among the first {scanned} keys of the server") };
-    if without_expiry.is_empty() && foreign.is_empty() {
-        findings.ok("keys", format!("{}, each with an expiry{scope}", count(locks, "lock")));
-    }
-    if !without_expiry.is_empty() {
-        let found =
-            format!("{} without an expiry{scope}: {}", count(without_expiry.len(), "lock"), some(&without_expiry));
-        let why = "Locks always have an expiry, so another program has set or changed them. They stay taken for ever.";
-        let fix = ["redis-cli PEXPIRE KEY 86400000    one day, which is longer than anybody holds this lock"];
-        findings.error("expiry", found, why, &fix);
-    }
-    if !foreign.is_empty() {
-        let found = format!("{} of another program{scope}: {}", count(foreign.len(), "value"), some(&foreign));
-        let why = "They have the keys of locks, so these locks cannot be taken. Their values are never changed.";
-        let prefix = server.prefix();
-        let fix = format!("remove them, or give all locks another prefix: ?prefix={prefix}-locks in every URL");
-        findings.warning("foreign", found, why, &[&fix]);
-    }
+
+        scanned += page_size;
+        if cursor == START_CURSOR {
+            break String::new();
+        }
+        if scanned >= limit {
+            break format!(", among the first {scanned} keys of the server");
+        }
+    };
+    tally.report(&scope, server.prefix(), findings);
     names.report(findings);
     Ok(has_notes)
 }
 
-/// The first of the keys.
-fn some(keys: &[String]) -> String {
+/// Returns two answers for each key: that of PTTL, and that of TYPE.
+async fn ask_expiries_and_types(session: &Session, keys: &[String]) -> Result<Vec<RedisValue>, Error> {
+    let commands: Vec<[&str; 2]> = keys.iter().flat_map(|key| [["PTTL", key], ["TYPE", key]]).collect();
+    let commands: Vec<&[&str]> = commands.iter().map(|words| words.as_slice()).collect();
+    session.ask_many(&commands).await
+}
+
+/// The values that were found under the keys of locks.
+#[derive(Default)]
+struct Tally {
+    /// The number of locks that are in order.
+    locks: usize,
+    /// The keys of locks that never expire.
+    without_expiry: Vec<String>,
+    /// The keys whose values are of another program.
+    foreign: Vec<String>,
+}
+
+impl Tally {
+    async fn add(&mut self, session: &Session, key: String, pttl: &RedisValue, value_type: &str) -> Result<(), Error> {
+        let has_expired_since_scan = matches!(pttl, RedisValue::Number(PTTL_NO_KEY)) || value_type == "none";
+        if has_expired_since_scan {
+            return Ok(());
+        }
+        match value_type {
+            "string" if matches!(pttl, RedisValue::Number(PTTL_NO_EXPIRY)) => self.without_expiry.push(key),
+            "string" => self.locks += 1,
+            // Earlier versions store some locks as a hash, with the head of the record in the field `h`.
+            "hash" => {
+                let head = session.ask(&["HGET", &key, "h"]).await?;
+                if is_record(&head) {
+                    self.locks += 1;
+                } else {
+                    self.foreign.push(key);
+                }
+            }
+            _ => self.foreign.push(key),
+        }
+        Ok(())
+    }
+
+    /// `scope` is the text that says so if only a part of the keys was scanned.
+    fn report(self, scope: &str, prefix: &str, findings: &mut Findings) {
+        let Self { locks, without_expiry, foreign } = self;
+        if without_expiry.is_empty() && foreign.is_empty() {
+            findings.ok("keys", format!("{}, each with an expiry{scope}", count(locks, "lock")));
+        }
+        if !without_expiry.is_empty() {
+            let number = count(without_expiry.len(), "lock");
+            let found = format!("{number} without an expiry{scope}: {}", first_few(&without_expiry));
+            let why =
+                "Locks always have an expiry, so another program has set or changed them. They stay taken for ever.";
+            let fix = ["redis-cli PEXPIRE KEY 86400000    one day, which is longer than anybody holds this lock"];
+            findings.error("expiry", found, why, &fix);
+        }
+        if !foreign.is_empty() {
+            let found = format!("{} of another program{scope}: {}", count(foreign.len(), "value"), first_few(&foreign));
+            let why = "They have the keys of locks, so these locks cannot be taken. Their values are never changed.";
+            let fix = format!("remove them, or give all locks another prefix: ?prefix={prefix}-locks in every URL");
+            findings.warning("foreign", found, why, &[&fix]);
+        }
+    }
+}
+
+fn first_few(keys: &[String]) -> String {
     let more = if keys.len() > NAMED { " and others" } else { "" };
     format!("{}{more}", keys[..keys.len().min(NAMED)].join(", "))
 }

@@ -6,7 +6,8 @@ use tenure::internals::KubernetesHealth;
 use tenure::{Error, ErrorKind};
 
 use super::finding::{Findings, Level};
-use super::{server, trial};
+use super::server;
+use super::trial::{self, Denial};
 use crate::shared::store::{kubernetes, op_timeout};
 use crate::shared::{clock, duration};
 
@@ -25,14 +26,16 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         }
     };
     findings.ok("open", "the API server answers");
-    let silent = || Err(Error::new(ErrorKind::NoReply, format!("no answer within {}", duration::text(LIMIT))));
-    match clock::timeout(LIMIT, KubernetesHealth::of(&store)).await.unwrap_or_else(silent) {
-        Ok(health) => {
-            rights(&health, findings);
-            clocks(health.clocks_apart, health.skew, health.connections, findings);
+    let why_skipped = "So the rights and the clocks were not checked.";
+    match clock::timeout(LIMIT, KubernetesHealth::of(&store)).await {
+        Some(Ok(health)) => {
+            check_rights(&health, findings);
+            check_clocks(health.clocks_apart, health.skew, health.connections, findings);
         }
-        Err(error) => {
-            findings.warning("skipped", error.to_string(), "So the rights and the clocks were not checked.", &[])
+        Some(Err(error)) => findings.warning("skipped", error.to_string(), why_skipped, &[]),
+        None => {
+            let error = Error::new(ErrorKind::NoReply, format!("no answer within {}", duration::text(LIMIT)));
+            findings.warning("skipped", error.to_string(), why_skipped, &[]);
         }
     }
     true
@@ -42,15 +45,20 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
 pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
     let store = match op_timeout::connect(|| kubernetes::open(url)).await {
         Ok(store) => store,
-        Err(error) => return trial::failed(&error, findings),
+        Err(error) => {
+            trial::report_failure(&error, findings);
+            return;
+        }
     };
-    for key in trial::check(&store, trial::LIMIT, false, findings).await {
-        // A missing right has its own finding. After any other error, the usual cleaning up deletes the Lease.
+    let keys = trial::check(&store, trial::LIMIT, Denial::IsError, findings).await;
+    for key in keys {
+        // We ignore the result. A missing right has its own finding, and after any other error the clients delete the Lease later.
         clock::timeout(trial::LIMIT, KubernetesHealth::delete_trial(&store, &key)).await;
     }
 }
 
-fn rights(KubernetesHealth { namespace, missing_rights, .. }: &KubernetesHealth, findings: &mut Findings) {
+fn check_rights(health: &KubernetesHealth, findings: &mut Findings) {
+    let KubernetesHealth { namespace, missing_rights, .. } = health;
     if missing_rights.is_empty() {
         findings.ok("permissions", format!("the account has all that it needs in the namespace {namespace}"));
     }
@@ -74,20 +82,28 @@ fn rights(KubernetesHealth { namespace, missing_rights, .. }: &KubernetesHealth,
     }
 }
 
-fn clocks(apart: Duration, skew: Duration, connections: usize, findings: &mut Findings) {
+/// `apart` is how far the clocks of the API servers seem to differ, and `skew` is how far the store's option lets them differ.
+fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &mut Findings) {
     let allowed = format!("skew allows {}", duration::text(skew));
     if apart.is_zero() {
-        return findings
-            .ok("clock", format!("{connections} new connections show no difference between API servers; {allowed}"));
+        let found = format!("{connections} new connections show no difference between API servers; {allowed}");
+        findings.ok("clock", found);
+        return;
     }
-    let level = match skew.checked_sub(apart) {
-        None => Level::Error,
-        Some(left) if left < UNSEEN => Level::Warning,
-        Some(_) => Level::Note,
+    let at_most_apart = apart + UNSEEN;
+    let level = if apart > skew {
+        Level::Error
+    } else if at_most_apart > skew {
+        Level::Warning
+    } else {
+        Level::Note
     };
     let found = format!("the clocks of the API servers are at least {:.1}s apart; {allowed}", apart.as_secs_f64());
     let why = "Locks expire by these clocks. If they differ by more than skew, a lock can have two holders.";
-    let raise = format!("?skew={}s    in the URL of all clients, until then", (apart + UNSEEN).as_secs() + 1);
-    let fix = ["synchronize the clocks of the control plane and of its proxies, for example with NTP", &raise];
-    findings.add(level, "clock", found, why, if level == Level::Note { &fix[..1] } else { &fix });
+    let mut fix = vec!["synchronize the clocks of the control plane and of its proxies, for example with NTP"];
+    let raise_skew = format!("?skew={}s    in the URL of all clients, until then", at_most_apart.as_secs() + 1);
+    if level != Level::Note {
+        fix.push(&raise_skew);
+    }
+    findings.add(level, "clock", found, why, &fix);
 }

@@ -37,6 +37,7 @@ use tenure::store::Store;
 
 use self::finding::{Finding, Findings, Level};
 use self::server::{Facts, Role};
+use self::trial::Denial;
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
 use crate::shared::help::help;
 use crate::shared::output::Output;
@@ -47,146 +48,159 @@ struct Doctor<'a> {
     store: &'a Choice,
     options: &'a Options,
     findings: Findings,
-    seen: Vec<Seen>,
+    /// The Redis servers that have been checked so far.
+    servers: Vec<CheckedServer>,
     /// Whether a server answered, or the store needs none.
     is_up: bool,
 }
 
-/// The name of a server in the URL, and the id of its process if it said that.
-type Seen = (String, Option<String>);
+struct CheckedServer {
+    /// Its name in the URL.
+    name: String,
+    /// The id of its process, if it has told us.
+    run_id: Option<String>,
+}
 
 /// Checks the store, prints the findings, and returns the exit code.
 pub(crate) async fn doctor(store: &Choice, options: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
-    let mut doctor = Doctor { store, options, findings: Findings::default(), seen: Vec::new(), is_up: false };
-    doctor.choice();
-    doctor.layout(&layout, None, Role::Single).await;
+    let mut doctor = Doctor { store, options, findings: Findings::default(), servers: Vec::new(), is_up: false };
+    doctor.check_choice();
+    doctor.check_store(&layout, None, Role::Single).await;
     doctor.findings.print(out)?;
-    Ok(match doctor.findings.worst() {
-        _ if !doctor.is_up => STORE,
-        Level::Warning | Level::Error => FOUND,
-        Level::Ok | Level::Note => 0,
-    })
+    if !doctor.is_up {
+        return Ok(STORE);
+    }
+    match doctor.findings.worst() {
+        Level::Warning | Level::Error => Ok(FOUND),
+        Level::Ok | Level::Note => Ok(0),
+    }
 }
 
 impl<'a> Doctor<'a> {
-    fn choice(&mut self) {
+    fn check_choice(&mut self) {
         let findings = self.findings.at("the choice of the store");
         if let Some(path) = self.store.public_password() {
-            let (found, fix) = (
-                format!("every user can read the password in {path}"),
-                format!("chmod o-r {path}    and use a group for the other users who need it"),
-            );
+            let found = format!("every user can read the password in {path}");
+            let fix = format!("chmod o-r {path}    and use a group for the other users who need it");
             findings.warning("password", found, "With it, anybody can take and break all locks.", &[&fix]);
         }
         let name = self.store.name().to_string();
         if !self.store.is_default() {
-            return findings.ok("store", name);
+            findings.ok("store", name);
+            return;
         }
         let why = "Its locks only exclude the processes of this user on this machine.";
         let fix = ["store = \"redis://HOST\"    in /etc/tenure/config.toml, for all users and for cron"];
         findings.note("store", name, why, &fix);
     }
 
-    /// Checks the whole store, or a `node` of a quorum or ring.
-    fn layout<'b>(&'b mut self, layout: &'b Layout, node: Option<&'b Node>, role: Role) -> BoxFuture<'b, ()> {
+    /// The URL of the `node`, or else of the whole store.
+    fn url_of<'b>(&self, node: Option<&'b Node>) -> &'b str
+    where
+        'a: 'b,
+    {
+        match node {
+            Some(node) => node.url(),
+            None => self.store.url(),
+        }
+    }
+
+    /// Checks the whole store, or a `node` of a quorum or ring, and then tries a lock there.
+    ///
+    /// The future is boxed, because the check of a quorum calls this function for each node.
+    fn check_store<'b>(&'b mut self, layout: &'b Layout, node: Option<&'b Node>, role: Role) -> BoxFuture<'b, ()> {
         async move {
-            let (url, first) = (node.map_or(self.store.url(), Node::url), self.findings.all.len());
-            match layout {
-                Layout::Server(server) => {
-                    if let Some(session) = self.server(server, role).await {
-                        server::permissions(server, &mut self.findings).await;
-                        if node.is_none() {
-                            group::check_single(&session, server, &mut self.findings).await;
-                        }
-                    }
-                }
-                Layout::File(path) => self.file(path, node).await,
-                Layout::Quorum { nodes, longest_ttl } => {
-                    let servers = self.nodes(nodes, Role::QuorumNode(*longest_ttl)).await;
-                    let findings = self.findings.at("the quorum");
-                    group::check_quorum(url, nodes, *longest_ttl, &servers, findings).await;
-                }
-                Layout::Ring(nodes) => {
-                    let servers = self.nodes(nodes, Role::Single).await;
-                    group::check_ring(url, nodes, &servers, self.findings.at("the ring")).await;
-                }
-                Layout::Sentinels { sentinels, master, data } => {
-                    let findings = self.findings.at(&format!("the Sentinels of {master}"));
-                    let address = sentinel::check(sentinels, master, findings).await;
-                    server::permissions(data, &mut self.findings).await;
-                    if let Some((host, port)) = address {
-                        self.server(&data.at(&host, port), Role::FailsOver).await;
-                    }
-                }
-                Layout::Cluster(seeds) => self.cluster(seeds).await,
-                Layout::Postgres(location) => {
-                    let findings = self.findings.at(location);
-                    self.is_up |= postgres::check(url, findings).await;
-                }
-                #[cfg(feature = "etcd")]
-                Layout::Etcd if node.is_none() => self.is_up = etcd::check(url, self.findings.at("etcd")).await,
-                #[cfg(feature = "etcd")]
-                Layout::Etcd => {
-                    let why = "etcd is a quorum itself.";
-                    self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
-                }
-                Layout::Kubernetes => self.is_up |= kubernetes::check(url, self.findings.at("Kubernetes")).await,
-                Layout::Memory => {
-                    self.is_up = true;
-                    let why = "Each process has a store of its own, so its locks exclude nobody.";
-                    let found = "it is in the memory of one process";
-                    self.findings.at("memory:").error("open", found, why, &["use sqlite:PATH or a Redis server"]);
-                }
-                _ => {
-                    let why = "This command has no checks for that kind of store.";
-                    self.findings.at("the store").error("open", "it was not checked", why, &["try `tenure ls`"]);
-                }
-            }
-            // After an error the trial would only repeat it. With the wrong option `names`, it would leave the trace that is reported.
-            let is_obstacle = |finding: &Finding| finding.level == Level::Error || finding.check == "names";
-            if !self.findings.all[first..].iter().any(is_obstacle) {
-                self.try_lock(layout, node, first).await;
+            let earlier_findings = self.findings.all.len();
+            self.check_layout(layout, node, role).await;
+            let new_findings = &self.findings.all[earlier_findings..];
+            if needs_trial(layout, new_findings) {
+                self.try_lock(layout, node).await;
             }
         }
         .boxed()
     }
 
-    /// Takes a lock in the whole store, or in a `node`. The findings from `first` on are about it.
-    async fn try_lock(&mut self, layout: &Layout, node: Option<&Node>, first: usize) {
-        let ttl = match layout {
-            // The file's own note says that no lock was tried.
-            Layout::File(path) if !path.exists() => return,
-            Layout::Kubernetes => {
-                return kubernetes::try_lock(node.map_or(self.store.url(), Node::url), &mut self.findings).await;
+    /// Runs the checks for this kind of store.
+    async fn check_layout(&mut self, layout: &Layout, node: Option<&Node>, role: Role) {
+        let url = self.url_of(node);
+        let is_whole_store = node.is_none();
+        match layout {
+            Layout::Server(server) => {
+                let Some(session) = self.check_server(server, role).await else { return };
+                server::check_permissions(server, &mut self.findings).await;
+                if is_whole_store {
+                    group::check_single(&session, server, &mut self.findings).await;
+                }
             }
-            // Each node of the URL had its trial. A lock of the whole would store this URL's members in a new quorum.
-            Layout::Quorum { .. } | Layout::Ring(_) if !group::has_other_members(&self.findings.all[first..]) => return,
-            Layout::Quorum { longest_ttl, .. } => trial::LIMIT.min(*longest_ttl),
-            Layout::Ring(_) => Duration::from_secs(1),
-            _ => trial::LIMIT,
-        };
-        // Elsewhere the checks of the rights have passed, so a refusal is an error.
-        let may_be_denied = match layout {
-            Layout::Server(server) | Layout::Sentinels { data: server, .. } => server.has_plain_names(),
-            Layout::Cluster(seeds) => seeds[0].has_plain_names(),
+            Layout::File(path) => self.check_file(path, node).await,
+            Layout::Quorum { nodes, longest_ttl } => {
+                let servers = self.check_nodes(nodes, Role::QuorumNode(*longest_ttl)).await;
+                let findings = self.findings.at("the quorum");
+                group::check_quorum(url, nodes, *longest_ttl, &servers, findings).await;
+            }
+            Layout::Ring(nodes) => {
+                let servers = self.check_nodes(nodes, Role::Single).await;
+                group::check_ring(url, nodes, &servers, self.findings.at("the ring")).await;
+            }
+            Layout::Sentinels { sentinels, master, data: data_server } => {
+                let findings = self.findings.at(&format!("the Sentinels of {master}"));
+                let master_address = sentinel::check(sentinels, master, findings).await;
+                server::check_permissions(data_server, &mut self.findings).await;
+                if let Some((host, port)) = master_address {
+                    self.check_server(&data_server.at(&host, port), Role::FailsOver).await;
+                }
+            }
+            Layout::Cluster(seeds) => self.check_cluster(seeds).await,
+            Layout::Postgres(location) => {
+                let has_answered = postgres::check(url, self.findings.at(location)).await;
+                self.is_up |= has_answered;
+            }
             #[cfg(feature = "etcd")]
-            Layout::Etcd => true,
-            _ => false,
-        };
+            Layout::Etcd if is_whole_store => self.is_up = etcd::check(url, self.findings.at("etcd")).await,
+            #[cfg(feature = "etcd")]
+            Layout::Etcd => {
+                let why = "etcd is a quorum itself.";
+                self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
+            }
+            Layout::Kubernetes => {
+                let has_answered = kubernetes::check(url, self.findings.at("Kubernetes")).await;
+                self.is_up |= has_answered;
+            }
+            Layout::Memory => {
+                self.is_up = true;
+                let why = "Each process has a store of its own, so its locks exclude nobody.";
+                let found = "it is in the memory of one process";
+                self.findings.at("memory:").error("open", found, why, &["use sqlite:PATH or a Redis server"]);
+            }
+            _ => {
+                let why = "This command has no checks for that kind of store.";
+                self.findings.at("the store").error("open", "it was not checked", why, &["try `tenure ls`"]);
+            }
+        }
+    }
+
+    /// Takes a lock in the whole store, or in a `node`.
+    async fn try_lock(&mut self, layout: &Layout, node: Option<&Node>) {
+        let url = self.url_of(node);
+        if let Layout::Kubernetes = layout {
+            kubernetes::try_lock(url, &mut self.findings).await;
+            return;
+        }
         if let Layout::Cluster(_) = layout {
+            // The latest findings are about one of its masters.
             self.findings.at("the cluster");
         }
-        let store = match layout {
-            Layout::Quorum { .. } | Layout::Ring(_) => {
-                group::open(node.map_or(self.store.url(), Node::url)).await.map(Some)
-            }
+        let opened = match layout {
+            Layout::Quorum { .. } | Layout::Ring(_) => group::open(url).await.map(Some),
             _ => self.open(node).await,
         };
-        match store {
-            Ok(Some(store)) => _ = trial::check(&*store, ttl, may_be_denied, &mut self.findings).await,
+        match opened {
+            Ok(Some(store)) => {
+                trial::check(&*store, trial_ttl(layout), denial_in(layout), &mut self.findings).await;
+            }
             Ok(None) => self.findings.note("lock", "none was tried, because the file is empty", file::FIRST_RUN, &[]),
-            Err(error) => trial::failed(&error, &mut self.findings),
+            Err(error) => trial::report_failure(&error, &mut self.findings),
         }
     }
 
@@ -199,62 +213,119 @@ impl<'a> Doctor<'a> {
     }
 
     /// Checks one server. `None` if it does not answer.
-    async fn server(&mut self, server: &Server, role: Role) -> Option<Session> {
-        let mut facts = Facts::default();
+    async fn check_server(&mut self, server: &Server, role: Role) -> Option<Session> {
         self.findings.at(server.name());
-        let session = self.ask_server(server, role, &mut facts).await;
-        self.seen.push((server.name().to_owned(), facts.info("run_id").map(str::to_owned)));
-        self.is_up |= session.is_ok();
-        session.map_err(|error| server::unreachable(&error, &mut self.findings)).ok()
+        let mut checked = CheckedServer { name: server.name().to_owned(), run_id: None };
+        let asked = self.ask_server(server, role, &mut checked.run_id).await;
+        self.servers.push(checked);
+        match asked {
+            Ok(session) => {
+                self.is_up = true;
+                Some(session)
+            }
+            Err(error) => {
+                server::report_unreachable(&error, &mut self.findings);
+                None
+            }
+        }
     }
 
-    async fn ask_server(&mut self, server: &Server, role: Role, facts: &mut Facts) -> Result<Session, Error> {
+    /// Sets `run_id` as soon as the server has told it, so the caller has it even if a later question fails.
+    async fn ask_server(&mut self, server: &Server, role: Role, run_id: &mut Option<String>) -> Result<Session, Error> {
         let session = op_timeout::connect(|| server.connect()).await?;
-        *facts = Facts::of(&session).await?;
+        let facts = Facts::of(&session).await?;
+        *run_id = facts.info("run_id").map(str::to_owned);
         let findings = &mut self.findings;
-        server::check(facts, role, findings);
-        durability::check(facts, role, server.replicas(), findings);
+        server::check(&facts, role, findings);
+        durability::check(&facts, role, server.replicas(), findings);
         clocks::check(&session, findings).await?;
         server::check_connection(server, &session, findings);
-        let has_notes = keys::check(&session, server, self.options.keys, findings).await?;
-        if has_notes {
-            durability::notes(facts, findings);
+        let has_jobs = keys::check(&session, server, self.options.keys, findings).await?;
+        if has_jobs {
+            durability::check_for_jobs(&facts, findings);
         }
         Ok(session)
     }
 
-    async fn file(&mut self, path: &Path, node: Option<&Node>) {
+    async fn check_file(&mut self, path: &Path, node: Option<&Node>) {
         self.is_up = true;
         file::check(path, self.store.is_default(), self.findings.at(&path.display().to_string()));
-        if path.exists() {
-            let opened = self.open(node).await;
-            if opened.as_ref().err().is_none_or(schema::sqlite::may_explain) {
-                // The finding about opening has the error.
-                self.findings.tables(Ok(schema::sqlite::differences(path).unwrap_or_default()));
-            }
-            match opened {
-                Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
-                Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
-            }
+        if !path.exists() {
+            return;
+        }
+        let opened = self.open(node).await;
+        let may_have_wrong_tables = match &opened {
+            Ok(_) => true,
+            Err(error) => schema::sqlite::may_explain(error),
+        };
+        if may_have_wrong_tables {
+            // If the tables cannot be read, the finding `open` below has the error.
+            let differences = schema::sqlite::differences(path).unwrap_or_default();
+            self.findings.tables(&differences);
+        }
+        match opened {
+            Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
+            Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
         }
     }
 
-    /// Checks each node of a quorum or ring. Returns the servers among them.
-    async fn nodes(&mut self, nodes: &[Node], role: Role) -> Vec<Seen> {
-        let first = self.seen.len();
+    /// Checks each node of a quorum or ring. Returns the Redis servers among them.
+    async fn check_nodes(&mut self, nodes: &[Node], role: Role) -> Vec<CheckedServer> {
+        let earlier_servers = self.servers.len();
         for node in nodes {
-            self.layout(node.layout(), Some(node), role).await;
+            self.check_store(node.layout(), Some(node), role).await;
         }
-        self.seen.split_off(first)
+        self.servers.split_off(earlier_servers)
     }
 
-    async fn cluster(&mut self, seeds: &[Server]) {
+    async fn check_cluster(&mut self, seeds: &[Server]) {
         let masters = cluster::check(seeds, self.findings.at("the cluster")).await;
-        server::permissions(&seeds[0], &mut self.findings).await;
+        server::check_permissions(&seeds[0], &mut self.findings).await;
         for master in &masters {
-            self.server(master, Role::FailsOver).await;
+            self.check_server(master, Role::FailsOver).await;
         }
     }
+}
+
+/// Whether to try a lock in a store whose checks have made these `findings`.
+fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
+    // After an error, the trial would only repeat it.
+    let has_error = findings.iter().any(|finding| finding.level == Level::Error);
+    // If other clients have another value of the option `names`, their doctor would report our lock as that of a wrong client.
+    let has_other_names = findings.iter().any(|finding| finding.check == "names");
+    if has_error || has_other_names {
+        return false;
+    }
+    match layout {
+        // If the file is missing, its own note says that no lock was tried.
+        Layout::File(path) => path.exists(),
+        // Each node of the URL has had its trial, so only other members need one. In a new quorum, a lock would also store this
+        // URL's nodes as the members.
+        Layout::Quorum { .. } | Layout::Ring(_) => group::has_other_members(findings),
+        _ => true,
+    }
+}
+
+/// The ttl must not exceed the `longest_ttl` of a quorum or a ring. The layout of a ring does not have that option, so its ttl is short.
+fn trial_ttl(layout: &Layout) -> Duration {
+    match layout {
+        Layout::Quorum { longest_ttl, .. } => trial::LIMIT.min(*longest_ttl),
+        Layout::Ring(_) => Duration::from_secs(1),
+        _ => trial::LIMIT,
+    }
+}
+
+/// On etcd, and on Redis with `names=plain`, a user may only have the rights to its own locks. Elsewhere the checks of the rights
+/// have passed, so a refusal is an error.
+fn denial_in(layout: &Layout) -> Denial {
+    let may_have_rights_by_name = match layout {
+        Layout::Server(server) | Layout::Sentinels { data: server, .. } => server.has_plain_names(),
+        Layout::Cluster(seeds) => seeds[0].has_plain_names(),
+        #[cfg(feature = "etcd")]
+        Layout::Etcd => true,
+        _ => false,
+    };
+    if may_have_rights_by_name { Denial::MayBeIntended } else { Denial::IsError }
 }
 
 /// Check the store: versions, settings, permissions, clocks; and say what to do

@@ -11,12 +11,15 @@ use super::finding::Findings;
 const RECENT: Duration = Duration::from_secs(25 * 3600);
 /// How many values of other programs are looked at.
 const MAX_VALUES: usize = 100_000;
+/// How many clocks are read in one batch.
+const CLOCKS_AT_ONCE: usize = 100;
 
 #[derive(Default)]
 pub(super) struct Names {
     /// The first sign of such a client.
     found: Option<String>,
-    values: usize,
+    /// How many values of other programs have been looked at.
+    values_read: usize,
 }
 
 impl Names {
@@ -31,25 +34,44 @@ impl Names {
         if self.found.is_some() {
             return Ok(());
         }
-        let (theirs, lock) = match server.has_plain_names() {
-            true => ("prefixed", locks.first()),
-            false => ("plain", self.plain_lock(session, others).await?),
+        let their_option = if server.has_plain_names() { "prefixed" } else { "plain" };
+        let their_lock = if server.has_plain_names() {
+            // Our own locks have no prefix, so each lock with one is of such a client.
+            locks.first()
+        } else {
+            self.find_plain_lock(session, others).await?
         };
-        self.found = match lock {
-            Some(key) => Some(format!("a client with names={theirs} uses the key {key}")),
-            None => has_granted(session, server, others, theirs)
-                .await?
-                .then(|| format!("a client with names={theirs} took a lock within the last day")),
-        };
+        if let Some(key) = their_lock {
+            self.found = Some(format!("a client with names={their_option} uses the key {key}"));
+            return Ok(());
+        }
+        let has_taken_lock = has_recent_grant(session, server, others, their_option).await?;
+        if has_taken_lock {
+            self.found = Some(format!("a client with names={their_option} took a lock within the last day"));
+        }
         Ok(())
     }
 
-    async fn plain_lock<'a>(&mut self, session: &Session, keys: &'a [String]) -> Result<Option<&'a String>, Error> {
+    /// The first of these keys that has no prefix, and whose value is a lock of tenure.
+    async fn find_plain_lock<'a>(
+        &mut self,
+        session: &Session,
+        keys: &'a [String],
+    ) -> Result<Option<&'a String>, Error> {
+        // A key with a prefix looks like `tenure:{name}`.
         let has_prefix = |key: &String| key.contains(":{") && key.ends_with('}');
-        let keys: Vec<&String> = keys.iter().filter(|key| !has_prefix(key)).take(MAX_VALUES - self.values).collect();
-        self.values += keys.len();
-        let heads = ask_each(session, keys.iter().map(|key| ["GETRANGE", key, "0", "63"]).collect()).await?;
-        Ok(keys.into_iter().zip(&heads).find(|(_, head)| is_record(head)).map(|(key, _)| key))
+        let values_left = MAX_VALUES - self.values_read;
+        let candidates: Vec<&String> = keys.iter().filter(|key| !has_prefix(key)).take(values_left).collect();
+        self.values_read += candidates.len();
+        // The first 64 bytes of a value show whether it is a lock.
+        let commands = candidates.iter().map(|key| ["GETRANGE", key, "0", "63"]).collect();
+        let heads = ask_each(session, commands).await?;
+        for (key, head) in candidates.into_iter().zip(&heads) {
+            if is_record(head) {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
     }
 
     pub(super) fn report(self, findings: &mut Findings) {
@@ -61,22 +83,36 @@ impl Names {
     }
 }
 
-/// Whether a clock among these keys has a recent grant to a client with that option.
-async fn has_granted(session: &Session, server: &Server, keys: &[String], names: &str) -> Result<bool, Error> {
-    let clock = format!("{}:clock", server.prefix());
-    let clocks: Vec<&String> = keys.iter().filter(|key| key.starts_with(&clock)).collect();
-    for clocks in clocks.chunks(100) {
-        let now: u64 =
-            session.ask(&["TIME"]).await?.items().first().and_then(|seconds| seconds.text().parse().ok()).unwrap_or(0);
-        let since = Duration::from_secs(now).saturating_sub(RECENT).as_millis().to_string();
-        let grants = ask_each(session, clocks.iter().map(|clock| ["XRANGE", clock, &since, "+"]).collect()).await?;
-        let mut fields =
-            grants.iter().flat_map(RedisValue::items).filter_map(|grant| grant.items().get(1)?.items().first());
-        if fields.any(|field| field.text() == names) {
+/// Whether a clock among these keys has a recent grant to a client with this `option` as the value of `names`.
+///
+/// A clock is a stream from which the fences come. Each grant adds an entry, whose id begins with the time in milliseconds.
+async fn has_recent_grant(session: &Session, server: &Server, keys: &[String], option: &str) -> Result<bool, Error> {
+    let clock_prefix = format!("{}:clock", server.prefix());
+    let clocks: Vec<&String> = keys.iter().filter(|key| key.starts_with(&clock_prefix)).collect();
+    for batch in clocks.chunks(CLOCKS_AT_ONCE) {
+        let now = server_time(session).await?;
+        let since = now.saturating_sub(RECENT).as_millis().to_string();
+        let commands = batch.iter().map(|clock| ["XRANGE", clock, &since, "+"]).collect();
+        let answers = ask_each(session, commands).await?;
+        let mut options = answers.iter().flat_map(RedisValue::items).filter_map(option_of_grant);
+        if options.any(|of_grant| of_grant == option) {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// The server's time since 1970, in whole seconds; zero if it does not tell.
+async fn server_time(session: &Session) -> Result<Duration, Error> {
+    let answer = session.ask(&["TIME"]).await?;
+    let seconds = answer.items().first().and_then(|seconds| seconds.text().parse().ok());
+    Ok(Duration::from_secs(seconds.unwrap_or(0)))
+}
+
+/// An entry of a clock has an id and a list of fields. The name of the first field is the client's value of `names`.
+fn option_of_grant(entry: &RedisValue) -> Option<String> {
+    let [_id, fields, ..] = entry.items() else { return None };
+    fields.items().first().map(RedisValue::text)
 }
 
 async fn ask_each(session: &Session, commands: Vec<[&str; 4]>) -> Result<Vec<RedisValue>, Error> {

@@ -8,9 +8,21 @@ use super::finding::Findings;
 use super::server;
 use crate::shared::store::op_timeout;
 
+/// The fields with which one Sentinel describes the master.
+type View = HashMap<String, String>;
+
+/// The answers of one Sentinel.
+struct Answers {
+    /// To `SENTINEL MASTER`.
+    master: RedisValue,
+    /// To `SENTINEL CKQUORUM`. It begins with `OK` if enough Sentinels are up for a failover.
+    quorum: RedisValue,
+}
+
 /// Asks each Sentinel. Returns the master's address according to most of them.
 pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Findings) -> Option<(String, u16)> {
-    let (mut views, mut can_fail_over) = (Vec::new(), false);
+    let mut views = Vec::new();
+    let mut can_fail_over = false;
     for sentinel in sentinels {
         match ask(sentinel, master).await {
             Err(error) => {
@@ -18,7 +30,7 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
                 let found = format!("{}: {error}", sentinel.name());
                 findings.warning("sentinel", found, why, &["start it, or correct the URL"]);
             }
-            Ok((RedisValue::Refused(error), _)) => {
+            Ok(Answers { master: RedisValue::Refused(error), .. }) => {
                 let found = format!("{} does not know the master {master:?}: {error}", sentinel.name());
                 let fix = [
                     "use the name from `sentinel monitor NAME …` in the URL",
@@ -27,14 +39,14 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
                 ];
                 findings.error("sentinel", found, "Clients cannot learn from it where the master is.", &fix);
             }
-            Ok((view, quorum)) => {
-                can_fail_over |= quorum.text().starts_with("OK");
-                views.push(server::pairs(&view));
+            Ok(answers) => {
+                can_fail_over |= answers.quorum.text().starts_with("OK");
+                views.push(server::pairs(&answers.master));
             }
         }
     }
-    let first = views.first()?;
-    check_count(sentinels.len(), first, findings);
+    let first_view = views.first()?;
+    check_count(sentinels.len(), first_view, findings);
     if !can_fail_over {
         let fix = ["redis-cli -p 26379 SENTINEL CKQUORUM NAME    shows the reason"];
         findings.warning(
@@ -44,27 +56,32 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
             &fix,
         );
     }
-    check_down_after(first, findings);
+    check_down_after(first_view, findings);
     check_agreement(&views, findings)
 }
 
-async fn ask(sentinel: &Server, master: &str) -> tenure::Result<(RedisValue, RedisValue)> {
+async fn ask(sentinel: &Server, master: &str) -> tenure::Result<Answers> {
     let session = op_timeout::connect(|| sentinel.connect()).await?;
-    Ok((session.ask(&["SENTINEL", "MASTER", master]).await?, session.ask(&["SENTINEL", "CKQUORUM", master]).await?))
+    Ok(Answers {
+        master: session.ask(&["SENTINEL", "MASTER", master]).await?,
+        quorum: session.ask(&["SENTINEL", "CKQUORUM", master]).await?,
+    })
 }
 
-fn check_count(named: usize, view: &HashMap<String, String>, findings: &mut Findings) {
+fn check_count(in_url: usize, view: &View, findings: &mut Findings) {
     let number = |name: &str| view.get(name).and_then(|text| text.parse::<usize>().ok()).unwrap_or(0);
-    let (all, quorum) = (number("num-other-sentinels") + 1, number("quorum"));
-    let found = format!("{all} Sentinels, {named} of them in the URL; quorum {quorum}");
+    let all = number("num-other-sentinels") + 1;
+    let majority = all / 2 + 1;
+    let quorum = number("quorum");
+    let found = format!("{all} Sentinels, {in_url} of them in the URL; quorum {quorum}");
     if all < 3 {
         let why = "A failover needs a majority of all Sentinels. With fewer than three, none may be down.";
         findings.warning("sentinels", found, why, &["run three, each on its own machine"]);
-    } else if quorum > all / 2 + 1 || quorum < 2 {
+    } else if quorum < 2 || quorum > majority {
         let why = "With a quorum of 1, one Sentinel alone can declare the master dead. With a high one, a few Sentinels that are \
                    down prevent a failover.";
-        findings.note("sentinels", found, why, &[&format!("sentinel set NAME quorum {}", all / 2 + 1)]);
-    } else if named < all {
+        findings.note("sentinels", found, why, &[&format!("sentinel set NAME quorum {majority}")]);
+    } else if in_url < all {
         let why = "A client that cannot reach the Sentinels in the URL does not find the master.";
         findings.note("sentinels", found, why, &["name all of them in the URL"]);
     } else {
@@ -72,20 +89,27 @@ fn check_count(named: usize, view: &HashMap<String, String>, findings: &mut Find
     }
 }
 
-fn check_down_after(view: &HashMap<String, String>, findings: &mut Findings) {
+fn check_down_after(view: &View, findings: &mut Findings) {
     let Some(millis) = view.get("down-after-milliseconds").and_then(|text| text.parse::<u64>().ok()) else { return };
     let found = format!("down-after-milliseconds is {millis}");
     if millis <= 10_000 {
-        return findings.ok("down-after", found);
+        findings.ok("down-after", found);
+        return;
     }
     let why = "A dead master is replaced some seconds after this time. Locks with a shorter ttl expire before; the default ttl is \
                30s.";
     findings.note("down-after", found, why, &["sentinel down-after-milliseconds NAME 5000"]);
 }
 
-fn check_agreement(views: &[HashMap<String, String>], findings: &mut Findings) -> Option<(String, u16)> {
-    let address = |view: &HashMap<String, String>| Some((view.get("ip")?.clone(), view.get("port")?.parse().ok()?));
-    let addresses: Vec<(String, u16)> = views.iter().filter_map(address).collect();
+fn master_address(view: &View) -> Option<(String, u16)> {
+    let host = view.get("ip")?.clone();
+    let port = view.get("port")?.parse().ok()?;
+    Some((host, port))
+}
+
+/// Returns the master's address that most Sentinels name.
+fn check_agreement(views: &[View], findings: &mut Findings) -> Option<(String, u16)> {
+    let addresses: Vec<(String, u16)> = views.iter().filter_map(master_address).collect();
     let distinct: BTreeSet<&(String, u16)> = addresses.iter().collect();
     let shown: Vec<String> = distinct.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     if distinct.len() > 1 {
@@ -95,5 +119,6 @@ fn check_agreement(views: &[HashMap<String, String>], findings: &mut Findings) -
     } else {
         findings.ok("agreement", format!("all name {}", shown.concat()));
     }
-    distinct.into_iter().max_by_key(|address| addresses.iter().filter(|other| other == address).count()).cloned()
+    let votes_for = |candidate: &(String, u16)| addresses.iter().filter(|address| *address == candidate).count();
+    distinct.into_iter().max_by_key(|address| votes_for(address)).cloned()
 }

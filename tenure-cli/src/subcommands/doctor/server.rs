@@ -25,15 +25,17 @@ pub(super) enum Role {
     FailsOver,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Facts {
     /// From `HELLO`, which every user may ask.
     hello: HashMap<String, String>,
-    /// From `INFO` and `CONFIG GET`; `None` if the server did not answer them.
+    /// From `INFO`; `None` if the server did not answer it.
     pub(super) info: Option<HashMap<String, String>>,
+    /// From `CONFIG GET`; `None` if the server did not answer it.
     config: Option<HashMap<String, String>>,
-    /// Whether the user lacks the right to them.
+    /// Whether the user lacks the right to `INFO`.
     is_info_denied: bool,
+    /// Whether the user lacks the right to `CONFIG GET`.
     is_config_denied: bool,
     /// Sorted.
     round_trips: Vec<Duration>,
@@ -41,31 +43,38 @@ pub(super) struct Facts {
 
 impl Facts {
     pub(super) async fn of(session: &Session) -> Result<Self, Error> {
+        // `HELLO 3` would change the protocol of a connection that uses RESP2, which is one without pushes.
         let hello = if session.has_pushes() { pairs(&session.ask(&["HELLO", "3"]).await?) } else { HashMap::new() };
-        let mut round_trips = Vec::new();
-        for _ in 0..PINGS {
-            let sent = clock::now();
-            session.ask(&["PING"]).await?;
-            round_trips.push(clock::now() - sent);
-        }
-        round_trips.sort_unstable();
-        let info = session.ask(&["INFO"]).await?;
+        let round_trips = measure_round_trips(session).await?;
+
+        let info_answer = session.ask(&["INFO"]).await?;
         // Only an active-active database of Redis Enterprise has this section.
-        let fields = format!("{}\n{}", info.text(), session.ask(&["INFO", "crdt"]).await?.text());
-        let fields = fields.lines().filter_map(|line| line.split_once(':'));
-        let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let crdt_answer = session.ask(&["INFO", "crdt"]).await?;
+        let has_info = matches!(info_answer, RedisValue::Text(_));
+        let info = has_info.then(|| info_fields(&format!("{}\n{}", info_answer.text(), crdt_answer.text())));
+
         // Before Redis 7.0, `CONFIG GET` takes only one name.
-        let questions = ["appendfsync", "save", "min-replicas-to-write"].map(|name| ["CONFIG", "GET", name]);
-        let config = session.ask_many(&questions.each_ref().map(|words| &words[..])).await?;
-        let has_config = config.iter().any(|answer| matches!(answer, RedisValue::List(_)));
+        let questions: [&[&str]; 3] = [
+            &["CONFIG", "GET", "appendfsync"],
+            &["CONFIG", "GET", "save"],
+            &["CONFIG", "GET", "min-replicas-to-write"],
+        ];
+        let config_answers = session.ask_many(&questions).await?;
+        let has_config = config_answers.iter().any(|answer| matches!(answer, RedisValue::List(_)));
+        let config = has_config.then(|| config_answers.iter().flat_map(pairs).collect());
+
         Ok(Self {
             hello,
-            info: matches!(info, RedisValue::Text(_)).then_some(fields),
-            config: has_config.then(|| config.iter().flat_map(pairs).collect()),
-            is_info_denied: is_denied(&info),
-            is_config_denied: config.iter().any(is_denied),
+            info,
+            config,
+            is_info_denied: is_denied(&info_answer),
+            is_config_denied: config_answers.iter().any(is_denied),
             round_trips,
         })
+    }
+
+    fn hello(&self, name: &str) -> Option<&str> {
+        self.hello.get(name).map(String::as_str)
     }
 
     /// A field of `INFO`.
@@ -83,6 +92,24 @@ impl Facts {
     }
 }
 
+/// The times of some pings, the shortest first.
+async fn measure_round_trips(session: &Session) -> Result<Vec<Duration>, Error> {
+    let mut round_trips = Vec::new();
+    for _ in 0..PINGS {
+        let sent = clock::now();
+        session.ask(&["PING"]).await?;
+        round_trips.push(clock::now() - sent);
+    }
+    round_trips.sort_unstable();
+    Ok(round_trips)
+}
+
+/// The lines `name:value` of an answer to `INFO`.
+fn info_fields(text: &str) -> HashMap<String, String> {
+    let fields = text.lines().filter_map(|line| line.split_once(':'));
+    fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
 /// The names and values of a map.
 pub(super) fn pairs(answer: &RedisValue) -> HashMap<String, String> {
     answer.items().chunks_exact(2).map(|pair| (pair[0].text(), pair[1].text())).collect()
@@ -93,50 +120,59 @@ pub(super) fn is_denied(answer: &RedisValue) -> bool {
     matches!(answer, RedisValue::Refused(why) if why.contains("NOPERM"))
 }
 
-/// Reports the checks that were left out, because the server refused `command`.
-pub(super) fn skipped(
-    command: &str,
-    is_denied: bool,
-    unchecked: &str,
-    (level, why): (Level, &str),
-    findings: &mut Findings,
-) {
-    let (cause, fix) = if is_denied {
-        let right = command.to_lowercase().replace(' ', "|");
-        let fix = format!("ACL SETUSER USER +{right}    or use another user: --store redis://admin:password@host");
-        ("this user may not call", fix)
-    } else {
-        ("the server has no", "remove rename-command from its configuration, or ask your provider".to_owned())
-    };
-    findings.add(level, "skipped", format!("{cause} {command}, so these were not checked: {unchecked}"), why, &[&fix]);
+/// A command that the server has refused, and the checks that were left out for that reason.
+pub(super) struct Skipped<'a> {
+    pub(super) command: &'a str,
+    /// The user lacks the right to the command. Otherwise the server does not have it.
+    pub(super) is_denied: bool,
+    pub(super) unchecked: &'a str,
 }
 
-pub(super) fn unreachable(error: &Error, findings: &mut Findings) {
-    let fix = match cause(error) {
+impl Skipped<'_> {
+    pub(super) fn report(self, level: Level, why: &str, findings: &mut Findings) {
+        let Self { command, is_denied, unchecked } = self;
+        let cause = if is_denied { "this user may not call" } else { "the server has no" };
+        let found = format!("{cause} {command}, so these were not checked: {unchecked}");
+        let fix = if is_denied {
+            // An ACL names the right to `CONFIG GET` as `config|get`.
+            let right = command.to_lowercase().replace(' ', "|");
+            format!("ACL SETUSER USER +{right}    or use another user: --store redis://admin:password@host")
+        } else {
+            "remove rename-command from its configuration, or ask your provider".to_owned()
+        };
+        findings.add(level, "skipped", found, why, &[&fix]);
+    }
+}
+
+pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
+    let advice = match cause(error) {
         Cause::Silent => {
             "the server is down or slow; try `redis-cli -h HOST PING` from this machine, or --op-timeout 10s"
         }
         _ => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
     };
-    // Other errors have their own way out.
-    let fix = (error.is_transient() && cause(error) != Cause::Full).then_some(fix);
+    // The messages of the other errors already say what to do.
+    let needs_advice = error.is_transient() && cause(error) != Cause::Full;
+    let fix: &[&str] = if needs_advice { &[advice] } else { &[] };
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
-    findings.error("connection", op_timeout::with_advice(error.clone(), op_timeout::ADVICE), why, fix.as_slice());
+    findings.error("connection", op_timeout::with_advice(error.clone(), op_timeout::ADVICE), why, fix);
 }
 
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     check_round_trips(&facts.round_trips, findings);
-    let valkey = facts.info("valkey_version").map(str::to_owned);
-    let is_valkey = valkey.is_some() || facts.hello.get("server").is_some_and(|server| server == "valkey");
-    let version = valkey.or_else(|| facts.hello.get("version").cloned());
+    let valkey_version = facts.info("valkey_version");
+    let is_valkey = valkey_version.is_some() || facts.hello("server") == Some("valkey");
+    let product = if is_valkey { &VALKEY } else { &REDIS };
     // A proxy may tell neither its version nor its role.
-    if let Some(version) = version.as_deref().or(facts.info("redis_version")) {
-        check_version(if is_valkey { "valkey" } else { "redis" }, version, findings);
+    if let Some(version) = valkey_version.or(facts.hello("version")).or(facts.info("redis_version")) {
+        check_version(product, version, findings);
     }
     check_role(facts, findings);
-    let unseen = "eviction, memory, persistence, replicas, and whether two names are the same server";
-    let settings = "appendfsync, save and min-replicas-to-write";
-    let effect = match role {
+    report_refused_commands(facts, role, findings);
+}
+
+fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
+    let (level, why) = match role {
         Role::QuorumNode(_) => (
             Level::Warning,
             "Clients need it, too: without it, a node has no vote for the longest ttl after each start of a client, because it \
@@ -145,19 +181,22 @@ pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
         Role::Single | Role::FailsOver => (Level::Note, "Only the doctor needs this command, locks do not."),
     };
     if facts.info.is_none() {
-        skipped("INFO", facts.is_info_denied, unseen, effect, findings);
+        let unchecked = "eviction, memory, persistence, replicas, and whether two names are the same server";
+        Skipped { command: "INFO", is_denied: facts.is_info_denied, unchecked }.report(level, why, findings);
     }
     if facts.config.is_none() {
-        skipped("CONFIG GET", facts.is_config_denied, settings, effect, findings);
+        let unchecked = "appendfsync, save and min-replicas-to-write";
+        Skipped { command: "CONFIG GET", is_denied: facts.is_config_denied, unchecked }.report(level, why, findings);
     }
 }
 
-fn check_round_trips(round_trips: &[Duration], findings: &mut Findings) {
-    let (Some(median), Some(worst)) = (round_trips.get(round_trips.len() / 2), round_trips.last()) else { return };
-    let [shown, at_worst] = [median, worst].map(|time| duration::text(*time));
-    let found = format!("median {shown}, at worst {at_worst} of {}", round_trips.len());
-    if *worst < SLOW {
-        return findings.ok("round-trip", found);
+fn check_round_trips(sorted: &[Duration], findings: &mut Findings) {
+    let Some(&worst) = sorted.last() else { return };
+    let median = sorted[sorted.len() / 2];
+    let found = format!("median {}, at worst {} of {}", duration::text(median), duration::text(worst), sorted.len());
+    if worst < SLOW {
+        findings.ok("round-trip", found);
+        return;
     }
     let why = "Each acquisition takes at least this long, and a ttl must be at least six times as long. In a quorum, a node \
                that is slower than node_timeout (250ms by default) counts as down.";
@@ -165,60 +204,114 @@ fn check_round_trips(round_trips: &[Duration], findings: &mut Findings) {
     findings.warning("round-trip", found, why, &fix);
 }
 
-type Version = (u32, u32, u32);
+#[derive(Clone, Copy)]
+struct Version {
+    major: u32,
+    minor: u32,
+    patch: u32,
+}
 
-/// The first versions of each release line without CVE-2025-49844. Later lines never had it.
-const PATCHED: [(&str, &[Version], &str); 2] = [
-    (
-        "redis",
-        &[(6, 2, 20), (7, 2, 11), (7, 4, 6), (8, 0, 4), (8, 2, 2)],
-        "install 6.2.20, 7.2.11, 7.4.6, 8.0.4, 8.2.2 or later",
-    ),
-    ("valkey", &[(7, 2, 11), (8, 0, 6), (8, 1, 4)], "install 7.2.11, 8.0.6, 8.1.4 or later"),
-];
+impl Version {
+    const fn new(major: u32, minor: u32, patch: u32) -> Self {
+        Self { major, minor, patch }
+    }
 
-fn check_version(name: &str, version: &str, findings: &mut Findings) {
-    let mut numbers = version.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    let mut number = || numbers.next().unwrap_or(0);
-    let (major, minor, patch) = (number(), number(), number());
-    let (_, patched, install) = PATCHED[usize::from(name == "valkey")];
-    let line = patched.iter().find(|line| (line.0, line.1) == (major, minor));
-    let is_newer = patched.last().is_some_and(|last| (major, minor) > (last.0, last.1));
-    let found = format!("{name} {version}");
+    /// Reads a text such as `8.4.0-rc1`. A missing number counts as 0.
+    fn parse(text: &str) -> Self {
+        let mut numbers = text.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+        let major = numbers.next().unwrap_or(0);
+        let minor = numbers.next().unwrap_or(0);
+        let patch = numbers.next().unwrap_or(0);
+        Self { major, minor, patch }
+    }
+
+    fn release_line(self) -> (u32, u32) {
+        (self.major, self.minor)
+    }
+}
+
+struct Product {
+    name: &'static str,
+    /// The first version of each release line without CVE-2025-49844, the oldest line first. Later lines never had it.
+    first_patched: &'static [Version],
+    /// The advice for any other version.
+    install: &'static str,
+}
+
+const REDIS: Product = Product {
+    name: "redis",
+    first_patched: &[
+        Version::new(6, 2, 20),
+        Version::new(7, 2, 11),
+        Version::new(7, 4, 6),
+        Version::new(8, 0, 4),
+        Version::new(8, 2, 2),
+    ],
+    install: "install 6.2.20, 7.2.11, 7.4.6, 8.0.4, 8.2.2 or later",
+};
+
+const VALKEY: Product = Product {
+    name: "valkey",
+    first_patched: &[Version::new(7, 2, 11), Version::new(8, 0, 6), Version::new(8, 1, 4)],
+    install: "install 7.2.11, 8.0.6, 8.1.4 or later",
+};
+
+impl Product {
+    fn is_patched(&self, version: Version) -> bool {
+        let line = version.release_line();
+        match self.first_patched.iter().find(|patched| patched.release_line() == line) {
+            Some(patched) => version.patch >= patched.patch,
+            None => self.first_patched.last().is_some_and(|newest| line > newest.release_line()),
+        }
+    }
+}
+
+fn check_version(product: &Product, text: &str, findings: &mut Findings) {
+    let version = Version::parse(text);
+    let found = format!("{} {text}", product.name);
+    let install = product.install;
     let why = "Any user who may run scripts can run code in this server (CVE-2025-49844), unless your distribution has patched \
                it under the same version number.";
-    match (major, minor) {
-        (..=5, _) => findings.error("version", found, "Locks need 6.0 or later.", &[install]),
-        _ if is_newer || line.is_some_and(|line| patch >= line.2) => findings.ok("version", found),
-        // Only distributions patch 7.0, so most of those that are in use are patched.
-        (7, 0) => findings.note("version", found, why, &["ask your distribution whether its 7.0 is patched", install]),
-        _ => findings.warning("version", found, why, &[install]),
+    if version.major < 6 {
+        findings.error("version", found, "Locks need 6.0 or later.", &[install]);
+    } else if product.is_patched(version) {
+        findings.ok("version", found);
+    } else if version.release_line() == (7, 0) {
+        // Only distributions patch 7.0, and they keep its version number. Most servers with 7.0 are patched in that way.
+        findings.note("version", found, why, &["ask your distribution whether its 7.0 is patched", install]);
+    } else {
+        findings.warning("version", found, why, &[install]);
     }
 }
 
 fn check_role(facts: &Facts, findings: &mut Findings) {
-    // Redis Enterprise, and KeyDB.
-    if facts.info("crdt_config_version").is_some() || facts.info("role") == Some("active-replica") {
+    let is_active_redis_enterprise = facts.info("crdt_config_version").is_some();
+    let is_active_keydb = facts.info("role") == Some("active-replica");
+    if is_active_redis_enterprise || is_active_keydb {
         let why = "Each master grants locks without asking the others. So clients in two regions can hold the same lock, and \
                    their fences are not in order.";
         let fix = [
             "use a database with one master for locks, or redlock:// with an independent server in each of three regions",
         ];
-        return findings.warning("active-active", "it is one of several masters that copy each other", why, &fix);
+        findings.warning("active-active", "it is one of several masters that copy each other", why, &fix);
+        return;
     }
-    let Some(role) = facts.hello.get("role").map(String::as_str).or(facts.info("role")) else { return };
+    let Some(role) = facts.hello("role").or(facts.info("role")) else { return };
     if role == "master" {
-        return findings.ok("role", "master");
+        findings.ok("role", "master");
+        return;
     }
-    let master = facts.info("master_host").zip(facts.info("master_port"));
-    let master = master.map_or("HOST:PORT".to_owned(), |(host, port)| format!("{host}:{port}"));
+    let master = match (facts.info("master_host"), facts.info("master_port")) {
+        (Some(host), Some(port)) => format!("{host}:{port}"),
+        _ => "HOST:PORT".to_owned(),
+    };
     let fix = format!("connect to its master: redis://{master}; or use redis-sentinel://, which finds the master");
     findings.error("role", format!("it is a {role}"), "A replica cannot grant locks.", &[&fix]);
 }
 
 pub(super) const CANNOT_OPEN: &str = "No lock can be taken while the store cannot be opened.";
 
-pub(super) fn insecure(findings: &mut Findings) {
+pub(super) fn warn_of_insecure_tls(findings: &mut Findings) {
     let why = "Anybody on the network can pose as the server, read the password, and grant locks.";
     let fix = ["remove #insecure, ssl_cert_reqs or skip_verify from the URL, and add ca=FILE"];
     findings.warning("tls", "the server's certificate is not checked", why, &fix);
@@ -226,7 +319,7 @@ pub(super) fn insecure(findings: &mut Findings) {
 
 pub(super) fn check_connection(server: &Server, session: &Session, findings: &mut Findings) {
     if server.is_insecure() {
-        insecure(findings);
+        warn_of_insecure_tls(findings);
     }
     if !session.has_pushes() {
         let why = "Without notifications, waiters ask again every 5 to 100 ms.";
@@ -236,28 +329,37 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
 }
 
 /// Opens the store, which fails if the user lacks a permission.
-pub(super) async fn permissions(server: &Server, findings: &mut Findings) {
-    let (user, prefix) = (server.user().unwrap_or("locks"), server.prefix());
-    let error = match server.lacking_rights().await {
-        Err(error) => error,
-        Ok((lacks_ranges, lacks_common_clock)) => {
-            findings.ok("permissions", "all that locks need");
-            if lacks_ranges {
-                let why = "Each operation then rewrites the lock's whole queue. Hundreds of waiting processes overload the server.";
-                let fix = format!("ACL SETUSER {user} +getrange +setrange    then restart the clients");
-                findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
-            }
-            if lacks_common_clock {
-                let why = "With names=plain, clients of all prefixes share their locks. Their fences only rise by a common clock.";
-                let fix = format!("ACL SETUSER {user} ~tenure:clock*    then restart the clients");
-                findings.warning("fences", "this user may not write the key tenure:clock", why, &[&fix]);
-            }
+pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) {
+    let user = server.user().unwrap_or("locks");
+    let (lacks_ranges, lacks_common_clock) = match server.lacking_rights().await {
+        Ok(lacking) => lacking,
+        Err(error) => {
+            report_failure_to_open(server, user, &error, findings);
             return;
         }
     };
-    let further = [&["+getrange +setrange"], &server.further_rights()[..]].concat().join(" ");
-    match cause(&error) {
+    findings.ok("permissions", "all that locks need");
+    if lacks_ranges {
+        let why =
+            "Each operation then rewrites the lock's whole queue. Hundreds of waiting processes overload the server.";
+        let fix = format!("ACL SETUSER {user} +getrange +setrange    then restart the clients");
+        findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
+    }
+    if lacks_common_clock {
+        let why =
+            "With names=plain, clients of all prefixes share their locks. Their fences only rise by a common clock.";
+        let fix = format!("ACL SETUSER {user} ~tenure:clock*    then restart the clients");
+        findings.warning("fences", "this user may not write the key tenure:clock", why, &[&fix]);
+    }
+}
+
+fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: &mut Findings) {
+    match cause(error) {
         Cause::NoRight => {
+            let prefix = server.prefix();
+            let mut further_rights = vec!["+getrange +setrange"];
+            further_rights.extend(server.further_rights());
+            let further = further_rights.join(" ");
             let why = "Locks and their listings need these permissions, and no others.";
             let fix = format!(
                 "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \
@@ -278,27 +380,27 @@ mod tests {
 
     #[test]
     fn versions_are_judged_by_their_release_line() {
-        for (name, version, level) in [
-            ("redis", "5.0.14", Level::Error),
-            ("redis", "6.0.20", Level::Warning),
-            ("redis", "6.2.19", Level::Warning),
-            ("redis", "6.2.20", Level::Ok),
-            ("redis", "7.0.15", Level::Note),
-            ("redis", "7.2.10", Level::Warning),
-            ("redis", "7.2.11", Level::Ok),
-            ("redis", "7.4.5", Level::Warning),
-            ("redis", "8.0.4", Level::Ok),
-            ("redis", "8.2.1", Level::Warning),
-            ("redis", "8.2.2", Level::Ok),
-            ("redis", "8.4.0-rc1", Level::Ok),
-            ("valkey", "8.0.5", Level::Warning),
-            ("valkey", "8.1.4", Level::Ok),
-            ("valkey", "9.0.0", Level::Ok),
-            ("redis", "", Level::Error),
+        for (product, version, level) in [
+            (REDIS, "5.0.14", Level::Error),
+            (REDIS, "6.0.20", Level::Warning),
+            (REDIS, "6.2.19", Level::Warning),
+            (REDIS, "6.2.20", Level::Ok),
+            (REDIS, "7.0.15", Level::Note),
+            (REDIS, "7.2.10", Level::Warning),
+            (REDIS, "7.2.11", Level::Ok),
+            (REDIS, "7.4.5", Level::Warning),
+            (REDIS, "8.0.4", Level::Ok),
+            (REDIS, "8.2.1", Level::Warning),
+            (REDIS, "8.2.2", Level::Ok),
+            (REDIS, "8.4.0-rc1", Level::Ok),
+            (VALKEY, "8.0.5", Level::Warning),
+            (VALKEY, "8.1.4", Level::Ok),
+            (VALKEY, "9.0.0", Level::Ok),
+            (REDIS, "", Level::Error),
         ] {
             let mut findings = Findings::default();
-            check_version(name, version, &mut findings);
-            assert_eq!(findings.worst(), level, "{name} {version}");
+            check_version(&product, version, &mut findings);
+            assert_eq!(findings.worst(), level, "{} {version}", product.name);
         }
     }
 }

@@ -14,35 +14,59 @@ use crate::shared::{clock, duration};
 
 /// The time limit for one lock. It is also the ttl, which ends the lock if its release fails.
 pub(super) const LIMIT: Duration = Duration::from_secs(10);
-/// Among so many names, each server of a cluster or a ring has one, unless it has less than a thousandth of all locks.
+/// We look among this many names for one on each server. That finds each server that has at least a thousandth of all locks.
 const NAMES: u32 = 10_000;
 
-/// Tries a lock on each server among which the store spreads its locks. `may_be_denied`: this user may rightly lack the right to it.
-/// Returns the names of those locks.
-pub(super) async fn check(store: &dyn Store, ttl: Duration, may_be_denied: bool, findings: &mut Findings) -> Vec<Key> {
-    let run: u64 = rand::random();
-    let names = (0..NAMES).flat_map(|n| Key::new(format!("tenure-doctor-{run:016x}-{n}")));
-    let by_server: BTreeMap<usize, Key> = names.map(|key| (store.node_of(&key), key)).collect();
-    let trials = join_all(by_server.values().map(|key| take_and_release(store, key, ttl))).await;
+/// What it means if the store denies this user the doctor's lock.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Denial {
+    /// The user may have the rights to other locks.
+    MayBeIntended,
+    IsError,
+}
+
+/// Tries a lock on each server among which the store spreads its locks. Returns the names of those locks.
+pub(super) async fn check(store: &dyn Store, ttl: Duration, denial: Denial, findings: &mut Findings) -> Vec<Key> {
+    let keys = one_key_for_each_server(store);
+    let trials = join_all(keys.iter().map(|key| take_and_release(store, key, ttl))).await;
     store.flush().await;
-    check_speed(trials.iter().flatten().copied().max().unwrap_or_default(), findings);
-    let errors: Vec<Error> = trials.into_iter().filter_map(Result::err).collect();
+
+    let mut slowest_answer = Duration::ZERO;
+    let mut errors = Vec::new();
+    for trial in trials {
+        match trial {
+            Ok(took) => slowest_answer = slowest_answer.max(took),
+            Err(error) => errors.push(error),
+        }
+    }
+    check_speed(slowest_answer, findings);
     if errors.is_empty() {
         findings.ok("lock", "one was taken and released");
     }
     for error in errors {
-        if may_be_denied && error.kind() == ErrorKind::Denied {
+        if error.kind() == ErrorKind::Denied && denial == Denial::MayBeIntended {
             let why = "So nobody has checked that the store grants locks.";
             let fix = ["run `tenure doctor` as a user who may take the locks tenure-doctor-*"];
             findings.note("lock", format!("this user cannot try to take one: {error}"), why, &fix);
         } else {
-            failed(&error, findings);
+            report_failure(&error, findings);
+        }
+    }
+    keys
+}
+
+fn one_key_for_each_server(store: &dyn Store) -> Vec<Key> {
+    let run: u64 = rand::random();
+    let mut by_server = BTreeMap::new();
+    for number in 0..NAMES {
+        if let Ok(key) = Key::new(format!("tenure-doctor-{run:016x}-{number}")) {
+            by_server.insert(store.node_of(&key), key);
         }
     }
     by_server.into_values().collect()
 }
 
-pub(super) fn failed(error: &Error, findings: &mut Findings) {
+pub(super) fn report_failure(error: &Error, findings: &mut Findings) {
     let why = "The doctor could not take and release a lock here, so clients cannot either.";
     findings.error("lock", error.to_string(), why, &[]);
 }
@@ -50,8 +74,13 @@ pub(super) fn failed(error: &Error, findings: &mut Findings) {
 fn check_speed(slowest: Duration, findings: &mut Findings) {
     let limit = op_timeout::or(op_timeout::DEFAULT);
     if slowest > limit / 2 {
-        let ([took, limit], enough) = ([slowest, limit].map(duration::text), (4 * slowest).as_secs() + 1);
-        let found = format!("the store is slow: an answer took {took}, and the limit is {limit}");
+        let found = format!(
+            "the store is slow: an answer took {}, and the limit is {}",
+            duration::text(slowest),
+            duration::text(limit)
+        );
+        // We propose four times the slowest answer, rounded up to seconds.
+        let enough = (4 * slowest).as_secs() + 1;
         let why = "Beyond the limit, reads and attempts that do not wait fail. Holders and waiters need answers within a \
                    quarter of the ttl.";
         let raise = format!("--op-timeout {enough}s    or TENURE_OP_TIMEOUT={enough}s; in a program, op_timeout");
@@ -73,12 +102,16 @@ async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result
         }
         let granted = clock::now();
         store.apply(key, &Op::Release(Release::new(id))).await?;
-        Ok((granted - began).max(clock::now() - granted))
+        let acquire_took = granted - began;
+        let release_took = clock::now() - granted;
+        Ok(acquire_took.max(release_took))
     };
+    // Each of the two operations may take as long as --op-timeout.
     let limit = LIMIT.max(2 * op_timeout::or(op_timeout::DEFAULT));
-    clock::timeout(limit, trial).await.unwrap_or_else(|| {
+    let Some(ended) = clock::timeout(limit, trial).await else {
         let limit = duration::text(limit);
         let message = format!("lock {key:?}: no answer within {limit}. Look for what blocks the server's writes");
-        Err(Error::new(ErrorKind::NoReply, message))
-    })
+        return Err(Error::new(ErrorKind::NoReply, message));
+    };
+    ended
 }
