@@ -21,14 +21,35 @@ const VARIABLE: &str = "TENURE_UI_TOKEN";
 /// An open page sends one request a second.
 const REQUESTS_PER_SECOND: u32 = 100;
 
-/// The status and the message for a request that is refused.
-pub(super) type Refusal = (StatusCode, &'static str);
+/// The answer to a request that is refused.
+pub(super) struct Refusal {
+    pub(super) status: StatusCode,
+    pub(super) message: &'static str,
+}
+
+impl Refusal {
+    pub(super) const fn new(status: StatusCode, message: &'static str) -> Self {
+        Self { status, message }
+    }
+}
 
 pub(super) struct Access {
     token: Token,
     hosts: Vec<String>,
-    /// When the present second began, and the number of its requests.
-    second: Cell<(Instant, u32)>,
+    second: Cell<Second>,
+}
+
+/// The second in which requests are being counted.
+#[derive(Clone, Copy)]
+struct Second {
+    began: Instant,
+    requests: u32,
+}
+
+impl Second {
+    fn beginning(began: Instant) -> Self {
+        Self { began, requests: 0 }
+    }
 }
 
 enum Token {
@@ -53,7 +74,7 @@ impl Access {
                 return Err(Failure::usage(format!("{VARIABLE} is no valid token: {fix}")));
             }
         };
-        Ok(Self { token, hosts: options.hosts.clone(), second: Cell::new((clock::now(), 0)) })
+        Ok(Self { token, hosts: options.hosts.clone(), second: Cell::new(Second::beginning(clock::now())) })
     }
 
     /// The end of the link that the command prints. A browser sends no fragment, so it is in no proxy's log.
@@ -68,55 +89,88 @@ impl Access {
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         // Any port is fine, because a tunnel may change it.
-        if !host.parse::<Authority>().is_ok_and(|host| self.is_ours(host.host())) {
-            return Err((StatusCode::FORBIDDEN, "This host name is not allowed. Start tenure ui with --host NAME."));
+        let is_our_host = host.parse::<Authority>().is_ok_and(|authority| self.is_allowed(authority.host()));
+        if !is_our_host {
+            let message = "This host name is not allowed. Start tenure ui with --host NAME.";
+            return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
-        match headers.get(ORIGIN) {
-            Some(origin) if *origin != format!("http://{host}") && *origin != format!("https://{host}") => Err((
-                StatusCode::FORBIDDEN,
-                "The request comes from another site. A proxy must pass the header Host on.",
-            )),
-            _ => Ok(()),
+        let Some(origin) = headers.get(ORIGIN) else { return Ok(()) };
+        let is_our_site = *origin == format!("http://{host}") || *origin == format!("https://{host}");
+        if !is_our_site {
+            let message = "The request comes from another site. A proxy must pass the header Host on.";
+            return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
+        Ok(())
     }
 
-    fn is_ours(&self, name: &str) -> bool {
-        let mut names = self.hosts.iter().map(String::as_str).chain(["localhost"]);
-        name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || names.any(|ours| ours.eq_ignore_ascii_case(name))
+    fn is_allowed(&self, host: &str) -> bool {
+        let is_ip_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        let is_given_name = self.hosts.iter().any(|given| given.eq_ignore_ascii_case(host));
+        is_ip_address || is_given_name || host.eq_ignore_ascii_case("localhost")
     }
 
     /// Checks a request for data, or for a change. Refused requests do not use up the limit.
     pub(super) fn check_call(&self, headers: &HeaderMap, now: Instant) -> Result<(), Refusal> {
-        // A request for an image has no `Origin`.
-        if headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
-            return Err((StatusCode::FORBIDDEN, "The request comes from another site."));
+        // If another site asks for an image, the request has no `Origin`. But this header shows where it comes from.
+        let is_from_other_site =
+            headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none");
+        if is_from_other_site {
+            return Err(Refusal::new(StatusCode::FORBIDDEN, "The request comes from another site."));
         }
-        if let Token::Given(token) | Token::Random(token) = &self.token {
-            let sent = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-            if !sent.is_some_and(|sent| is_same(sent, token.as_bytes())) {
-                let message = "The token is missing or wrong. Open the link that tenure ui printed, or enter its TENURE_UI_TOKEN.";
-                return Err((StatusCode::UNAUTHORIZED, message));
-            }
+        self.check_token(headers)?;
+        self.count_request(now)
+    }
+
+    fn check_token(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        let token = match &self.token {
+            Token::NotNeeded => return Ok(()),
+            Token::Given(token) | Token::Random(token) => token,
+        };
+        let sent = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+        if sent.is_some_and(|sent| is_same(sent, token.as_bytes())) {
+            return Ok(());
         }
-        let (began, requests) = self.second.get();
-        let (began, requests) = if now - began < Duration::from_secs(1) { (began, requests) } else { (now, 0) };
-        if requests >= REQUESTS_PER_SECOND {
-            return Err((StatusCode::TOO_MANY_REQUESTS, "tenure ui gets too many requests. Try again in a second."));
+        let message =
+            "The token is missing or wrong. Open the link that tenure ui printed, or enter its TENURE_UI_TOKEN.";
+        Err(Refusal::new(StatusCode::UNAUTHORIZED, message))
+    }
+
+    /// Fails if this second has had too many requests.
+    fn count_request(&self, now: Instant) -> Result<(), Refusal> {
+        let mut second = self.second.get();
+        if now - second.began >= Duration::from_secs(1) {
+            second = Second::beginning(now);
         }
-        self.second.set((began, requests + 1));
+        if second.requests >= REQUESTS_PER_SECOND {
+            let message = "tenure ui gets too many requests. Try again in a second.";
+            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
+        }
+        second.requests += 1;
+        self.second.set(second);
         Ok(())
     }
 }
 
 /// Compares all bytes, so that the time does not show how much of a guess is right.
-fn is_same(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |difference, (a, b)| black_box(difference | (a ^ b))) == 0
+fn is_same(sent: &[u8], token: &[u8]) -> bool {
+    if sent.len() != token.len() {
+        return false;
+    }
+    let mut different_bits = 0;
+    for (sent_byte, token_byte) in sent.iter().zip(token) {
+        // `black_box` keeps the compiler from ending the loop at the first difference.
+        different_bits = black_box(different_bits | (sent_byte ^ token_byte));
+    }
+    different_bits == 0
 }
 
 /// The value of `--host`.
 pub(super) fn host_name(text: &str) -> Result<String, &'static str> {
     let is_name = text.parse::<Authority>().is_ok_and(|parsed| parsed.host() == text) && !text.contains(['*', ',']);
-    is_name.then(|| text.to_owned()).ok_or("give one name without scheme and port, as in locks.example.com")
+    if !is_name {
+        return Err("give one name without scheme and port, as in locks.example.com");
+    }
+    Ok(text.to_owned())
 }
 
 #[cfg(test)]
@@ -132,14 +186,15 @@ mod tests {
         {
             let matches = Ui::augment_args(Command::new("ui")).get_matches_from(["ui", option]);
             let access = Access::new(&Ui::from_arg_matches(&matches).unwrap()).unwrap();
-            assert_eq!(access.check_call(&HeaderMap::new(), clock::now()).unwrap_err().0, 401, "{option}");
+            assert_eq!(access.check_call(&HeaderMap::new(), clock::now()).unwrap_err().status, 401, "{option}");
         }
     }
 
     #[test]
     fn requests_are_limited_and_those_without_the_token_do_not_count() {
         let start = clock::now();
-        let access = Access { token: Token::Given("t".into()), hosts: Vec::new(), second: Cell::new((start, 0)) };
+        let access =
+            Access { token: Token::Given("t".into()), hosts: Vec::new(), second: Cell::new(Second::beginning(start)) };
         let answered = |authorization: &str, millis| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
             (0..150).filter(|_| access.check_call(&headers, start + Duration::from_millis(millis)).is_ok()).count()

@@ -17,6 +17,8 @@ use crate::shared::view::lock::who;
 
 /// Of each sample, the history keeps the waits for this many locks: those with the most waiters.
 const CONTENDED: usize = 30;
+/// The history keeps this many characters of a holder's description.
+const WHO_MAX: usize = 120;
 
 #[derive(Default)]
 pub(super) struct Board {
@@ -55,43 +57,59 @@ pub(super) struct Hold {
 }
 
 impl Board {
+    /// Takes a new sample, the histories of jobs that were read with it, and the client that has read them.
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
-        let was_current = std::mem::replace(&mut self.is_current, true);
+        let was_current = self.is_current;
+        self.is_current = true;
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {
+            // The locks with the most waiters come first. Among equal ones, those that cannot be read come first.
             locks.sort_by_key(|lock| Reverse((lock.blocked().len(), lock.info.unreadable.is_some())));
         }
         if let Ok(jobs) = &mut contents.jobs {
             self.runs.add(histories);
             self.runs.retain(jobs);
+            // The troubled jobs come first, then the paused ones, and then those that have failed most recently.
             let failed_at = |job: &JobInfo| self.runs.last_failure(job).map(|run| run.started);
             jobs.sort_by_cached_key(|job| Reverse((is_troubled(job), job.paused.is_some(), failed_at(job))));
         }
         let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
-        if let Some(before) = self.picture.take().filter(|_| was_current) {
-            self.remember(&before, &picture);
+        let previous = self.picture.take();
+        // If the reader has stopped in between, the two pictures do not show what has happened.
+        if was_current && let Some(previous) = previous {
+            self.remember_ended_holds(&previous, &picture);
+            self.remember_waits(&previous, &picture);
         }
         self.picture = Some(picture);
     }
 
-    /// The jobs whose runs a page lacks, and the client to read them with.
+    /// The client to read with, and the jobs whose runs a page lacks. `None` if there are no such jobs, or the store is down.
     pub(super) fn missing_runs(&self) -> Option<(Client, Vec<JobInfo>)> {
         let jobs = self.runs.missing(self.picture.as_ref()?.jobs());
-        self.client.clone().filter(|_| !jobs.is_empty()).map(|client| (client, jobs))
+        if jobs.is_empty() {
+            return None;
+        }
+        Some((self.client.clone()?, jobs))
     }
 
-    fn remember(&mut self, before: &Picture, now: &Picture) {
+    fn remember_ended_holds(&mut self, before: &Picture, now: &Picture) {
         let present: HashSet<_> = now.holders().map(|(lock, holder)| (&lock.info.name, holder.id)).collect();
         for (lock, holder) in before.holders() {
             if !present.contains(&(&lock.info.name, holder.id)) {
                 self.ended.push(before.at, &lock.info.name, lock.hold(holder));
             }
         }
+    }
+
+    fn remember_waits(&mut self, before: &Picture, now: &Picture) {
+        let between_pictures = now.at - before.at;
         for lock in now.locks().iter().take(CONTENDED).filter(|lock| !lock.blocked().is_empty()) {
+            // Only the part of each wait since the previous picture is new.
             let waits = lock.blocked().iter().filter_map(|waiter| lock.age(waiter));
-            self.waits.push(now.at, &lock.info.name, waits.map(|wait| wait.min(now.at - before.at)).sum());
+            let waited = waits.map(|wait| wait.min(between_pictures)).sum();
+            self.waits.push(now.at, &lock.info.name, waited);
         }
     }
 }
@@ -113,9 +131,12 @@ impl Picture {
 impl From<LockInfo> for Lock {
     fn from(info: LockInfo) -> Self {
         let leader = Leader::of(&info);
-
         let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(who).collect();
-        words.extend(leader.as_ref().and_then(|leader| leader.address.clone()));
+        if let Some(leader) = &leader
+            && let Some(address) = &leader.address
+        {
+            words.push(address.clone());
+        }
         Self { words: words.join("\n"), leader, info }
     }
 }
@@ -126,13 +147,13 @@ impl Lock {
         if self.leader.is_some() { &[] } else { &self.info.waiters }
     }
 
-    /// How long it has held or waited.
+    /// How long this holder has held, or this waiter has waited.
     pub(super) fn age(&self, entry: &Holder) -> Option<Duration> {
         Some(self.info.read_at.duration_since(entry.since?).unwrap_or_default())
     }
 
     pub(super) fn hold(&self, holder: &Holder) -> Hold {
-        Hold { who: who(holder).chars().take(120).collect(), held: self.age(holder).unwrap_or_default() }
+        Hold { who: who(holder).chars().take(WHO_MAX).collect(), held: self.age(holder).unwrap_or_default() }
     }
 }
 

@@ -34,16 +34,23 @@ pub(super) enum Change {
     Resume,
 }
 
+/// The result of a change, with a message for the page's user.
+enum Applied {
+    Done(String),
+    /// The lock or the job is no longer as the page showed it, so nothing was changed.
+    Conflict(&'static str),
+}
+
 impl Change {
     /// Makes the change to the lock or job of that name, and prints a line about it.
     pub(super) async fn make(&self, client: &Client, name: &str, out: Output) -> Answer {
         let made = clock::timeout(LIMIT, self.apply(client, name)).await;
         let error = match made {
-            Some(Ok(Ok(text))) => {
+            Some(Ok(Applied::Done(text))) => {
                 self.log(name, out);
                 return (StatusCode::OK, text);
             }
-            Some(Ok(Err(conflict))) => return (StatusCode::CONFLICT, conflict.to_owned()),
+            Some(Ok(Applied::Conflict(text))) => return (StatusCode::CONFLICT, text.to_owned()),
             Some(Err(error)) => error,
             None => tenure::Error::new(ErrorKind::NoReply, "it does not answer"),
         };
@@ -63,29 +70,39 @@ impl Change {
         }
     }
 
-    /// Says what was done, or why the change no longer applies.
-    async fn apply(&self, client: &Client, name: &str) -> tenure::Result<Result<String, &'static str>> {
-        Ok(match self {
+    async fn apply(&self, client: &Client, name: &str) -> tenure::Result<Applied> {
+        match self {
             Self::Break(holder) => {
                 // The holder learns the purpose of the client that breaks its lock.
                 let purpose = format!("tenure ui of {}", identity::user());
                 let client = op_timeout::client(client.store().clone()).purpose(purpose).build()?;
                 let is_broken = client.break_holder(name, holder).await?;
-                is_broken.then(|| format!("Took the lock “{name}” away from {}.", who(holder))).ok_or(GONE)
+                if !is_broken {
+                    return Ok(Applied::Conflict(GONE));
+                }
+                Ok(Applied::Done(format!("Took the lock “{name}” away from {}.", who(holder))))
             }
-            Self::Trigger => Ok(format!("“{name}” has begun on {}.", client.job(name).trigger().await?.host)),
-            Self::Retry { after } => retry(&client.job(name), name, *after).await?,
+            Self::Trigger => {
+                let run = client.job(name).trigger().await?;
+                Ok(Applied::Done(format!("“{name}” has begun on {}.", run.host)))
+            }
+            Self::Retry { after } => retry(&client.job(name), name, *after).await,
             Self::Pause { reason, length } => {
                 client.job(name).pause(reason, *length).await?;
-                let end =
-                    length.map_or("until it is resumed".to_owned(), |time| format!("for {}", duration::text(time)));
-                Ok(format!("Paused “{name}” {end}."))
+                let end = match length {
+                    Some(length) => format!("for {}", duration::text(*length)),
+                    None => "until it is resumed".to_owned(),
+                };
+                Ok(Applied::Done(format!("Paused “{name}” {end}.")))
             }
             Self::Resume => {
                 let was_paused = client.job(name).resume().await?;
-                was_paused.then(|| format!("Resumed “{name}”.")).ok_or("Nothing was changed: the job is not paused.")
+                if !was_paused {
+                    return Ok(Applied::Conflict("Nothing was changed: the job is not paused."));
+                }
+                Ok(Applied::Done(format!("Resumed “{name}”.")))
             }
-        })
+        }
     }
 
     fn log(&self, name: &str, out: Output) {
@@ -100,20 +117,24 @@ impl Change {
             }
             Self::Resume => (json!({ "event": "resumed" }), format!("resumed {name}")),
         };
-        event["name"] = name.into();
+        event["name"] = json!(name);
         out.report(&event, &text);
     }
 }
 
-async fn retry(job: &Job, name: &str, after: Option<Fence>) -> tenure::Result<Result<String, &'static str>> {
+/// Allows one more attempt, if `after` is still the fence of the job's last run.
+async fn retry(job: &Job, name: &str, after: Option<Fence>) -> tenure::Result<Applied> {
     let info = job.info().await?;
-    if info.as_ref().and_then(|info| Some(info.last_run.as_ref()?.fence)) != after {
-        return Ok(Err("Nothing was changed: the job has run again since the page showed it."));
+    let last_run = info.as_ref().and_then(|info| info.last_run.as_ref());
+    let last_fence = last_run.map(|run| run.fence);
+    if last_fence != after {
+        return Ok(Applied::Conflict("Nothing was changed: the job has run again since the page showed it."));
     }
     match after {
         Some(fence) => job.retry_after(fence).await?,
         None => job.retry().await?,
     }
-    let when = if info.is_some_and(|info| info.paused.is_some()) { ", which begins after the pause" } else { "" };
-    Ok(Ok(format!("Allowed “{name}” one more attempt{when}.")))
+    let is_paused = info.is_some_and(|info| info.paused.is_some());
+    let when = if is_paused { ", which begins after the pause" } else { "" };
+    Ok(Applied::Done(format!("Allowed “{name}” one more attempt{when}.")))
 }

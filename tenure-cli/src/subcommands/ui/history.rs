@@ -58,8 +58,12 @@ mod tests {
 
     #[test]
     fn the_history_is_limited_in_size_and_in_time() {
-        let (mut log, start, second) = (Log::default(), crate::shared::clock::now(), Duration::from_secs(1));
-        (0..3 * CAPACITY).for_each(|_| log.push(start, "old", second));
+        let mut log = Log::default();
+        let start = crate::shared::clock::now();
+        let second = Duration::from_secs(1);
+        for _ in 0..3 * CAPACITY {
+            log.push(start, "old", second);
+        }
         log.push(start + second, "new", second);
         assert_eq!(log.sums(start + WINDOW), [("old", second * (CAPACITY as u32 - 1)), ("new", second)]);
         assert_eq!(log.sums(start + WINDOW + second), [("new", second)]);

@@ -21,6 +21,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use tenure::job::JobInfo;
 use tokio::sync::{Notify, watch};
 
 use self::access::Access;
@@ -36,7 +37,9 @@ use crate::shared::store::Choice;
 use crate::shared::{clock, duration};
 
 /// The store is read for this long after the last request for data.
-const AUDIENCE: Duration = Duration::from_secs(10);
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// After reading histories, we leave the store alone for this many times as long as that took. The reader does the same for a sample.
+const REST: u32 = 4;
 
 /// Serve a web page that shows locks, leaders and jobs
 #[derive(Debug, clap::Args)]
@@ -80,15 +83,21 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
     let access = Access::new(options)?;
     let server = Server::bind(options.listen).await?;
     store.check()?;
-    let (pause, timeout) = (interval, options.timeout);
-    let plan = Plan { pattern: &options.pattern, max_locks: Some(usize::MAX), jobs: true, pause, timeout };
+    let plan = Plan {
+        pattern: &options.pattern,
+        max_locks: Some(usize::MAX),
+        jobs: true,
+        pause: interval,
+        timeout: options.timeout,
+    };
     let reader = systemd::report_start_after(Reader::open(store, plan, out), out).await?;
     announce(server.address, &access, out);
 
-    let ((sender, board), changed) = (watch::channel(Board::default()), &Notify::new());
+    let (board_sender, board) = watch::channel(Board::default());
     let (asked, last_asked) = watch::channel(clock::now());
+    let changed = &Notify::new();
     let routes = Routes { access, board, asked, store: store.name().place(), options, changed, out };
-    let reads = read_again_and_again(reader, sender, last_asked, changed, timeout);
+    let reads = read_again_and_again(reader, board_sender, last_asked, changed, options.timeout);
     server.serve(async |request| routes.answer(&request).await, changes::LIMIT, reads).await;
     Ok(0)
 }
@@ -103,15 +112,19 @@ async fn read_again_and_again(
 ) -> Infallible {
     loop {
         let mut sample = reader.read().await;
-        let (client, began) = (reader.client(), clock::now());
-        let jobs = sample.contents.as_ref().ok().and_then(|contents| contents.jobs.as_deref().ok());
-        let due = board.borrow().runs.due(jobs.unwrap_or_default());
+        let client = reader.client();
+        let began = clock::now();
+        let jobs: &[JobInfo] = match &sample.contents {
+            Ok(contents) => contents.jobs.as_deref().unwrap_or_default(),
+            Err(_) => &[],
+        };
+        let due = board.borrow().runs.take_due(jobs);
         let histories = match &client {
             Some(client) => runs::read(client, due, timeout).await,
             None => Vec::new(),
         };
-        // As for the sample itself, the pause grows by four times the time that the histories took.
-        sample.next_read += (clock::now() - began) * 5;
+        let histories_took = clock::now() - began;
+        sample.next_read += histories_took + REST * histories_took;
         let next_read = sample.next_read;
         board.send_modify(|board| board.add(sample, histories, client));
         tokio::select! {
@@ -119,7 +132,9 @@ async fn read_again_and_again(
             () = changed.notified() => {}
             never = fill_in_runs(&board, timeout) => match never {},
         }
-        if *last_asked.borrow_and_update() + AUDIENCE < clock::now() {
+        let idle_at = *last_asked.borrow_and_update() + IDLE_AFTER;
+        if clock::now() > idle_at {
+            // No browser shows the page, so we read nothing until the next request.
             board.send_modify(|board| board.is_current = false);
             let _ = last_asked.changed().await;
         }

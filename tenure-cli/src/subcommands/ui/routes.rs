@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
-use serde_json::json;
+use serde_json::{Value, json};
 use tenure::{Fence, Holder};
 use tokio::sync::{Notify, watch};
 
@@ -21,19 +21,29 @@ use crate::shared::{clock, duration};
 /// How long a request waits for the first read of the store, also after a time without requests.
 const FIRST_READ: Duration = Duration::from_secs(5);
 
+const HTML: &str = "text/html; charset=utf-8";
+const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The path, type and text of each file. They have no data of the store, so they need no token.
-const FILES: [(&str, &str, &str); 8] = [
-    ("/", "text/html; charset=utf-8", include_str!("../../../page/src/index.html")),
-    ("/page.css", "text/css; charset=utf-8", include_str!("../../../page/src/page.css")),
-    ("/icon.svg", "image/svg+xml", include_str!("../../../page/src/icon.svg")),
-    ("/page.js", SCRIPT, include_str!("../../../page/src/page.js")),
-    ("/views.js", SCRIPT, include_str!("../../../page/src/views.js")),
-    ("/jobs.js", SCRIPT, include_str!("../../../page/src/jobs.js")),
-    ("/parts.js", SCRIPT, include_str!("../../../page/src/parts.js")),
-    ("/dom.js", SCRIPT, include_str!("../../../page/src/dom.js")),
+struct File {
+    path: &'static str,
+    content_type: &'static str,
+    text: &'static str,
+}
+
+/// The page's files. They have no data of the store, so they need no token.
+const FILES: [File; 8] = [
+    File { path: "/", content_type: HTML, text: include_str!("../../../page/src/index.html") },
+    File { path: "/page.css", content_type: STYLE, text: include_str!("../../../page/src/page.css") },
+    File { path: "/icon.svg", content_type: "image/svg+xml", text: include_str!("../../../page/src/icon.svg") },
+    File { path: "/page.js", content_type: SCRIPT, text: include_str!("../../../page/src/page.js") },
+    File { path: "/views.js", content_type: SCRIPT, text: include_str!("../../../page/src/views.js") },
+    File { path: "/jobs.js", content_type: SCRIPT, text: include_str!("../../../page/src/jobs.js") },
+    File { path: "/parts.js", content_type: SCRIPT, text: include_str!("../../../page/src/parts.js") },
+    File { path: "/dom.js", content_type: SCRIPT, text: include_str!("../../../page/src/dom.js") },
 ];
+
+const PATHS_OF_CHANGES: [&str; 5] = ["/api/break", "/api/trigger", "/api/retry", "/api/pause", "/api/resume"];
 
 /// With trusted types, the browser refuses to turn any string of a script into HTML. The hash is that of the script in `index.html`.
 const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-HG5Pfn4J0fe/r+uEUsewd9IKu6CUQjfOOOJeu91adow='; \
@@ -63,7 +73,10 @@ pub(super) struct Routes<'a> {
 
 impl Routes<'_> {
     pub(super) async fn answer(&self, request: &Request) -> Response {
-        let mut response = self.route(request).await.unwrap_or_else(|(status, text)| message(status, text));
+        let mut response = match self.route(request).await {
+            Ok(response) => response,
+            Err(refusal) => message(refusal.status, refusal.message),
+        };
         if response.status() == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -75,32 +88,46 @@ impl Routes<'_> {
 
     async fn route(&self, request: &Request) -> Result<Response, Refusal> {
         // A proxy that replaces `/locks` by `/` doubles the slash.
-        let path = request.uri().path();
-        let path = path.strip_prefix('/').filter(|rest| rest.starts_with('/')).unwrap_or(path);
+        let mut path = request.uri().path();
+        if path.starts_with("//") {
+            path = &path[1..];
+        }
         self.access.check_site(request.headers())?;
         if path.starts_with("/api/") {
             self.access.check_call(request.headers(), clock::now())?;
-            self.asked.send_replace(clock::now());
-            clock::timeout(FIRST_READ, self.board.clone().wait_for(|board| board.is_current)).await;
+            self.wake_reader().await;
         }
-        match (path, request.method()) {
-            ("/api/break" | "/api/trigger" | "/api/retry" | "/api/pause" | "/api/resume", method) => match *method {
-                Method::POST => self.change(path, request).await,
-                _ => Ok(wrong_method("POST")),
-            },
-            ("/api/state", &Method::GET | &Method::HEAD) => Ok(self.state(request)),
-            (_, &Method::GET | &Method::HEAD) => match FILES.iter().find(|(file, ..)| *file == path) {
-                Some((_, kind, text)) => Ok(respond(kind, *text)),
-                None => Err((StatusCode::NOT_FOUND, "Not found. The page is at /")),
-            },
-            _ => Ok(wrong_method("GET, HEAD")),
+
+        let method = request.method();
+        if PATHS_OF_CHANGES.contains(&path) {
+            if method != Method::POST {
+                return Ok(wrong_method("POST"));
+            }
+            return self.change(path, request).await;
+        }
+        if method != Method::GET && method != Method::HEAD {
+            return Ok(wrong_method("GET, HEAD"));
+        }
+        if path == "/api/state" {
+            return Ok(self.state(request));
+        }
+        match FILES.iter().find(|file| file.path == path) {
+            Some(file) => Ok(respond(file.content_type, file.text)),
+            None => Err(Refusal::new(StatusCode::NOT_FOUND, "Not found. The page is at /")),
         }
     }
 
+    /// The store is only read while requests come. If the reading has stopped, this starts it, and waits for its first sample.
+    async fn wake_reader(&self) {
+        self.asked.send_replace(clock::now());
+        let mut board = self.board.clone();
+        clock::timeout(FIRST_READ, board.wait_for(|board| board.is_current)).await;
+    }
+
     fn state(&self, request: &Request) -> Response {
-        let filter = match parameter(request, "lock") {
-            name if name.is_empty() => Filter::Search(parameter(request, "q").trim().to_lowercase()),
-            name => Filter::Name(name),
+        let filter = match optional_parameter(request, "lock") {
+            Some(name) => Filter::Name(name),
+            None => Filter::Search(parameter(request, "q").trim().to_lowercase()),
         };
         let rows = parameter(request, "rows").parse().unwrap_or(MAX_ROWS).min(MAX_ROWS);
         let board = self.board.borrow();
@@ -110,14 +137,18 @@ impl Routes<'_> {
             "can_change_jobs": self.options.allow_job_changes,
             "down": board.down,
         });
-        state["picture"] = view::picture(&board, &filter, rows).into();
+        state["picture"] = view::picture(&board, &filter, rows).unwrap_or(Value::Null);
         respond("application/json", state.to_string())
     }
 
     async fn change(&self, path: &str, request: &Request) -> Result<Response, Refusal> {
-        const DOWN: Refusal = (StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store cannot be read.");
-        let (name, change) =
-            if path == "/api/break" { self.break_hold(request)? } else { self.change_job(path, request)? };
+        const DOWN: Refusal =
+            Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store cannot be read.");
+        let (name, change) = if path == "/api/break" {
+            self.requested_break(request)?
+        } else {
+            self.requested_job_change(path, request)?
+        };
         let client = self.board.borrow().client.clone().ok_or(DOWN)?;
         let (status, text) = change.make(&client, &name, self.out).await;
         if status.is_success() {
@@ -127,46 +158,45 @@ impl Routes<'_> {
     }
 
     /// The lock's name and the change, if the request is allowed.
-    fn break_hold(&self, request: &Request) -> Result<(String, Change), Refusal> {
+    fn requested_break(&self, request: &Request) -> Result<(String, Change), Refusal> {
         if !self.options.allow_break {
-            return Err((StatusCode::FORBIDDEN, "This page may not break locks. Start tenure ui with --allow-break."));
+            let why = "This page may not break locks. Start tenure ui with --allow-break.";
+            return Err(Refusal::new(StatusCode::FORBIDDEN, why));
         }
         let name = parameter(request, "lock");
-        let holder = self.holder(&name, &parameter(request, "handle")).ok_or((StatusCode::CONFLICT, GONE))?;
+        let Some(holder) = self.holder(&name, &parameter(request, "handle")) else {
+            return Err(Refusal::new(StatusCode::CONFLICT, GONE));
+        };
         Ok((name, Change::Break(holder)))
     }
 
     /// The job's name and the change, if the request is allowed.
-    fn change_job(&self, path: &str, request: &Request) -> Result<(String, Change), Refusal> {
+    fn requested_job_change(&self, path: &str, request: &Request) -> Result<(String, Change), Refusal> {
         if !self.options.allow_job_changes {
-            return Err((
-                StatusCode::FORBIDDEN,
-                "This page may not change jobs. Start tenure ui with --allow-job-changes.",
-            ));
+            let why = "This page may not change jobs. Start tenure ui with --allow-job-changes.";
+            return Err(Refusal::new(StatusCode::FORBIDDEN, why));
         }
         let name = parameter(request, "job");
-        // The picture only has the jobs that --match allows.
-        if !self.board.borrow().picture.iter().flat_map(|picture| picture.jobs()).any(|job| job.name == name) {
-            return Err((StatusCode::NOT_FOUND, "Nothing was changed: this page shows no such job."));
+        if !self.shows_job(&name) {
+            return Err(Refusal::new(StatusCode::NOT_FOUND, "Nothing was changed: this page shows no such job."));
         }
-        let given = |name| Some(parameter(request, name)).filter(|value| !value.is_empty());
         let change = match path {
             "/api/trigger" => Change::Trigger,
-            "/api/retry" => {
-                let after = given("after").map(|fence| fence.parse().map(Fence::new)).transpose();
-                Change::Retry {
-                    after: after.or(Err((StatusCode::BAD_REQUEST, "Nothing was changed: the fence is invalid.")))?,
-                }
-            }
+            "/api/retry" => Change::Retry { after: fence_of_retry(request)? },
             "/api/pause" => {
-                let length = given("for").map(|length| duration::parse(&length)).transpose();
-                let length =
-                    length.or(Err((StatusCode::BAD_REQUEST, "Nothing was changed: give a length such as 1h.")))?;
-                Change::Pause { reason: parameter(request, "reason").trim().to_owned(), length }
+                let reason = parameter(request, "reason").trim().to_owned();
+                Change::Pause { reason, length: length_of_pause(request)? }
             }
             _ => Change::Resume,
         };
         Ok((name, change))
+    }
+
+    /// Whether the job is in the last picture, which only has the jobs that --match allows.
+    fn shows_job(&self, name: &str) -> bool {
+        let board = self.board.borrow();
+        let Some(picture) = &board.picture else { return false };
+        picture.jobs().iter().any(|job| job.name == name)
     }
 
     /// The holder with that handle in the last picture.
@@ -177,9 +207,32 @@ impl Routes<'_> {
     }
 }
 
+fn fence_of_retry(request: &Request) -> Result<Option<Fence>, Refusal> {
+    let Some(text) = optional_parameter(request, "after") else { return Ok(None) };
+    match text.parse() {
+        Ok(number) => Ok(Some(Fence::new(number))),
+        Err(_) => Err(Refusal::new(StatusCode::BAD_REQUEST, "Nothing was changed: the fence is invalid.")),
+    }
+}
+
+fn length_of_pause(request: &Request) -> Result<Option<Duration>, Refusal> {
+    let Some(text) = optional_parameter(request, "for") else { return Ok(None) };
+    match duration::parse(&text) {
+        Ok(length) => Ok(Some(length)),
+        Err(_) => Err(Refusal::new(StatusCode::BAD_REQUEST, "Nothing was changed: give a length such as 1h.")),
+    }
+}
+
+/// A parameter of the request's query; `None` if it is missing or empty.
+fn optional_parameter(request: &Request, name: &str) -> Option<String> {
+    let value = parameter(request, name);
+    if value.is_empty() { None } else { Some(value) }
+}
+
 /// A parameter of the request's query; empty if there is none.
 fn parameter(request: &Request, name: &str) -> String {
-    let mut pairs = request.uri().query().unwrap_or_default().split('&');
-    let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
+    let query = request.uri().query().unwrap_or_default();
+    let prefix = format!("{name}=");
+    let value = query.split('&').find_map(|pair| pair.strip_prefix(&prefix)).unwrap_or_default();
     percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned()
 }

@@ -2,6 +2,7 @@
 //! or while a page shows all of it.
 
 use std::cell::RefCell;
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
@@ -13,10 +14,12 @@ use crate::shared::clock;
 
 /// The most runs that are kept of a job.
 const KEPT: usize = 20;
-/// A sample reads this many histories, or those of an eighth of the jobs if that is more. An eighth costs as much as listing all jobs.
+/// A sample reads this many histories, or more if listing all jobs takes more reads of the store than they do.
 const PER_SAMPLE: usize = 200;
+/// A history takes about as many reads of the store as listing this many jobs.
+const READS_PER_HISTORY: usize = 8;
 /// How many histories are read at the same time.
-const READS: usize = 8;
+const AT_ONCE: usize = 8;
 /// A machine stores the output of a failure after its result. So a history that was read this soon after a failure is read again.
 const SETTLING: Duration = Duration::from_secs(15);
 
@@ -48,10 +51,13 @@ impl Runs {
 
     /// The job's latest failure, however old it is.
     pub(super) fn last_failure<'a>(&'a self, job: &'a JobInfo) -> Option<&'a RunInfo> {
-        let listed = job.last_run.as_ref().filter(|run| run.cause().is_some());
-        let stored = self.history(job).and_then(|history| history.last_failure.as_ref());
-        // Of two copies of one run, this takes the second, which has the output.
-        listed.into_iter().chain(stored).max_by_key(|run| (run.fence, run.attempt))
+        let last_run_if_failed = job.last_run.as_ref().filter(|run| run.cause().is_some());
+        let from_history = self.history(job).and_then(|history| history.last_failure.as_ref());
+        let Some(last_run) = last_run_if_failed else { return from_history };
+        let Some(from_history) = from_history else { return Some(last_run) };
+        // If both are the same run, we take the copy from the history, because only that has the output.
+        let is_history_outdated = (last_run.fence, last_run.attempt) > (from_history.fence, from_history.attempt);
+        if is_history_outdated { Some(last_run) } else { Some(from_history) }
     }
 
     fn history(&self, job: &JobInfo) -> Option<&History> {
@@ -67,14 +73,26 @@ impl Runs {
     }
 
     /// The jobs whose histories the next sample reads: first those on a page, and then those that were read longest ago.
-    pub(super) fn due<'a>(&self, jobs: &'a [JobInfo]) -> Vec<&'a JobInfo> {
-        let (shown, opened) = (self.shown.take(), self.opened.take());
-        let has_run =
-            |job: &&JobInfo| job.last_run.is_some() && !self.of(job).is_some_and(|entry| entry.is_current(job));
-        let mut due: Vec<&JobInfo> = jobs.iter().filter(|job| has_run(job) || opened.contains(&job.name)).collect();
-        due.sort_by_cached_key(|job| (!shown.contains(&job.name), self.of(job).map(|entry| entry.read_at)));
-        due.truncate(PER_SAMPLE.max(jobs.len() / 8));
+    ///
+    /// It clears the marks of shown and opened jobs, which each page sets again with its next request.
+    pub(super) fn take_due<'a>(&self, jobs: &'a [JobInfo]) -> Vec<&'a JobInfo> {
+        let shown = self.shown.take();
+        let opened = self.opened.take();
+        let is_due = |job: &&JobInfo| self.is_outdated(job) || opened.contains(&job.name);
+        let mut due: Vec<&JobInfo> = jobs.iter().filter(is_due).collect();
+        due.sort_by_cached_key(|job| {
+            let is_shown = shown.contains(&job.name);
+            let read_at = self.of(job).map(|entry| entry.read_at);
+            (Reverse(is_shown), read_at)
+        });
+        due.truncate(PER_SAMPLE.max(jobs.len() / READS_PER_HISTORY));
         due
+    }
+
+    /// Whether the job has runs, and we lack its current history.
+    fn is_outdated(&self, job: &JobInfo) -> bool {
+        let has_current_history = self.of(job).is_some_and(|entry| entry.is_current(job));
+        job.last_run.is_some() && !has_current_history
     }
 
     /// The jobs on a page whose histories were never read. In a large store, the next sample may be many seconds away.
@@ -90,33 +108,44 @@ impl Runs {
 
     /// Forgets all other jobs.
     pub(super) fn retain(&mut self, jobs: &[JobInfo]) {
-        // A job that was forgotten and stored again must not show its old runs.
-        let is_same = |job: &&JobInfo| job.last_run.is_some() || self.list(job).is_empty();
-        let names: HashSet<&String> = jobs.iter().filter(is_same).map(|job| &job.name).collect();
+        // A job that was forgotten and stored again has no last run. It must not show its old runs.
+        let was_forgotten = |job: &JobInfo| job.last_run.is_none() && !self.list(job).is_empty();
+        let names: HashSet<&String> = jobs.iter().filter(|job| !was_forgotten(job)).map(|job| &job.name).collect();
         self.by_job.retain(|name, _| names.contains(name));
     }
 }
 
 impl Entry {
     fn is_current(&self, job: &JobInfo) -> bool {
-        let is_settled = |run: &RunInfo| {
-            let age = self.read_at.duration_since(run.started).unwrap_or_default();
-            run.error.is_none() || age > run.duration.unwrap_or_default().saturating_add(SETTLING)
-        };
-        self.history.is_ok() && self.last_run == job.last_run && job.last_run.as_ref().is_none_or(is_settled)
+        self.history.is_ok() && self.last_run == job.last_run && !self.may_lack_output()
+    }
+
+    /// Whether the history was read so soon after a failure that the output may not have been stored yet.
+    fn may_lack_output(&self) -> bool {
+        let Some(run) = &self.last_run else { return false };
+        let since_start = self.read_at.duration_since(run.started).unwrap_or_default();
+        let until_settled = run.duration.unwrap_or_default().saturating_add(SETTLING);
+        run.error.is_some() && since_start <= until_settled
     }
 }
 
-/// Reads the histories of these jobs, as many as it can within `limit`.
-pub(super) async fn read<'a>(client: &Client, jobs: Vec<&'a JobInfo>, limit: Duration) -> Vec<(String, Entry)> {
-    let read_one = |job: &'a JobInfo| async move {
-        let mut history = client.job(job.name.as_str()).history().await.transpose()?.map_err(|error| error.to_string());
-        if let Ok(history) = &mut history {
+/// Reads the histories of these jobs, as many as it can within `limit`. Returns each with the name of its job.
+pub(super) async fn read(client: &Client, jobs: Vec<&JobInfo>, limit: Duration) -> Vec<(String, Entry)> {
+    let reads = stream::iter(jobs).map(|job| read_one(client, job)).buffer_unordered(AT_ONCE);
+    let results: Vec<_> = reads.take_until(clock::sleep(limit)).collect().await;
+    results.into_iter().flatten().collect()
+}
+
+/// `None` if the store no longer has the job.
+async fn read_one(client: &Client, job: &JobInfo) -> Option<(String, Entry)> {
+    let history = match client.job(job.name.as_str()).history().await {
+        Ok(None) => return None,
+        Ok(Some(mut history)) => {
             history.runs.truncate(KEPT);
             history.runs.shrink_to_fit();
+            Ok(history)
         }
-        Some((job.name.clone(), Entry { last_run: job.last_run.clone(), read_at: job.read_at, history }))
+        Err(error) => Err(error.to_string()),
     };
-    let entries = stream::iter(jobs).map(read_one).buffer_unordered(READS);
-    entries.take_until(clock::sleep(limit)).filter_map(std::future::ready).collect().await
+    Some((job.name.clone(), Entry { last_run: job.last_run.clone(), read_at: job.read_at, history }))
 }

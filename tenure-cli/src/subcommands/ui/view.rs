@@ -9,7 +9,7 @@ use tenure::Holder;
 use tenure::job::JobInfo;
 
 use super::board::{Board, Hold, Lock, Picture, handle};
-use super::history::WINDOW;
+use super::history::{Entry, WINDOW};
 use super::runs::Runs;
 use crate::shared::clock::{self, ms, timestamp};
 use crate::shared::exit::Failure;
@@ -36,26 +36,36 @@ pub(super) enum Filter {
 }
 
 impl Filter {
+    /// `details` are further texts that a search looks through.
     fn matches(&self, name: &str, details: &[&str]) -> bool {
         match self {
             Self::Name(wanted) => name == wanted,
+            Self::Search(text) if text.is_empty() => true,
             Self::Search(text) => {
-                text.is_empty() || [name].iter().chain(details).any(|part| part.to_lowercase().contains(text))
+                let has_text = |part: &str| part.to_lowercase().contains(text);
+                has_text(name) || details.iter().any(|detail| has_text(detail))
             }
         }
     }
 }
 
-/// `None` until a read of the store has succeeded.
+/// The overview, or the page of one name. Each list has at most `rows` rows. `None` until a read of the store has succeeded.
 pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Value> {
     let picture = board.picture.as_ref()?;
-    let (all_locks, all_jobs) = (picture.locks(), picture.jobs());
+    let all_locks = picture.locks();
+    let all_jobs = picture.jobs();
     let is_overview = matches!(filter, Filter::Search(_));
+
     let found: Vec<&Lock> = all_locks.iter().filter(|lock| filter.matches(&lock.info.name, &[&lock.words])).collect();
-    let (leaders, locks): (Vec<&Lock>, _) = found.iter().partition(|lock| is_overview && lock.leader.is_some());
-    let lock_row = |lock: &&Lock| lock_json(lock, if is_overview { ENTRIES } else { rows });
-    let is_found = |job: &&JobInfo| filter.matches(&job.name, &job_words(job, &board.runs));
-    let jobs: Vec<&JobInfo> = all_jobs.iter().filter(is_found).collect();
+    // Only the overview has a list of its own for leaders.
+    let (leaders, locks): (Vec<&Lock>, Vec<&Lock>) =
+        found.iter().partition(|lock| is_overview && lock.leader.is_some());
+    let entries_per_lock = if is_overview { ENTRIES } else { rows };
+    let lock_row = |lock: &&Lock| lock_json(lock, entries_per_lock);
+
+    let jobs: Vec<&JobInfo> =
+        all_jobs.iter().filter(|job| filter.matches(&job.name, &job_words(job, &board.runs))).collect();
+    let opened_job = if is_overview { None } else { jobs.first().copied() };
     Some(json!({
         "age": ms(clock::now() - picture.at),
         "interval": ms(picture.interval),
@@ -67,112 +77,166 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
             "leaders": all_locks.iter().filter(|lock| lock.leader.is_some()).count(),
             "troubled": all_jobs.iter().filter(|job| is_troubled(job)).count(),
         },
-        "locks": list(&locks, rows, picture.contents.locks.as_ref().err(), lock_row),
-        "leaders": list(&leaders, rows, None, lock_row),
-        "jobs": list(&jobs, rows, picture.contents.jobs.as_ref().err(), |job| job_json(job, &board.runs)),
-        "history": jobs.first().filter(|_| !is_overview).and_then(|job| history_json(job, &board.runs)),
-        "latest_slot": jobs.first().filter(|_| !is_overview).and_then(|job| latest_slot(job)).map(timestamp),
+        "locks": list_or_error(&locks, rows, picture.contents.locks.as_ref().err(), lock_row),
+        "leaders": list(&leaders, rows, lock_row),
+        "jobs": list_or_error(&jobs, rows, picture.contents.jobs.as_ref().err(), |job| job_json(job, &board.runs)),
+        "history": opened_job.and_then(|job| history_json(job, &board.runs)),
+        "latest_slot": opened_job.and_then(latest_slot).map(timestamp),
         "timeline": timeline(board, picture, filter, &found),
         "contended": contended(board, picture, filter, &found),
     }))
 }
 
-fn list<T>(items: &[T], most: usize, error: Option<&Failure>, row: impl Fn(&T) -> Value) -> Value {
+/// The number of the items, and a row for each of the first `most`.
+fn list<T>(items: &[T], most: usize, row: impl Fn(&T) -> Value) -> Value {
+    list_or_error(items, most, None, row)
+}
+
+/// The same, with the `error` that has kept the store from listing the items.
+fn list_or_error<T>(items: &[T], most: usize, error: Option<&Failure>, row: impl Fn(&T) -> Value) -> Value {
     let rows: Value = items.iter().take(most).map(row).collect();
     json!({ "total": items.len(), "rows": rows, "error": error.map(|failure| &failure.message) })
 }
 
 /// The texts of a job that a search looks through, besides its name.
-fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> [&'a str; 7] {
-    let host = job.last_run.as_ref().map(|run| run.host.as_str());
-    let (failure, pause) = (runs.last_failure(job), job.paused.as_ref());
-    let (cause, output) = (failure.and_then(|run| run.cause()), failure.and_then(|run| run.output.as_deref()));
-    let (file, command) = job.source.as_ref().map(|source| (source.file.as_str(), source.command.as_str())).unzip();
-    [file, command, host, cause, output, pause.map(|_| "paused"), pause.map(|pause| pause.reason.as_str())]
-        .map(Option::unwrap_or_default)
+fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
+    let mut words = Vec::new();
+    if let Some(source) = &job.source {
+        words.push(source.file.as_str());
+        words.push(source.command.as_str());
+    }
+    if let Some(run) = &job.last_run {
+        words.push(run.host.as_str());
+    }
+    if let Some(failure) = runs.last_failure(job) {
+        words.extend(failure.cause());
+        words.extend(failure.output.as_deref());
+    }
+    if let Some(pause) = &job.paused {
+        words.push("paused");
+        words.push(pause.reason.as_str());
+    }
+    words
 }
 
 fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     runs.mark_as_shown(job);
     let mut row = json!(JobJson::from(job));
-    // JavaScript would round a large number.
-    row["fence"] = job.last_run.as_ref().map(|run| run.fence.to_string()).into();
+    // The fence is a text, because JavaScript would round a large number.
+    row["fence"] = json!(job.last_run.as_ref().map(|run| run.fence.to_string()));
+    // The strip shows the result and the duration of each recent run, the oldest first.
     row["strip"] = runs.list(job).iter().rev().map(|run| json!([run.result.as_str(), run.duration.map(ms)])).collect();
     row["last_failure"] = json!(runs.last_failure(job).map(RunJson::from));
-    // Only the job's own page shows the output.
-    row["last_failure"].as_object_mut().map(|run| run.remove("output"));
+    if let Some(failure) = row["last_failure"].as_object_mut() {
+        // Only the job's own page shows the output.
+        failure.remove("output");
+    }
     row
 }
 
 /// `None` until the history was read.
 fn history_json(job: &JobInfo, runs: &Runs) -> Option<Value> {
     runs.mark_as_opened(job);
-    let history = runs.of(job)?.history.as_ref();
-    let (gaps, error) = (history.map(GapJson::all).unwrap_or_default(), history.err());
+    let history = &runs.of(job)?.history;
+    let gaps = history.as_ref().map(GapJson::all).unwrap_or_default();
+    let error = history.as_ref().err();
     let rows: Vec<RunJson> = runs.list(job).iter().map(RunJson::from).collect();
     let output = runs.last_failure(job).and_then(|run| run.output.as_ref());
     Some(json!({ "runs": { "total": rows.len(), "rows": rows, "error": error }, "gaps": gaps, "output": output }))
 }
 
+/// A lock with at most so many `entries` in each of its lists of holders and waiters.
 fn lock_json(lock: &Lock, entries: usize) -> Value {
     let Lock { info, leader, .. } = lock;
-    let entry = |entry: &Holder| {
+    let entry_json = |entry: &Holder| {
         json!({
             "handle": handle(entry),
             "who": who(entry),
             "since": entry.since.map(timestamp),
             "age": lock.age(entry).map(ms),
             "expires_in": entry.until.map(|until| ms(until.duration_since(info.read_at).unwrap_or_default())),
-            // JavaScript would round a large number.
+            // The fence is a text, because JavaScript would round a large number.
             "fence": entry.fence.map(|fence| fence.to_string()),
         })
     };
     json!({
         "name": info.name,
-        // The page also shows jobs, whose slots are times.
+        // We say "permits" and not "slots", because the page also shows jobs, whose slots are times.
         "kind": kind_text(info, "permits"),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(brief),
-        "holders": list(&info.holders, entries, None, entry),
-        "waiters": list(&info.waiters, entries, None, entry),
+        "holders": list(&info.holders, entries, entry_json),
+        "waiters": list(&info.waiters, entries, entry_json),
     })
 }
 
-/// The holds of the locks with the most waiters, and then of those that changed last. Sorted by name, so that lanes keep their place.
+/// A lane for each of some locks, with a bar for each present or recent hold. Lanes are sorted by name, so that they keep their place.
 fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
-    let present = || found.iter().flat_map(|lock| lock.info.holders.iter().map(move |holder| (*lock, holder)));
-    let ended: Vec<_> =
-        board.ended.recent(picture.at).filter(|hold| filter.matches(&hold.lock, &[&hold.value.who])).collect();
-    let starts = present()
-        .map(|(lock, holder)| (Reverse(lock.blocked().len()), lock.age(holder).unwrap_or(WINDOW), &lock.info.name));
-    let mut changes: Vec<_> =
-        starts.chain(ended.iter().map(|hold| (Reverse(0), picture.at - hold.at, &hold.lock))).collect();
-    changes.sort_unstable();
-    let mut seen = HashSet::new();
-    let names = changes.into_iter().map(|(.., name)| name).filter(|name| seen.insert(*name));
-    let mut lanes: BTreeMap<&String, Vec<Value>> = names.take(LANES).map(|name| (name, Vec::new())).collect();
+    let recent = board.ended.recent(picture.at);
+    let ended: Vec<&Entry<Hold>> = recent.filter(|hold| filter.matches(&hold.lock, &[&hold.value.who])).collect();
+    let names = names_of_lanes(picture, found, &ended);
+    let mut lanes: BTreeMap<&str, Vec<Value>> = names.into_iter().map(|name| (name, Vec::new())).collect();
 
-    let bar = |hold: &Hold, ended: Option<Duration>| json!({ "who": hold.who, "held": ms(hold.held), "ended": ended.map(ms) });
-    for (lock, holder) in present() {
-        if let Some(bars) = lanes.get_mut(&lock.info.name).filter(|bars| bars.len() < BARS) {
-            bars.push(bar(&lock.hold(holder), None));
+    for lock in found {
+        let Some(bars) = lanes.get_mut(lock.info.name.as_str()) else { continue };
+        for holder in &lock.info.holders {
+            if bars.len() < BARS {
+                let hold = lock.hold(holder);
+                bars.push(json!({ "who": hold.who, "held": ms(hold.held), "ended": null }));
+            }
         }
     }
-    for hold in ended {
-        if let Some(bars) = lanes.get_mut(&hold.lock).filter(|bars| bars.len() < BARS) {
-            bars.push(bar(&hold.value, Some(picture.at - hold.at)));
+    for entry in ended {
+        let Some(bars) = lanes.get_mut(entry.lock.as_str()) else { continue };
+        if bars.len() < BARS {
+            let hold = &entry.value;
+            let ended_ago = picture.at - entry.at;
+            bars.push(json!({ "who": hold.who, "held": ms(hold.held), "ended": ms(ended_ago) }));
         }
     }
     lanes.into_iter().map(|(name, holds)| json!({ "name": name, "holds": holds })).collect()
 }
 
+/// The beginning or the end of a hold. The order of the fields is the order in which locks get a lane.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Change<'a> {
+    /// The lock's waiters. The end of a hold counts as having none.
+    waiters: Reverse<usize>,
+    ago: Duration,
+    lock: &'a str,
+}
+
+/// The locks that the timeline shows: those with the most waiters, and then those that changed last.
+fn names_of_lanes<'a>(picture: &Picture, found: &[&'a Lock], ended: &[&'a Entry<Hold>]) -> HashSet<&'a str> {
+    let mut changes = Vec::new();
+    for lock in found {
+        for holder in &lock.info.holders {
+            let ago = lock.age(holder).unwrap_or(WINDOW);
+            changes.push(Change { waiters: Reverse(lock.blocked().len()), ago, lock: &lock.info.name });
+        }
+    }
+    for hold in ended {
+        changes.push(Change { waiters: Reverse(0), ago: picture.at - hold.at, lock: &hold.lock });
+    }
+    changes.sort_unstable();
+
+    let mut names = HashSet::new();
+    for change in changes {
+        names.insert(change.lock);
+        if names.len() == LANES {
+            break;
+        }
+    }
+    names
+}
+
+/// The locks for which processes have waited longest in all.
 fn contended(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
-    let blocked: HashSet<&str> =
-        found.iter().filter(|lock| !lock.blocked().is_empty()).map(|lock| &*lock.info.name).collect();
-    let sums = board
-        .waits
-        .sums(picture.at)
-        .into_iter()
-        .filter(|(name, _)| filter.matches(name, &[]) || blocked.contains(name));
-    sums.take(CONTENDED).map(|(name, waited)| json!({ "name": name, "waited": ms(waited) })).collect()
+    // The history of waits only has the names of locks. A search may also have found a lock by one of its holders or waiters.
+    let found_with_waiters: HashSet<&str> =
+        found.iter().filter(|lock| !lock.blocked().is_empty()).map(|lock| lock.info.name.as_str()).collect();
+    let is_shown = |name: &str| filter.matches(name, &[]) || found_with_waiters.contains(name);
+    let sums = board.waits.sums(picture.at);
+    let shown = sums.into_iter().filter(|(name, _)| is_shown(name)).take(CONTENDED);
+    shown.map(|(name, waited)| json!({ "name": name, "waited": ms(waited) })).collect()
 }
