@@ -29,15 +29,19 @@ impl Cache {
     pub(super) async fn fill(&self, mut reader: Reader<'_>, url: &str, timeout: Duration, out: Output) -> Infallible {
         loop {
             self.wanted.notified().await;
-            if !self.is_fresh() {
-                let (sample, refusal) = tokio::join!(reader.read(), refusal::find(url, timeout / 3));
-                match (self.refuses.swap(refusal.is_some(), Relaxed), refusal) {
-                    (false, Some(why)) => out.error(&format!("the store grants no locks: {why}"), None),
-                    (true, None) if sample.contents.is_ok() => out.say("the store grants locks again"),
-                    _ => {}
-                }
-                self.latest.send_replace(Some(sample));
+            if self.is_fresh() {
+                continue;
             }
+            // The search for a refusal has up to two steps in a row, and must end before a scrape gives up.
+            let limit_per_server = timeout / 3;
+            let (sample, refusal) = tokio::join!(reader.read(), refusal::find(url, limit_per_server));
+            let has_refused_before = self.refuses.swap(refusal.is_some(), Relaxed);
+            match refusal {
+                Some(why) if !has_refused_before => out.error(&format!("the store grants no locks: {why}"), None),
+                None if has_refused_before && sample.contents.is_ok() => out.say("the store grants locks again"),
+                _ => {}
+            }
+            self.latest.send_replace(Some(sample));
         }
     }
 
@@ -51,9 +55,16 @@ impl Cache {
         let mut is_slow = false;
         if !self.is_fresh() {
             self.wanted.notify_one();
-            is_slow = clock::timeout(options.timeout + MARGIN, latest.changed()).await.is_none();
+            let new_sample = clock::timeout(options.timeout + MARGIN, latest.changed()).await;
+            is_slow = new_sample.is_none();
         }
         let refuses = self.refuses.load(Relaxed);
-        Text::of(latest.borrow().as_ref().filter(|sample| !is_slow || sample.contents.is_ok()), refuses, options)
+        let latest = latest.borrow();
+        let sample = match &*latest {
+            // A read only takes this long while the store answers. So the failure of the read before is out of date.
+            Some(sample) if is_slow && sample.contents.is_err() => None,
+            sample => sample.as_ref(),
+        };
+        Text::of(sample, refuses, options)
     }
 }

@@ -88,15 +88,19 @@ impl Exporter {
 fn prefix(text: &str) -> Result<String, &'static str> {
     let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let is_valid = is_word && text.starts_with(|first: char| !first.is_ascii_digit());
-    is_valid.then(|| text.to_owned()).ok_or("give letters, digits and _, and no digit first")
+    if !is_valid {
+        return Err("give letters, digits and _, and no digit first");
+    }
+    Ok(text.to_owned())
 }
 
 /// Serves the metrics until the process is interrupted.
 pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) -> Result<u8> {
     let server = Server::bind(options.listen).await?;
+    let max_read = options.max_read.unwrap_or(usize::MAX);
     let plan = Plan {
         pattern: &options.pattern,
-        max_locks: options.exports(Group::Locks).then_some(options.max_read.unwrap_or(usize::MAX)),
+        max_locks: if options.exports(Group::Locks) { Some(max_read) } else { None },
         jobs: options.exports(Group::Jobs),
         pause: options.cache,
         timeout: options.timeout,
@@ -117,8 +121,10 @@ pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) ->
 }
 
 async fn answer(request: &Request, cache: &Cache, options: &Exporter) -> Response {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return wrong_method("GET, HEAD");
+    }
     match request.uri().path() {
-        _ if !matches!(*request.method(), Method::GET | Method::HEAD) => wrong_method("GET, HEAD"),
         "/metrics" => respond(text::CONTENT_TYPE, cache.metrics(options).await),
         "/" => respond("text/html; charset=utf-8", PAGE),
         // The exporter runs. Whether the store is up is a metric.

@@ -5,87 +5,119 @@
 
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select_ok};
-use tenure::internals::{Layout, PostgresServer, RedisValue, Server};
+use futures_util::future::{FutureExt, join_all, select_ok};
+use tenure::internals::{Layout, Node, PostgresServer, RedisValue, Server, Session};
 use tenure::store::PostgresClient;
 
 use crate::shared::clock;
 
-/// Why the store at `url` grants no locks. `limit` is the time for each server.
+/// Why the store at `url` grants no locks; `None` if it seems to grant them. `limit` is the time for each server.
 pub(super) async fn find(url: &str, limit: Duration) -> Option<String> {
-    of(&Layout::of(url).ok()?, Some(url), limit).await
+    let layout = Layout::of(url).ok()?;
+    match &layout {
+        Layout::Postgres(_) => within(limit, of_postgres(url)).await,
+        #[cfg(feature = "etcd")]
+        Layout::Etcd => within(limit, of_etcd(url)).await,
+        _ => of_redis_servers(&layout, limit).await,
+    }
 }
 
-/// A node of a quorum or a ring has no `url` here.
-fn of<'a>(layout: &'a Layout, url: Option<&'a str>, limit: Duration) -> LocalBoxFuture<'a, Option<String>> {
-    async move {
-        match layout {
-            Layout::Server(server) => clock::timeout(limit, redis(server)).await?,
-            Layout::Sentinels { sentinels, master, data } => {
-                let question = ["SENTINEL", "get-master-addr-by-name", master];
-                let master = at(data, &clock::timeout(limit, ask_any(sentinels, &question)).await??)?;
-                clock::timeout(limit, redis(&master)).await?
-            }
-            Layout::Cluster(seeds) => {
-                let ranges = clock::timeout(limit, ask_any(seeds, &["CLUSTER", "SLOTS"])).await??;
-                let masters = ranges.items().iter().filter_map(|range| at(&seeds[0], range.items().get(2)?));
-                let mut masters: Vec<Server> = masters.collect();
-                masters.sort_by(|one, other| one.name().cmp(other.name()));
-                masters.dedup_by(|one, other| one.name() == other.name());
-                let refusals = join_all(masters.iter().map(|master| clock::timeout(limit, redis(master)))).await;
-                refusals.into_iter().find_map(Option::flatten)
-            }
-            Layout::Quorum { nodes, .. } | Layout::Ring(nodes) => {
-                let refusals = join_all(nodes.iter().map(|node| of(node.layout(), None, limit))).await;
-                let refusals: Vec<String> = refusals.into_iter().flatten().collect();
-                // Each node of a ring has locks of its own.
-                let too_many = if matches!(layout, Layout::Ring(_)) { 1 } else { nodes.len().div_ceil(2) };
-                (refusals.len() >= too_many).then(|| refusals.join("; "))
-            }
-            Layout::Postgres(_) => clock::timeout(limit, postgres(url?)).await?,
-            #[cfg(feature = "etcd")]
-            Layout::Etcd => {
-                let health = clock::timeout(limit, tenure::internals::EtcdHealth::of(url?, false)).await?;
-                Some(health.ok()?.alarm?.to_string())
-            }
-            _ => None,
+/// Finds the Redis servers of a store, or of a node of a quorum or a ring, and asks them.
+async fn of_redis_servers(layout: &Layout, limit: Duration) -> Option<String> {
+    match layout {
+        Layout::Server(server) => within(limit, of_redis(server)).await,
+        Layout::Sentinels { sentinels, master: master_name, data: data_server } => {
+            let question = ["SENTINEL", "get-master-addr-by-name", master_name];
+            let address = within(limit, ask_any(sentinels, &question)).await?;
+            let master = server_at(data_server, &address)?;
+            within(limit, of_redis(&master)).await
+        }
+        Layout::Cluster(seeds) => of_cluster(seeds, limit).await,
+        Layout::Quorum { nodes, .. } => {
+            let refusals = of_nodes(nodes, limit).await;
+            let granting_nodes = nodes.len() - refusals.len();
+            let has_majority = granting_nodes > nodes.len() / 2;
+            if has_majority { None } else { Some(refusals.join("; ")) }
+        }
+        Layout::Ring(nodes) => {
+            // Each node of a ring has locks of its own, so one refusal is enough.
+            let refusals = of_nodes(nodes, limit).await;
+            if refusals.is_empty() { None } else { Some(refusals.join("; ")) }
+        }
+        _ => None,
+    }
+}
+
+/// The refusal of each node that has one.
+async fn of_nodes(nodes: &[Node], limit: Duration) -> Vec<String> {
+    // The futures are boxed, because the two functions call each other.
+    let answers = join_all(nodes.iter().map(|node| of_redis_servers(node.layout(), limit).boxed_local())).await;
+    answers.into_iter().flatten().collect()
+}
+
+/// The refusal of the first master that has one.
+async fn of_cluster(seeds: &[Server], limit: Duration) -> Option<String> {
+    let ranges = within(limit, ask_any(seeds, &["CLUSTER", "SLOTS"])).await?;
+    let mut masters = Vec::new();
+    for range in ranges.items() {
+        if let [_first_slot, _last_slot, address, ..] = range.items()
+            && let Some(master) = server_at(&seeds[0], address)
+        {
+            masters.push(master);
         }
     }
-    .boxed_local()
+    // A master may have several ranges of slots.
+    masters.sort_by(|one, other| one.name().cmp(other.name()));
+    masters.dedup_by(|one, other| one.name() == other.name());
+    let answers = join_all(masters.iter().map(|master| within(limit, of_redis(master)))).await;
+    answers.into_iter().flatten().next()
 }
 
-/// The answer of the server that gives one first.
+/// The result of `question`, or `None` if it takes longer than `limit`.
+async fn within<T>(limit: Duration, question: impl Future<Output = Option<T>>) -> Option<T> {
+    clock::timeout(limit, question).await.flatten()
+}
+
+/// Asks all servers at once. Returns the first answer that is a list with some items.
 async fn ask_any(servers: &[Server], question: &[&str]) -> Option<RedisValue> {
-    let ask = async |server: &Server| {
-        let answer = server.connect().await.map_err(drop)?.ask(question).await.map_err(drop)?;
-        if answer.items().is_empty() { Err(()) } else { Ok(answer) }
-    };
-    select_ok(servers.iter().map(|server| ask(server).boxed_local())).await.ok().map(|(answer, _)| answer)
+    // `select_ok` needs a `Result`, but the reason for a failure does not matter.
+    let ask = async |server: &Server| ask_for_list(server, question).await.ok_or(());
+    let requests = servers.iter().map(|server| ask(server).boxed_local());
+    let (answer, _slower_requests) = select_ok(requests).await.ok()?;
+    Some(answer)
 }
 
-/// The server at an address, which is a list that begins with a host and a port.
-fn at(login: &Server, address: &RedisValue) -> Option<Server> {
+async fn ask_for_list(server: &Server, question: &[&str]) -> Option<RedisValue> {
+    let session = server.connect().await.ok()?;
+    let answer = session.ask(question).await.ok()?;
+    if answer.items().is_empty() { None } else { Some(answer) }
+}
+
+/// The server with the login and the options of `template`, at an `address`, which is a list that begins with a host and a port.
+fn server_at(template: &Server, address: &RedisValue) -> Option<Server> {
     let [host, port, ..] = address.items() else { return None };
-    let port = if let RedisValue::Number(port) = port { port.to_string() } else { port.text() };
-    Some(login.at(&host.text(), port.parse().ok()?))
+    // A cluster gives the port as a number, and a Sentinel as a text.
+    let port = match port {
+        RedisValue::Number(number) => number.to_string(),
+        text => text.text(),
+    };
+    Some(template.at(&host.text(), port.parse().ok()?))
 }
 
-async fn redis(server: &Server) -> Option<String> {
+async fn of_redis(server: &Server) -> Option<String> {
     let session = server.connect().await.ok()?;
     // Every user may ask for the role in this way. `INFO` takes a right of its own.
     let hello = if session.has_pushes() { session.ask(&["HELLO", "3"]).await.ok()? } else { RedisValue::Nil };
-    let role = hello.items().chunks_exact(2).find(|pair| pair[0].text() == "role").map(|pair| pair[1].text());
-    let info = session.ask(&["INFO"]).await.map(|info| info.text()).unwrap_or_default();
-    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let number = |name: &str| field(name).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-    let used = number("used_memory").saturating_sub(number("mem_not_counted_for_evict"));
-    let problem = if matches!(role.as_deref().or(field("role")), Some("replica" | "slave")) {
+    let info = Info(session.ask(&["INFO"]).await.map(|answer| answer.text()).unwrap_or_default());
+    let role_in_hello = value_in_map(&hello, "role");
+    let role = role_in_hello.as_deref().or(info.field("role"));
+    let problem = if matches!(role, Some("replica" | "slave")) {
         "is a replica. Connect to its master, or use redis-sentinel://"
-    } else if (1..used).contains(&number("maxmemory")) && field("maxmemory_policy") == Some("noeviction") {
+    } else if info.is_out_of_memory() {
         "is out of memory. Raise its maxmemory, or delete keys"
-    } else if field("min_slaves_good_slaves") == Some("0") {
+    } else if info.field("min_slaves_good_slaves") == Some("0") {
         "has fewer replicas than min-replicas-to-write. Start them"
-    } else if matches!(session.ask(&["PING"]).await, Ok(RedisValue::Refused(why)) if why.starts_with("MISCONF")) {
+    } else if has_disk_error(&session).await {
         "cannot write to its disk. See its log"
     } else {
         return None;
@@ -93,13 +125,55 @@ async fn redis(server: &Server) -> Option<String> {
     Some(format!("Redis at {} {problem}", server.name()))
 }
 
-async fn postgres(url: &str) -> Option<String> {
+/// A map comes as a list in which names and values take turns.
+fn value_in_map(map: &RedisValue, name: &str) -> Option<String> {
+    let pair = map.items().chunks_exact(2).find(|pair| pair[0].text() == name)?;
+    Some(pair[1].text())
+}
+
+/// The answer to `INFO`, which has lines `name:value`.
+struct Info(String);
+
+impl Info {
+    fn field(&self, name: &str) -> Option<&str> {
+        let prefix = format!("{name}:");
+        self.0.lines().find_map(|line| line.strip_prefix(&prefix))
+    }
+
+    /// 0 if the field is missing.
+    fn number(&self, name: &str) -> u64 {
+        self.field(name).and_then(|text| text.parse().ok()).unwrap_or(0)
+    }
+
+    fn is_out_of_memory(&self) -> bool {
+        let limit = self.number("maxmemory");
+        let used = self.number("used_memory").saturating_sub(self.number("mem_not_counted_for_evict"));
+        let is_over_limit = limit > 0 && used > limit;
+        is_over_limit && self.field("maxmemory_policy") == Some("noeviction")
+    }
+}
+
+/// A server that cannot save its data refuses writes, and also `PING`, with the error `MISCONF`.
+async fn has_disk_error(session: &Session) -> bool {
+    let answer = session.ask(&["PING"]).await;
+    matches!(answer, Ok(RedisValue::Refused(why)) if why.starts_with("MISCONF"))
+}
+
+#[cfg(feature = "etcd")]
+async fn of_etcd(url: &str) -> Option<String> {
+    let waits_for_all_members = false;
+    let health = tenure::internals::EtcdHealth::of(url, waits_for_all_members).await.ok()?;
+    health.alarm.map(|alarm| alarm.to_string())
+}
+
+async fn of_postgres(url: &str) -> Option<String> {
     // A setting of the exporter's own user or connection says nothing about the clients.
     let statement = "SELECT 'is a standby. Connect to the primary' WHERE pg_is_in_recovery() UNION ALL \
                      SELECT 'accepts no writes. Set default_transaction_read_only = off' FROM pg_settings \
                      WHERE name = 'default_transaction_read_only' AND setting = 'on' \
                      AND source IN ('configuration file', 'command line', 'database')";
     let mut server = PostgresServer::new(url).ok()?;
-    let problem = server.query(statement, &[]).await.ok()?.into_iter().next()?;
+    let problems = server.query(statement, &[]).await.ok()?;
+    let problem = problems.first()?;
     Some(format!("{} {problem}", server.location()))
 }

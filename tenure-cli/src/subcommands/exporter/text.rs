@@ -28,8 +28,9 @@ pub(super) struct Figures {
 
 impl From<LockInfo> for Figures {
     fn from(lock: LockInfo) -> Self {
-        let between = |from, to: SystemTime| to.duration_since(from).unwrap_or_default();
-        let age = |entry: &Holder| Some(between(entry.since?, lock.read_at));
+        let age = |entry: &Holder| entry.since.map(|since| lock.read_at.duration_since(since).unwrap_or_default());
+        let time_left =
+            |entry: &Holder| entry.until.map(|until| until.duration_since(lock.read_at).unwrap_or_default());
         // The standbys of a leader may wait for months, and that needs no alert.
         let is_election = Leader::of(&lock).is_some();
         Self {
@@ -37,54 +38,109 @@ impl From<LockInfo> for Figures {
             holders: lock.holders.len(),
             waiters: lock.waiters.len(),
             oldest_hold: lock.holders.iter().filter_map(age).max(),
-            oldest_wait: lock.waiters.iter().filter_map(age).max().filter(|_| !is_election),
-            next_expiry: lock.holders.iter().filter_map(|holder| Some(between(lock.read_at, holder.until?))).min(),
+            oldest_wait: if is_election { None } else { lock.waiters.iter().filter_map(age).max() },
+            next_expiry: lock.holders.iter().filter_map(time_left).min(),
             name: lock.name,
         }
     }
 }
 
-type Value = fn(&[&Figures]) -> Option<f64>;
+/// A metric that exists for the whole store and for each lock.
+struct LockMetric {
+    name: &'static str,
+    help: &'static str,
+    /// It gets all locks, or a list of one.
+    value: fn(&[&Figures]) -> Option<f64>,
+}
 
-/// The metrics that exist for the whole store and for each lock.
-const OF_LOCKS: [(&str, &str, Value); 5] = [
-    ("holders", "Holders.", |locks| Some(locks.iter().map(|lock| lock.holders).sum::<usize>() as f64)),
-    ("waiters", "Waiters.", |locks| Some(locks.iter().map(|lock| lock.waiters).sum::<usize>() as f64)),
-    ("oldest_hold_seconds", "How long the oldest holder has held.", |locks| {
-        Some(locks.iter().filter_map(|lock| lock.oldest_hold).max()?.as_secs_f64())
-    }),
-    ("oldest_wait_seconds", "How long the oldest waiter has waited.", |locks| {
-        Some(locks.iter().filter_map(|lock| lock.oldest_wait).max()?.as_secs_f64())
-    }),
-    ("next_expiry_seconds", "Time until the next holder expires unless it renews.", |locks| {
-        Some(locks.iter().filter_map(|lock| lock.next_expiry).min()?.as_secs_f64())
-    }),
+const OF_LOCKS: [LockMetric; 5] = [
+    LockMetric {
+        name: "holders",
+        help: "Holders.",
+        value: |locks| Some(locks.iter().map(|lock| lock.holders).sum::<usize>() as f64),
+    },
+    LockMetric {
+        name: "waiters",
+        help: "Waiters.",
+        value: |locks| Some(locks.iter().map(|lock| lock.waiters).sum::<usize>() as f64),
+    },
+    LockMetric {
+        name: "oldest_hold_seconds",
+        help: "How long the oldest holder has held.",
+        value: |locks| Some(locks.iter().filter_map(|lock| lock.oldest_hold).max()?.as_secs_f64()),
+    },
+    LockMetric {
+        name: "oldest_wait_seconds",
+        help: "How long the oldest waiter has waited.",
+        value: |locks| Some(locks.iter().filter_map(|lock| lock.oldest_wait).max()?.as_secs_f64()),
+    },
+    LockMetric {
+        name: "next_expiry_seconds",
+        help: "Time until the next holder expires unless it renews.",
+        value: |locks| Some(locks.iter().filter_map(|lock| lock.next_expiry).min()?.as_secs_f64()),
+    },
 ];
 
-type JobValue = fn(&JobInfo) -> Option<f64>;
+/// A metric of each job. Its label is `name`, because Prometheus sets `job` itself.
+struct JobMetric {
+    name: &'static str,
+    help: &'static str,
+    value: fn(&JobInfo) -> Option<f64>,
+}
 
-/// The metrics of each job. Their label is `name`, because Prometheus sets `job` itself.
-const OF_JOBS: [(&str, &str, JobValue); 9] = [
-    ("job_failed", "Whether the last run that is over failed or was interrupted: 1 or 0.", |job| {
-        Some(job.has_failed().into())
-    }),
-    ("job_overdue", "Whether a run is overdue: 1 or 0.", |job| Some(job.overdue.into())),
-    ("job_paused", "Whether the job is paused: 1 or 0.", |job| Some(job.paused.is_some().into())),
-    ("job_running", "Whether the job runs now: 1 or 0.", |job| {
-        Some(job.last_run.as_ref().is_some_and(|run| matches!(run.result, RunResult::Running)).into())
-    }),
-    ("job_last_attempt", "Which attempt at its slot the last run was.", |job| {
-        Some(job.last_run.as_ref()?.attempt.into())
-    }),
-    ("job_last_duration_seconds", "How long the last run took.", |job| {
-        Some(job.last_run.as_ref()?.duration?.as_secs_f64())
-    }),
-    ("job_last_run_timestamp_seconds", "When the last run began.", |job| Some(unix(job.last_run.as_ref()?.started))),
-    ("job_last_success_timestamp_seconds", "When the job last succeeded.", |job| job.last_success.map(unix)),
-    ("job_next_slot_timestamp_seconds", "The first slot that has not begun.", |job| job.next_slot.map(unix)),
+const OF_JOBS: [JobMetric; 9] = [
+    JobMetric {
+        name: "job_failed",
+        help: "Whether the last run that is over failed or was interrupted: 1 or 0.",
+        value: |job| Some(one_or_zero(job.has_failed())),
+    },
+    JobMetric {
+        name: "job_overdue",
+        help: "Whether a run is overdue: 1 or 0.",
+        value: |job| Some(one_or_zero(job.overdue)),
+    },
+    JobMetric {
+        name: "job_paused",
+        help: "Whether the job is paused: 1 or 0.",
+        value: |job| Some(one_or_zero(job.paused.is_some())),
+    },
+    JobMetric {
+        name: "job_running",
+        help: "Whether the job runs now: 1 or 0.",
+        value: |job| Some(one_or_zero(job.last_run.as_ref().is_some_and(|run| run.result == RunResult::Running))),
+    },
+    JobMetric {
+        name: "job_last_attempt",
+        help: "Which attempt at its slot the last run was.",
+        value: |job| job.last_run.as_ref().map(|run| f64::from(run.attempt)),
+    },
+    JobMetric {
+        name: "job_last_duration_seconds",
+        help: "How long the last run took.",
+        value: |job| Some(job.last_run.as_ref()?.duration?.as_secs_f64()),
+    },
+    JobMetric {
+        name: "job_last_run_timestamp_seconds",
+        help: "When the last run began.",
+        value: |job| job.last_run.as_ref().map(|run| unix_seconds(run.started)),
+    },
+    JobMetric {
+        name: "job_last_success_timestamp_seconds",
+        help: "When the job last succeeded.",
+        value: |job| job.last_success.map(unix_seconds),
+    },
+    JobMetric {
+        name: "job_next_slot_timestamp_seconds",
+        help: "The first slot that has not begun.",
+        value: |job| job.next_slot.map(unix_seconds),
+    },
 ];
 
-fn unix(time: SystemTime) -> f64 {
+fn one_or_zero(is_true: bool) -> f64 {
+    if is_true { 1.0 } else { 0.0 }
+}
+
+fn unix_seconds(time: SystemTime) -> f64 {
     clock::unix_ms(time) as f64 / 1e3
 }
 
@@ -97,18 +153,47 @@ const DEPRECATED: [(&str, &str); 5] = [
     ("store_locks_unlisted", "store_locks_untold"),
 ];
 
+/// One line of a metric.
+struct Series {
+    /// Such as `{lock="deploy"}`, or empty.
+    labels: String,
+    /// Without a value, the line is left out.
+    value: Option<f64>,
+}
+
+impl Series {
+    fn without_labels(value: Option<f64>) -> Self {
+        Self { labels: String::new(), value }
+    }
+
+    fn with_label(label: &str, text: &str, value: Option<f64>) -> Self {
+        Self { labels: format!(r#"{{{label}="{}"}}"#, escaped(text)), value }
+    }
+
+    /// The line of `job_info`, whose labels have the information.
+    fn of_job_info(job: &JobInfo) -> Self {
+        let name = escaped(&job.name);
+        let schedule = escaped(&job.schedule);
+        let host = job.last_run.as_ref().map(|run| escaped(&run.host)).unwrap_or_default();
+        let result = job.last_run.as_ref().map(|run| run.result.as_str()).unwrap_or_default();
+        let labels = format!(r#"{{name="{name}",schedule="{schedule}",host="{host}",result="{result}"}}"#);
+        Self { labels, value: Some(1.0) }
+    }
+}
+
 pub(super) struct Text<'a> {
     options: &'a Exporter,
     text: String,
 }
 
 impl<'a> Text<'a> {
-    /// The metrics of a sample; `None` if the store answers, and its first read has not ended yet. A store that `refuses` to
-    /// grant locks is down, but its figures are current.
+    /// The metrics of a sample. There is no sample if the store answers, and its first read has not ended yet.
+    ///
+    /// A store that `refuses` to grant locks counts as down, but its figures are current.
     pub(super) fn of(sample: Option<&Sample<Figures>>, refuses: bool, options: &'a Exporter) -> String {
         let mut text = Self { options, text: String::new() };
         let is_up = !refuses && sample.is_none_or(|sample| sample.contents.is_ok());
-        text.one("store_up", "Whether the store answered and can grant locks: 1 or 0.", is_up.into());
+        text.one("store_up", "Whether the store answered and can grant locks: 1 or 0.", one_or_zero(is_up));
         if let Some(sample) = sample {
             text.sample(sample);
         }
@@ -122,41 +207,44 @@ impl<'a> Text<'a> {
         let age = clock::now() - sample.began;
         self.one("store_sample_age_seconds", "Time since this read of the store began.", age.as_secs_f64());
         if self.options.exports(Group::Locks) {
-            self.one(
-                "store_lists_locks",
-                "Whether the store can list its locks: 1 or 0.",
-                contents.locks.is_ok().into(),
-            );
+            let help = "Whether the store can list its locks: 1 or 0.";
+            self.one("store_lists_locks", help, one_or_zero(contents.locks.is_ok()));
             if let Ok(locks) = &contents.locks {
                 self.locks(locks, contents.skipped);
             }
         }
         if self.options.exports(Group::Jobs) {
-            self.one("store_lists_jobs", "Whether the store can list its jobs: 1 or 0.", contents.jobs.is_ok().into());
+            let help = "Whether the store can list its jobs: 1 or 0.";
+            self.one("store_lists_jobs", help, one_or_zero(contents.jobs.is_ok()));
             if let Ok(jobs) = &contents.jobs {
                 self.jobs(jobs);
             }
         }
     }
 
+    /// `skipped` is the number of further locks that were not read.
     fn locks(&mut self, all: &[Figures], skipped: usize) {
         let mut locks: Vec<&Figures> = all.iter().filter(|lock| lock.is_readable).collect();
+        let unreadable = all.len() - locks.len();
+        // The locks with the most waiters come first, and then those that are held longest. Only the first get metrics of their own.
         locks.sort_by_key(|lock| Reverse((lock.waiters, lock.oldest_hold)));
         let listed = &locks[..locks.len().min(self.options.max_locks)];
         self.one("store_locks", "Locks that are held or waited for.", locks.len() as f64);
         let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-        self.one("store_locks_unread", help, (all.len() - locks.len() + skipped) as f64);
+        self.one("store_locks_unread", help, (unreadable + skipped) as f64);
         let help = "Locks beyond --max-locks, without metrics of their own.";
         self.one("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);
-        for (name, help, value) in OF_LOCKS {
-            self.gauge(&format!("store_{name}"), help, &[(String::new(), value(&locks))]);
-            let series = listed.iter().map(|lock| (format!("{{lock=\"{}\"}}", escaped(&lock.name)), value(&[lock])));
-            self.gauge(&format!("lock_{name}"), help, &series.collect::<Vec<_>>());
+        for LockMetric { name, help, value } in OF_LOCKS {
+            self.gauge(&format!("store_{name}"), help, &[Series::without_labels(value(&locks))]);
+            let series: Vec<_> =
+                listed.iter().map(|lock| Series::with_label("lock", &lock.name, value(&[lock]))).collect();
+            self.gauge(&format!("lock_{name}"), help, &series);
         }
     }
 
     fn jobs(&mut self, all: &[JobInfo]) {
         let jobs: Vec<&JobInfo> = all.iter().filter(|job| job.unreadable.is_none()).collect();
+        // Only the first jobs get metrics of their own. The reader has put the troubled ones first.
         let listed = &jobs[..jobs.len().min(self.options.max_jobs)];
         for (name, help, count) in [
             ("store_jobs", "Jobs.", jobs.len()),
@@ -168,29 +256,28 @@ impl<'a> Text<'a> {
         ] {
             self.one(name, help, count as f64);
         }
-        let info = |job: &&JobInfo| {
-            let (host, result) = job.last_run.as_ref().map_or(("", ""), |run| (&run.host, run.result.as_str()));
-            let [name, schedule, host] = [job.name.as_str(), &job.schedule, host].map(escaped);
-            (format!(r#"{{name="{name}",schedule="{schedule}",host="{host}",result="{result}"}}"#), Some(1.0))
-        };
         let help = "The schedule, and the machine and result of the last run. Always 1.";
-        self.gauge("job_info", help, &listed.iter().map(info).collect::<Vec<_>>());
-        for (name, help, value) in OF_JOBS {
-            let series = listed.iter().map(|job| (format!("{{name=\"{}\"}}", escaped(&job.name)), value(job)));
-            self.gauge(name, help, &series.collect::<Vec<_>>());
+        let series: Vec<_> = listed.iter().map(|job| Series::of_job_info(job)).collect();
+        self.gauge("job_info", help, &series);
+        for JobMetric { name, help, value } in OF_JOBS {
+            let series: Vec<_> = listed.iter().map(|job| Series::with_label("name", &job.name, value(job))).collect();
+            self.gauge(name, help, &series);
         }
     }
 
+    /// Writes a metric that has one value.
     fn one(&mut self, name: &str, help: &str, value: f64) {
-        self.gauge(name, help, &[(String::new(), Some(value))]);
+        self.gauge(name, help, &[Series::without_labels(Some(value))]);
     }
 
-    /// Writes a metric with the labels and the value of each series that has a value.
-    fn gauge(&mut self, name: &str, help: &str, series: &[(String, Option<f64>)]) {
+    /// Writes a metric, and again under its deprecated name if it has one.
+    fn gauge(&mut self, name: &str, help: &str, series: &[Series]) {
         let full_name = format!("{}_{name}", self.options.prefix);
         let _ = writeln!(self.text, "# HELP {full_name} {help}\n# TYPE {full_name} gauge");
-        for (labels, value) in series.iter().filter_map(|(labels, value)| Some((labels, (*value)?))) {
-            let _ = writeln!(self.text, "{full_name}{labels} {value}");
+        for Series { labels, value } in series {
+            if let Some(value) = value {
+                let _ = writeln!(self.text, "{full_name}{labels} {value}");
+            }
         }
         if let Some((_, old)) = DEPRECATED.iter().find(|(new, _)| *new == name)
             && self.options.exports(Group::Deprecated)
@@ -202,9 +289,13 @@ impl<'a> Text<'a> {
 
 /// A label's value, with control characters as `\u{1b}`. Two names never get the same label, which would be an error for Prometheus.
 fn escaped(name: &str) -> String {
-    let name = name.replace("\\u{", "\\u{5c}u{").replace('\t', "\\u{9}").replace('\r', "\\u{d}");
-    let lines = name.split('\n').map(|line| printable(line).replace('\\', "\\\\").replace('"', "\\\""));
-    lines.collect::<Vec<_>>().join("\\n")
+    // A name may have the text `\u{` itself, and must not look like a name with a control character. So we escape that backslash.
+    let name = name.replace(r"\u{", r"\u{5c}u{");
+    // `printable` would write these two as `\t` and `\r`, which a name may also have as text.
+    let name = name.replace('\t', r"\u{9}").replace('\r', r"\u{d}");
+    // Prometheus has escapes of its own for the backslash, the quote and the line break.
+    let lines = name.split('\n').map(|line| printable(line).replace('\\', r"\\").replace('"', r#"\""#));
+    lines.collect::<Vec<_>>().join(r"\n")
 }
 
 #[cfg(test)]
