@@ -22,26 +22,19 @@ pub(super) async fn trigger(client: &Client, name: &str, out: Output) -> Result<
     report(&json!({ "name": name, "run": RunJson::from(&run) }), &text, out)
 }
 
+/// `after` is the value of `--after`.
 pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: Output) -> Result<()> {
     let job = client.job(name);
     let Some(info) = job.info().await? else { return Err(unknown(client, name).await) };
-    let latest = info.last_run.as_ref().map(|run| run.fence.get());
-    if after.is_some() && after != latest {
+    let latest_fence = info.last_run.as_ref().map(|run| run.fence.get());
+    if after.is_some() && after != latest_fence {
         let text = format!("the latest attempt of {name} has another fence, so nothing was changed");
         return report(&json!({ "name": name, "allowed": false }), &text, out);
     }
-    let allowed = match latest {
-        Some(fence) => job.retry_after(Fence::new(fence)).await,
-        None => job.retry().await,
-    };
-    allowed.map_err(|error| match (Failure::from(error), latest) {
-        (failure, Some(fence)) if failure.is_transient => {
-            let fix =
-                format!("The retry may be stored. Repeat it with --after {fence}, which cannot allow a second one");
-            Failure { message: format!("{}. {fix}", failure.message), ..failure }
-        }
-        (failure, _) => failure,
-    })?;
+    match latest_fence {
+        Some(fence) => job.retry_after(Fence::new(fence)).await.map_err(|error| with_advice_to_repeat(error, fence))?,
+        None => job.retry().await?,
+    }
     let when = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
         None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",
@@ -51,38 +44,58 @@ pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: 
     report(&json!({ "name": name, "allowed": true, "slot": slot.map(clock::timestamp) }), &text, out)
 }
 
+/// After a transient error, nobody knows whether the retry was stored. So the message says how to repeat it safely.
+fn with_advice_to_repeat(error: Error, fence: u64) -> Failure {
+    let mut failure = Failure::from(error);
+    if failure.is_transient {
+        failure.message +=
+            &format!(". The retry may be stored. Repeat it with --after {fence}, which cannot allow a second one");
+    }
+    failure
+}
+
 /// Says which slot a retry runs, and whether it has run before.
 fn describe(slot: Option<SystemTime>, info: &JobInfo) -> String {
-    let Some((slot, Ok(time))) = slot.map(|slot| (slot, Timestamp::try_from(slot))) else {
-        return "That is the latest scheduled time, however old it is, and even if it has succeeded".to_owned();
-    };
-    let age = Duration::from_secs(info.read_at.duration_since(slot).unwrap_or_default().as_secs());
-    let past = match info.last_run.as_ref().filter(|run| run.slot == slot) {
-        None if info.last_run.as_ref().is_some_and(|run| run.triggered && run.slot > slot) => "may have run already",
-        None => "has never run",
-        Some(run) if run.result == RunResult::Succeeded => "has succeeded already",
-        Some(_) => "has failed",
+    const UNKNOWN_SLOT: &str = "That is the latest scheduled time, however old it is, and even if it has succeeded";
+    let Some(slot) = slot else { return UNKNOWN_SLOT.to_owned() };
+    let Ok(time) = Timestamp::try_from(slot) else { return UNKNOWN_SLOT.to_owned() };
+    let age_in_seconds = info.read_at.duration_since(slot).unwrap_or_default().as_secs();
+    let age = Duration::from_secs(age_in_seconds);
+    let past = match &info.last_run {
+        Some(run) if run.slot == slot && run.result == RunResult::Succeeded => "has succeeded already",
+        Some(run) if run.slot == slot => "has failed",
+        // We only know the last run. If it was triggered after the slot, it hides the run before it.
+        Some(run) if run.triggered && run.slot > slot => "may have run already",
+        _ => "has never run",
     };
     format!("That is the slot {time} ({} ago), which {past}", duration::text(age))
 }
 
 /// The failure for an error of the library, with suggestions if the job does not exist.
 async fn refusal(client: &Client, name: &str, error: Error) -> Failure {
-    let is_unknown = error.kind() == ErrorKind::Invalid && matches!(client.job(name).info().await, Ok(None));
-    if is_unknown { unknown(client, name).await } else { error.into() }
+    if error.kind() == ErrorKind::Invalid {
+        let stored = client.job(name).info().await;
+        if let Ok(None) = stored {
+            return unknown(client, name).await;
+        }
+    }
+    Failure::from(error)
 }
 
 pub(super) async fn pause(
     client: &Client,
     name: &str,
     reason: &str,
-    time: Option<Duration>,
+    length: Option<Duration>,
     out: Output,
 ) -> Result<()> {
-    if let Err(error) = client.job(name).pause(reason, time).await {
+    if let Err(error) = client.job(name).pause(reason, length).await {
         return Err(refusal(client, name, error).await);
     }
-    let end = time.map_or("until `tenure jobs resume`".to_owned(), |time| format!("for {}", duration::text(time)));
+    let end = match length {
+        Some(length) => format!("for {}", duration::text(length)),
+        None => "until `tenure jobs resume`".to_owned(),
+    };
     report(&json!({ "name": name, "paused": true }), &format!("paused the job {name} {end}"), out)
 }
 

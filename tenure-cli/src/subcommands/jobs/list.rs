@@ -8,7 +8,7 @@ use tenure::job::{JobInfo, RunInfo, RunResult};
 
 use crate::shared::duration;
 use crate::shared::exit::{FOUND, Result};
-use crate::shared::output::{Output, json, printable, table};
+use crate::shared::output::{Output, json, print, printable, table};
 use crate::shared::reader::is_troubled;
 use crate::shared::view::job::{JobJson, overdue_since, source_text};
 
@@ -17,79 +17,110 @@ const BLOCKED: &str = "its last run had a clock in the future, so nothing starts
 pub(super) async fn list(client: &Client, out: Output) -> Result<()> {
     let jobs = client.jobs().await?;
     if out.json {
-        out.print(&jobs.iter().map(JobJson::from).collect::<Vec<_>>(), "")
-    } else if jobs.is_empty() {
-        out.say("no job has run: see --every and --cron in `tenure run --help`");
-        Ok(())
-    } else {
-        let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
-        let mut rows: Vec<_> = jobs.iter().map(row).collect();
-        if jobs.iter().any(|job| job.source.is_some()) {
-            // The result stays last, because one long cause would widen every row.
-            let column = header.len() - 1;
-            header.insert(column, "COMMAND");
-            for (row, job) in rows.iter_mut().zip(&jobs) {
-                row.insert(column, source_text(job).unwrap_or_else(|| "-".to_owned()));
-            }
-        }
-        out.print(&(), &table(&header, &rows))
+        return print(&jobs_json(&jobs));
     }
+    if jobs.is_empty() {
+        out.say("no job has run: see --every and --cron in `tenure run --help`");
+        return Ok(());
+    }
+    let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
+    let mut rows: Vec<_> = jobs.iter().map(row).collect();
+    if jobs.iter().any(|job| job.source.is_some()) {
+        // The command comes before the result. The result stays last, because one long cause would widen every row.
+        let column = header.len() - 1;
+        header.insert(column, "COMMAND");
+        for (row, job) in rows.iter_mut().zip(&jobs) {
+            row.insert(column, or_dash(source_text(job)));
+        }
+    }
+    print(&table(&header, &rows))
 }
 
-/// Returns the exit code.
+/// Prints the jobs that are in trouble, and returns the exit code.
 pub(super) async fn check(client: &Client, out: Output) -> Result<u8> {
     let jobs: Vec<JobInfo> = client.jobs().await?.into_iter().filter(is_troubled).collect();
     let line = |job: &JobInfo| printable(&format!("{}: {}", job.name, trouble(job))) + "\n";
-    let text = if out.json {
-        json(&jobs.iter().map(JobJson::from).collect::<Vec<_>>()) + "\n"
-    } else {
-        jobs.iter().map(line).collect()
-    };
+    let text = if out.json { jobs_json(&jobs) + "\n" } else { jobs.iter().map(line).collect() };
     // The exit code is the answer. `Output::print` would exit with 0 if nobody reads the lines.
     let _ = stdout().write_all(text.as_bytes());
     Ok(if jobs.is_empty() { 0 } else { FOUND })
 }
 
-fn trouble(job: &JobInfo) -> String {
-    let run = job.last_run.as_ref().filter(|run| job.has_failed() || run.result == RunResult::Running);
-    let parts = [
-        job.unreadable.clone(),
-        job.blocked.then(|| format!("blocked: {BLOCKED}")),
-        overdue_since(job).map(|slot| format!("overdue: its slot was {}", relative(job, slot))),
-        run.map(|run| format!("{} (on {}, {})", outcome(job, run), run.host, relative(job, run.started))),
-        pause(job),
-        source_text(job).map(|source| format!("from {source}")),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+fn jobs_json(jobs: &[JobInfo]) -> String {
+    let jobs: Vec<JobJson> = jobs.iter().map(JobJson::from).collect();
+    json(&jobs)
 }
 
+/// All that is wrong with the job, and where it comes from.
+fn trouble(job: &JobInfo) -> String {
+    let mut parts = Vec::new();
+    parts.extend(job.unreadable.clone());
+    if job.blocked {
+        parts.push(format!("blocked: {BLOCKED}"));
+    }
+    if let Some(slot) = overdue_since(job) {
+        parts.push(format!("overdue: its slot was {}", relative(job, slot)));
+    }
+    if let Some(run) = &job.last_run
+        && (job.has_failed() || run.result == RunResult::Running)
+    {
+        parts.push(format!("{} (on {}, {})", outcome(job, run), run.host, relative(job, run.started)));
+    }
+    parts.extend(pause(job));
+    if let Some(source) = source_text(job) {
+        parts.push(format!("from {source}"));
+    }
+    parts.join("; ")
+}
+
+/// The cells of all columns but COMMAND.
 fn row(job: &JobInfo) -> Vec<String> {
     let run = job.last_run.as_ref();
-    let next = |slot| match () {
-        () if job.paused.is_some() => "PAUSED".to_owned(),
-        () if job.blocked => "BLOCKED".to_owned(),
-        () if job.overdue => format!("{}, OVERDUE", relative(job, slot)),
-        () => relative(job, slot),
-    };
-    let remarks = [
-        job.blocked.then(|| BLOCKED.to_owned()).or(run.map(|run| outcome(job, run))),
-        job.retry_pending.then(|| "a retry is pending".to_owned()),
-        pause(job),
-        job.unreadable.clone(),
-    ];
-    let cells = [
-        Some(job.name.clone()),
-        job.unreadable.is_none().then(|| job.schedule.clone()),
-        run.map(|run| relative(job, run.started)),
-        run.map(|run| run.host.clone()),
-        run.and_then(|run| run.duration).map(duration::text),
-        job.last_success.map(|time| relative(job, time)),
-        job.next_slot.map(next),
-        remarks.into_iter().flatten().reduce(|all, remark| format!("{all}; {remark}")),
-    ];
-    cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
+    let schedule = if job.unreadable.is_some() { None } else { Some(job.schedule.clone()) };
+    vec![
+        job.name.clone(),
+        or_dash(schedule),
+        or_dash(run.map(|run| relative(job, run.started))),
+        or_dash(run.map(|run| run.host.clone())),
+        or_dash(run.and_then(|run| run.duration).map(duration::text)),
+        or_dash(job.last_success.map(|time| relative(job, time))),
+        or_dash(job.next_slot.map(|slot| next_slot_cell(job, slot))),
+        or_dash(result_cell(job)),
+    ]
 }
 
+fn or_dash(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "-".to_owned())
+}
+
+fn next_slot_cell(job: &JobInfo, slot: SystemTime) -> String {
+    if job.paused.is_some() {
+        "PAUSED".to_owned()
+    } else if job.blocked {
+        "BLOCKED".to_owned()
+    } else if job.overdue {
+        format!("{}, OVERDUE", relative(job, slot))
+    } else {
+        relative(job, slot)
+    }
+}
+
+fn result_cell(job: &JobInfo) -> Option<String> {
+    let mut remarks = Vec::new();
+    if job.blocked {
+        remarks.push(BLOCKED.to_owned());
+    } else if let Some(run) = &job.last_run {
+        remarks.push(outcome(job, run));
+    }
+    if job.retry_pending {
+        remarks.push("a retry is pending".to_owned());
+    }
+    remarks.extend(pause(job));
+    remarks.extend(job.unreadable.clone());
+    if remarks.is_empty() { None } else { Some(remarks.join("; ")) }
+}
+
+/// `5m ago` or `in 2h`, from the time at which the job was read.
 fn relative(job: &JobInfo, time: SystemTime) -> String {
     match job.read_at.duration_since(time) {
         Ok(past) => format!("{} ago", duration::text(past)),
@@ -106,8 +137,13 @@ fn outcome(job: &JobInfo, run: &RunInfo) -> String {
     } else {
         String::new()
     };
-    let previous = job.previous_failure.as_ref().map(|cause| format!(", after a failure: {cause}"));
-    let cause = run.cause().map(|cause| format!(": {cause}")).or(previous).unwrap_or_default();
+    let cause = if let Some(cause) = run.cause() {
+        format!(": {cause}")
+    } else if let Some(cause) = &job.previous_failure {
+        format!(", after a failure: {cause}")
+    } else {
+        String::new()
+    };
     format!("{}{attempt}{cause}", run.result.as_str())
 }
 

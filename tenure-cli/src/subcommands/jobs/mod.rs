@@ -80,35 +80,45 @@ pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<
     if options.check && options.action.is_some() {
         return Err(Failure::usage("--check looks at all jobs: give it without a subcommand"));
     }
-    // A check that cron starts must be silent if all is well. With the default store, it probably looks at the wrong jobs.
-    if !options.check || store.is_default() {
+    // A check that cron starts must be silent if all is well. But with the default store, it probably looks at the wrong jobs.
+    let is_silent = options.check && !store.is_default();
+    if !is_silent {
         out.say(&format!("using {}", store.name()));
     }
     if options.check {
-        return list::check(&store.open_to_monitor().await?, out).await;
+        let client = store.open_to_monitor().await?;
+        return list::check(&client, out).await;
     }
     let client = open_to_read(store, out).await?;
     match &options.action {
-        None => list::list(&client, out).await,
-        Some(Action::History { name }) => history::history(&client, name, out).await,
-        Some(Action::Trigger { name }) => change::trigger(&client, name, out).await,
-        Some(Action::Retry { name, after }) => change::retry(&client, name, *after, out).await,
-        Some(Action::Pause { name, reason, duration }) => change::pause(&client, name, reason, *duration, out).await,
-        Some(Action::Resume { name }) => change::resume(&client, name, out).await,
-        Some(Action::Forget { name }) => change::forget(&client, name, out).await,
-    }?;
+        None => list::list(&client, out).await?,
+        Some(Action::History { name }) => history::history(&client, name, out).await?,
+        Some(Action::Trigger { name }) => change::trigger(&client, name, out).await?,
+        Some(Action::Retry { name, after }) => change::retry(&client, name, *after, out).await?,
+        Some(Action::Pause { name, reason, duration }) => change::pause(&client, name, reason, *duration, out).await?,
+        Some(Action::Resume { name }) => change::resume(&client, name, out).await?,
+        Some(Action::Forget { name }) => change::forget(&client, name, out).await?,
+    }
     Ok(0)
 }
 
-/// A default name has more parts than people remember, so this suggests names that contain the given one, or a misspelling of it.
+/// The failure for a job that does not exist. It suggests similar names.
 async fn unknown(client: &Client, name: &str) -> Failure {
-    let (jobs, part) = (client.jobs().await.unwrap_or_default(), name.to_lowercase());
-    let is_near = |word: &str| strsim::osa_distance(word, &part) <= (part.len() / 3).min(2);
-    let is_similar = |name: &str| {
-        name.contains(&part) || is_near(name) || name.split(|letter: char| !letter.is_alphanumeric()).any(is_near)
-    };
-    let similar = jobs.iter().filter(|job| is_similar(&job.name.to_lowercase())).take(SUGGESTIONS);
+    let jobs = client.jobs().await.unwrap_or_default();
+    let similar = jobs.iter().filter(|job| may_mean(name, &job.name)).take(SUGGESTIONS);
     let similar: Vec<String> = similar.map(|job| format!("{:?}", job.name)).collect();
     let hint = if similar.is_empty() { ":".to_owned() } else { format!(". Did you mean {}?", similar.join(" or ")) };
     Failure::usage(format!("there is no job {name:?}{hint} `tenure jobs` lists the jobs of this store"))
+}
+
+/// A default name has more parts than people remember. So the `given` name may be a part of the job's name, or a misspelling of that
+/// name or of one of its words.
+fn may_mean(given: &str, job_name: &str) -> bool {
+    let given = given.to_lowercase();
+    let job_name = job_name.to_lowercase();
+    // We allow one wrong letter in three, and two at most.
+    let max_mistakes = (given.len() / 3).min(2);
+    let is_near = |text: &str| strsim::osa_distance(text, &given) <= max_mistakes;
+    let mut words = job_name.split(|letter: char| !letter.is_alphanumeric());
+    job_name.contains(&given) || is_near(&job_name) || words.any(is_near)
 }
