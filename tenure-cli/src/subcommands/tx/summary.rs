@@ -52,20 +52,23 @@ pub(super) fn summaries(entries: &[Entry]) -> Vec<Summary> {
 
 impl Summary {
     /// `None` if the entry is neither a transaction nor a saga.
-    fn of_entry(entry: &Entry) -> Option<Self> {
+    pub(super) fn of_entry(entry: &Entry) -> Option<Self> {
         match (TransactionRecord::read(entry), SagaStatus::read(entry)) {
             (Ok(Some(record)), _) => Some(Self::of_record(record)),
             (_, Ok(Some(saga))) => Some(Self::of_saga(&entry.id, &saga)),
             (Ok(None), Ok(None)) => None,
-            (Err(error), _) | (_, Err(error)) => {
-                let (id, state) = (entry.id.clone(), error.to_string());
-                Some(Self { id, kind: "unreadable", state, open: true, ..Self::default() })
-            }
+            (Err(error), _) | (_, Err(error)) => Some(Self {
+                id: entry.id.clone(),
+                kind: "unreadable",
+                state: error.to_string(),
+                open: true,
+                ..Self::default()
+            }),
         }
     }
 
     fn of_record(record: TransactionRecord) -> Self {
-        let parts = record.participants.into_iter();
+        let part = |(name, url)| Part { name, location: Some(url), ..Part::default() };
         Self {
             id: record.branch.id.to_string(),
             kind: "two-phase",
@@ -74,7 +77,7 @@ impl Summary {
             state: state(record.decision, record.done).to_owned(),
             since: Some(timestamp(SystemTime::UNIX_EPOCH + Duration::from_micros(record.since))),
             why: record.reason,
-            parts: parts.map(|(name, url)| Part { name, location: Some(url), ..Part::default() }).collect(),
+            parts: record.participants.into_iter().map(part).collect(),
             open: !record.done || !record.heuristics.is_empty(),
             heuristics: record.heuristics,
         }
@@ -83,7 +86,7 @@ impl Summary {
     fn of_saga(id: &str, saga: &SagaStatus) -> Self {
         let part = |step: &SagaStep| Part {
             name: step.name.clone(),
-            state: Some(word(&step.state)),
+            state: Some(name_in_json(&step.state)),
             error: step.error.clone(),
             ..Part::default()
         };
@@ -92,7 +95,7 @@ impl Summary {
             kind: "saga",
             lock: Some(saga.lock.clone()),
             fence: Some(saga.fence.get()),
-            state: word(&saga.state),
+            state: name_in_json(&saga.state),
             since: Some(timestamp(SystemTime::UNIX_EPOCH + Duration::from_micros(saga.since))),
             why: saga.cause.clone(),
             parts: saga.steps.iter().map(part).collect(),
@@ -103,29 +106,53 @@ impl Summary {
 
     /// The result of a recovery.
     pub(super) fn of_outcome(outcome: &TransactionOutcome) -> Self {
-        let (state, why, pending, heuristics) = match outcome.clone() {
-            TransactionOutcome::Committed { pending, heuristics, .. } => ("committed", None, pending, heuristics),
+        let mut summary = Self { id: outcome.id().to_string(), kind: "two-phase", ..Self::default() };
+        match outcome {
+            TransactionOutcome::Committed { pending, heuristics, .. } => {
+                summary.state = "committed".to_owned();
+                summary.set_unfinished(pending, heuristics);
+            }
             TransactionOutcome::RolledBack { reason, pending, heuristics, .. } => {
-                ("rolled-back", Some(reason.to_string()), pending, heuristics)
+                summary.state = "rolled-back".to_owned();
+                summary.why = Some(reason.to_string());
+                summary.set_unfinished(pending, heuristics);
             }
             TransactionOutcome::Unknown { error, .. } => {
-                ("unknown", Some(error.to_string()), Vec::new(), BTreeMap::new())
+                summary.state = "unknown".to_owned();
+                summary.why = Some(error.to_string());
+                summary.open = true;
             }
-        };
-        let part = |(name, error): &(String, tenure::Error)| {
-            let (state, error) = (Some("pending".to_owned()), Some(error.to_string()));
-            Part { name: name.clone(), state, error, ..Part::default() }
-        };
-        Self {
-            id: outcome.id().to_string(),
-            kind: "two-phase",
-            state: state.to_owned(),
-            why,
-            parts: pending.iter().map(part).collect(),
-            open: !pending.is_empty() || !heuristics.is_empty() || state == "unknown",
-            heuristics,
-            ..Self::default()
         }
+        summary
+    }
+
+    /// `pending` has the participants that do not know the decision yet, and `heuristics` those that have acted against it.
+    fn set_unfinished(&mut self, pending: &[(String, tenure::Error)], heuristics: &BTreeMap<String, HeuristicAction>) {
+        for (name, error) in pending {
+            self.parts.push(Part {
+                name: name.clone(),
+                location: None,
+                state: Some("pending".to_owned()),
+                error: Some(error.to_string()),
+            });
+        }
+        self.heuristics = heuristics.clone();
+        self.open = !pending.is_empty() || !heuristics.is_empty();
+    }
+
+    /// The cells of a row of [`list`].
+    fn row(&self) -> Vec<String> {
+        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+        let part_text = |part: &Part| match &part.state {
+            Some(state) => format!("{} ({state})", part.name),
+            None => part.name.clone(),
+        };
+        let parts: Vec<String> = self.parts.iter().map(part_text).collect();
+        let mut state = self.state.clone();
+        if !self.heuristics.is_empty() {
+            state += ", heuristic";
+        }
+        vec![self.id.clone(), self.kind.to_owned(), state, or_dash(&self.lock), or_dash(&self.since), parts.join(", ")]
     }
 
     pub(super) fn details(&self) -> String {
@@ -142,8 +169,8 @@ impl Summary {
             let known: Vec<&str> = [location, state, error].into_iter().filter_map(Option::as_deref).collect();
             shown += &fields([("part", Some(format!("{name}: {}", known.join(", "))))]);
         }
-        for (participant, did) in &self.heuristics {
-            let text = format!("{participant} {did}, but the transaction is {}", self.state);
+        for (participant, action) in &self.heuristics {
+            let text = format!("{participant} {action}, but the transaction is {}", self.state);
             shown += &(paint(RED, &printable(&text)) + "\n");
         }
         shown
@@ -151,30 +178,24 @@ impl Summary {
 }
 
 pub(super) fn list(summaries: &[Summary]) -> String {
-    let row = |one: &Summary| {
-        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-        let part = |part: &Part| match &part.state {
-            Some(state) => format!("{} ({state})", part.name),
-            None => part.name.clone(),
-        };
-        let parts: Vec<String> = one.parts.iter().map(part).collect();
-        let state = one.state.clone() + if one.heuristics.is_empty() { "" } else { ", heuristic" };
-        vec![one.id.clone(), one.kind.to_owned(), state, or_dash(&one.lock), or_dash(&one.since), parts.join(", ")]
-    };
-    table(&["ID", "KIND", "STATE", "LOCK", "SINCE", "PARTS"], &summaries.iter().map(row).collect::<Vec<_>>())
+    let rows: Vec<_> = summaries.iter().map(Summary::row).collect();
+    table(&["ID", "KIND", "STATE", "LOCK", "SINCE", "PARTS"], &rows)
 }
 
-fn state(decision: Option<Decision>, done: bool) -> &'static str {
-    match (decision, done) {
-        (None, _) => "preparing",
-        (Some(Decision::Commit), false) => "committing",
-        (Some(Decision::Commit), true) => "committed",
-        (Some(Decision::RollBack), false) => "rolling-back",
-        (Some(Decision::RollBack), true) => "rolled-back",
+fn state(decision: Option<Decision>, is_done: bool) -> &'static str {
+    match decision {
+        None => "preparing",
+        Some(Decision::Commit) if is_done => "committed",
+        Some(Decision::Commit) => "committing",
+        Some(Decision::RollBack) if is_done => "rolled-back",
+        Some(Decision::RollBack) => "rolling-back",
     }
 }
 
-/// A value's name in JSON.
-fn word(value: &impl Serialize) -> String {
-    serde_json::to_value(value).ok().and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
+/// The name that a case of an enum has in JSON.
+fn name_in_json(value: &impl Serialize) -> String {
+    match serde_json::to_value(value) {
+        Ok(serde_json::Value::String(name)) => name,
+        _ => String::new(),
+    }
 }
