@@ -43,33 +43,43 @@ pub(crate) async fn acquire(store: &Choice, mut options: Acquire, out: Output) -
         Ok(lease) => lease,
         Err(stop) => return stop.end(),
     };
-    let given = ticket::give(lease.ticket(), options.ticket_file.as_deref(), out.json.then(|| about(&lease)));
-    if given.is_err() {
-        // Without its ticket, nobody could release it.
-        let _ = repeat(store, async |client| client.resume(lease.ticket().clone()).await?.release().await).await;
+    let json = if out.json { Some(about(&lease)) } else { None };
+    if let Err(failure) = ticket::give(lease.ticket(), options.ticket_file.as_deref(), json) {
+        // The caller has no ticket, so only we can release the lease.
+        let release = async |client: &Client| client.resume(lease.ticket().clone()).await?.release().await;
+        let _ = repeat(store, release).await;
+        return Err(failure);
     }
-    given.map(|()| End::Code(0))
+    Ok(End::Code(0))
 }
 
+/// Opens the store and waits for the lease, unless a signal stops us.
 async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
-    let (request, term, start) = (&options.request, options.term, clock::now());
+    let request = &options.request;
+    let term = options.term;
+    let start = clock::now();
     let reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
-    let client = unless_signalled(&mut signals, acquire::open(store, request.wait(), reporter)).await??;
-    if let Some(path) = options.ticket_file.as_deref().filter(|_| !request.quiet) {
+    let opened = unless_signalled(&mut signals, acquire::open(store, request.wait(), reporter)).await?;
+    let client = opened?;
+    if let Some(path) = &options.ticket_file
+        && !request.quiet
+    {
         unless_signalled(&mut signals, warn_if_in_use(&client, path, out)).await?;
     }
     let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
     let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
-    let lease = async {
-        match acquire::left(request.wait(), clock::now() - start) {
+    let take_lease = async {
+        let time_left = acquire::left(request.wait(), clock::now() - start);
+        match time_left {
             Some(Duration::ZERO) => lock.try_lease(term).await,
             Some(limit) => lock.lease(term).timeout(limit).await.map(Some),
             None => lock.lease(term).await.map(Some),
         }
     };
-    let lease = acquire::wait_for(lease, &client, request, term, reporter, &mut signals).await?;
-    let (waited_ms, deadline_ms) = (ms(clock::now() - start), unix_ms(clock::wall() + lease.remaining()));
+    let lease = acquire::wait_for(take_lease, &client, request, term, reporter, &mut signals).await?;
+    let waited_ms = ms(clock::now() - start);
+    let deadline_ms = unix_ms(clock::wall() + lease.remaining());
     reporter.say(&Event::Acquired { fence: lease.fence().get(), waited_ms, deadline_ms });
     Ok(lease)
 }
@@ -78,7 +88,10 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
 /// the file release each other's locks. It is no error: they may take turns, and each may release only after its own `acquire`.
 async fn warn_if_in_use(client: &Client, path: &Path, out: Output) {
     // Reading a pipe or a terminal would block.
-    let Some(ticket) = path.is_file().then(|| ticket::read(Some(path)).ok()).flatten() else { return };
+    if !path.is_file() {
+        return;
+    }
+    let Ok(ticket) = ticket::read(Some(path)) else { return };
     let Some(Ok(lock)) = clock::timeout(LOOK, client.info(ticket.name())).await else { return };
     if lock.holders.iter().any(|holder| ticket::is_of(&ticket, holder)) {
         out.say(&format!(

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use tenure::Client;
 
 use crate::shared::exit::Result;
 use crate::shared::help::help;
@@ -25,12 +26,14 @@ pub(crate) struct Extend {
 
 pub(crate) async fn extend(store: &Choice, options: &Extend, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
-    let lease = repeat(store, async |client| {
+    let term = options.term.unwrap_or(ticket.term());
+    let extend = async |client: &Client| {
         let mut lease = client.resume(ticket.clone()).await?;
-        lease.extend(options.term.unwrap_or(ticket.term())).await?;
+        lease.extend(term).await?;
         Ok(lease)
-    });
-    let lease = lease.await?;
+    };
+    // `repeat` tries again through a short outage of the store.
+    let lease = repeat(store, extend).await?;
     if out.json {
         out.print(&about(&lease), "")?;
     }

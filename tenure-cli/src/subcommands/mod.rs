@@ -57,7 +57,13 @@ pub(crate) enum Subcommand {
 impl Subcommand {
     /// Runs the subcommand and returns the exit code. `url` is the value of `--store`, and `root` defines the whole command.
     pub(crate) async fn run(self, url: Option<&str>, root: fn() -> Command, out: Output) -> Result<u8> {
-        let store = || Choice::of(url).inspect(|store| store.warn_of_other_settings(out));
+        // Some subcommands need no store, and must not fail if its configuration is wrong.
+        let store = || -> Result<Choice> {
+            let store = Choice::of(url)?;
+            store.warn_of_other_settings(out);
+            Ok(store)
+        };
+        // `End::imitate` returns the exit code, or lets us die of the signal that has ended the command or the wait.
         match self {
             Self::Run(options) => run::run(&store()?, &options, out).await.map(End::imitate),
             Self::Try(options) => run::try_run(&store()?, options, out).await.map(End::imitate),

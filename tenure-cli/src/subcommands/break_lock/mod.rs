@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write, stderr, stdin};
 
 use clap::Args;
 use clap_complete::engine::ArgValueCandidates;
+use tenure::Client;
 
 use crate::shared::exit::{DECLINED, Failure, Result, STORE};
 use crate::shared::help::help;
@@ -25,41 +26,59 @@ pub(crate) struct Break {
     yes: bool,
 }
 
-pub(crate) async fn break_lock(store: &Choice, Break { name, yes }: &Break, out: Output) -> Result<u8> {
+pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> Result<u8> {
+    let name = &options.name;
     out.say(&format!("using {}", store.name()));
-    let client = open_to_read(store, out).await?;
-    let held_by = holders(&client, name).await?;
-    if !yes && !held_by.is_empty() {
-        if !stdin().is_terminal() {
-            return Err(Failure::usage("cannot ask for confirmation without a terminal: give --yes to break the lock"));
-        }
-        let question = printable(&format!("Break the lock {name}, held{}?", by(&held_by)));
-        let _ = write!(stderr(), "{question} [y/N] ");
-        let mut answer = String::new();
-        let read = stdin().read_line(&mut answer);
-        if read.is_err() || !matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+    let reader = open_to_read(store, out).await?;
+    let held_by = holders(&reader, name).await?;
+    let was_held = !held_by.is_empty();
+    if was_held && !options.yes {
+        let is_confirmed = ask_to_confirm(name, &held_by)?;
+        if !is_confirmed {
             out.say(&format!("{name} was not broken"));
             return Ok(DECLINED);
         }
     }
     // The notification to the holder names the purpose of the client that breaks its lock.
-    let client = op_timeout::client(client.store().clone()).purpose(identity::user()).build()?;
+    let client = op_timeout::client(reader.store().clone()).purpose(identity::user()).build()?;
     let broken = client.break_lock(name).await?;
-    if broken.is_empty() && !held_by.is_empty() && holders(&client, name).await? == held_by {
-        let by = by(&held_by);
-        let message = match tenure::internals::verifies_transactions(&**client.store()) {
-            // A verified transaction, whose description says how to end it.
-            true => format!("{name} is still held{by}"),
-            false => format!("{name} is still held{by}, which uses another library: delete the lock's key in Redis"),
-        };
-        return Err(Failure::new(STORE, message));
+    if was_held && broken.is_empty() {
+        // Either the holders have released the lock meanwhile, or we cannot break their hold.
+        let held_by_now = holders(&client, name).await?;
+        if held_by_now == held_by {
+            return Err(cannot_break(&client, name, &held_by));
+        }
     }
     if out.json {
-        print(&json(&broken.iter().map(HolderJson::from).collect::<Vec<_>>()))?;
+        let holders: Vec<_> = broken.iter().map(HolderJson::from).collect();
+        print(&json(&holders))?;
     }
-    out.say(&match broken.as_slice() {
-        [] => format!("nobody holds {name}"),
-        _ => format!("broke {name}, held{}", by(&broken.iter().map(who).collect::<Vec<_>>())),
-    });
+    if broken.is_empty() {
+        out.say(&format!("nobody holds {name}"));
+    } else {
+        let former_holders: Vec<String> = broken.iter().map(who).collect();
+        out.say(&format!("broke {name}, held{}", by(&former_holders)));
+    }
     Ok(0)
+}
+
+/// Returns whether the user has answered with yes.
+fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
+    if !stdin().is_terminal() {
+        return Err(Failure::usage("cannot ask for confirmation without a terminal: give --yes to break the lock"));
+    }
+    let question = printable(&format!("Break the lock {name}, held{}?", by(held_by)));
+    let _ = write!(stderr(), "{question} [y/N] ");
+    let mut answer = String::new();
+    let Ok(_) = stdin().read_line(&mut answer) else { return Ok(false) };
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+fn cannot_break(client: &Client, name: &str, held_by: &[String]) -> Failure {
+    let still_held = format!("{name} is still held{}", by(held_by));
+    if tenure::internals::verifies_transactions(&**client.store()) {
+        // On such a store, the holder is a verified transaction, and its description says how to end it.
+        return Failure::new(STORE, still_held);
+    }
+    Failure::new(STORE, format!("{still_held}, which uses another library: delete the lock's key in Redis"))
 }

@@ -29,7 +29,10 @@ pub(crate) fn completions(options: &Completions) -> Result<u8> {
     let shells = Shells::builtins();
     let shell = shells.completer(&options.shell.to_string()).expect("all shells are built in");
     let mut script = Vec::new();
-    let written = shell.write_registration(VARIABLE, "tenure", "tenure", "tenure", &mut script);
+    // The same name serves for the script, for the command that it completes, and for the program that it asks.
+    let name = "tenure";
+    let written = shell.write_registration(VARIABLE, name, name, name, &mut script);
     written.map_err(|error| Failure::system("cannot write the script", error))?;
-    print(&String::from_utf8_lossy(&script)).map(|()| 0)
+    print(&String::from_utf8_lossy(&script))?;
+    Ok(0)
 }

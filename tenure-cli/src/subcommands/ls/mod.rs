@@ -21,14 +21,18 @@ pub(crate) async fn ls(store: &Choice, out: Output) -> Result<u8> {
     let store_name = store.name();
     out.say(&format!("using {store_name}"));
     let client = open_to_read(store, out).await?;
-    let mut locks = pin!(client.list_matching(|_| true));
+    let mut locks = pin!(client.list_matching(|_name| true));
     if out.json {
         let mut array = String::from("[");
+        let mut separator = "";
         while let Some(lock) = locks.try_next().await? {
-            array += if array.len() > 1 { "," } else { "" };
+            array += separator;
             array += &json(&LockJson::new(&lock, store_name.clone()));
+            separator = ",";
         }
-        return print(&(array + "]")).map(|()| 0);
+        array += "]";
+        print(&array)?;
+        return Ok(0);
     }
     let rows: Vec<_> = locks.map_ok(|lock| row(&lock)).try_collect().await?;
     if rows.is_empty() {

@@ -27,29 +27,34 @@ pub(crate) struct Migrate {
     repair: bool,
 }
 
-/// `--print` needs no store, so `store` is only called without it.
-pub(crate) async fn migrate(store: impl FnOnce() -> Result<Choice>, options: &Migrate, out: Output) -> Result<u8> {
+/// How the tables differ from the expected ones, before and after the migration.
+struct Differences {
+    before: Vec<Difference>,
+    after: Vec<Difference>,
+}
+
+/// `--print` needs no store, so `choose_store` is only called without it.
+pub(crate) async fn migrate(
+    choose_store: impl FnOnce() -> Result<Choice>,
+    options: &Migrate,
+    out: Output,
+) -> Result<u8> {
     if options.print {
-        return print(Postgres::MIGRATION).map(|()| 0);
+        print(Postgres::MIGRATION)?;
+        return Ok(0);
     }
-    let store = store()?;
-    let (table, [before, differences]) = match sqlite_options(store.url()) {
+    let store = choose_store()?;
+    let (table, differences) = match sqlite_options(store.url()) {
         Ok((path, ..)) if path.exists() => ("record", repair_file(&store, &path).await?),
         _ => ("tenure_lock", create_tables(&store, options).await?),
     };
-    if !differences.is_empty() {
-        let fixes = schema::fixes(&differences).join("; and ");
-        let message =
-            format!("{} was not repaired: {}. To repair it, {fixes}", store.name(), schema::text(&differences));
-        if differences.iter().all(|difference| difference.is_only_slow) {
-            out.say(&format!("{message}. Until then, locks work, but may be slow"));
-            return Ok(0);
-        }
-        return Err(Error::new(ErrorKind::Corrupt, message).into());
+    if !differences.after.is_empty() {
+        report_unrepaired(&store, &differences.after, out)?;
+        return Ok(0);
     }
-    if !before.is_empty() {
-        // A restore that has just ended may have added some of it.
-        out.say(&format!("these differences are gone: {}", schema::text(&before)));
+    if !differences.before.is_empty() {
+        // We do not say that we have repaired them, because a restore that has just ended may have done a part of that.
+        out.say(&format!("these differences are gone: {}", schema::text(&differences.before)));
     } else if store.is_default() {
         // A script that has forgotten its store must not take this for the migration of its database.
         return Err(Failure::usage(NO_TABLES));
@@ -58,32 +63,47 @@ pub(crate) async fn migrate(store: impl FnOnce() -> Result<Choice>, options: &Mi
     Ok(0)
 }
 
-/// Returns the differences before and after.
-async fn repair_file(store: &Choice, path: &Path) -> Result<[Vec<Difference>; 2]> {
+/// Fails, unless these differences only make locks slow.
+fn report_unrepaired(store: &Choice, differences: &[Difference], out: Output) -> Result<()> {
+    let fixes = schema::fixes(differences).join("; and ");
+    let message = format!("{} was not repaired: {}. To repair it, {fixes}", store.name(), schema::text(differences));
+    if differences.iter().all(|difference| difference.is_only_slow) {
+        out.say(&format!("{message}. Until then, locks work, but may be slow"));
+        return Ok(());
+    }
+    Err(Failure::from(Error::new(ErrorKind::Corrupt, message)))
+}
+
+/// Repairs the tables of a SQLite file.
+async fn repair_file(store: &Choice, path: &Path) -> Result<Differences> {
     // The store's own checks come first, because merely reading the file would do harm if its log is gone.
-    if let Err(error) = store.open_existing().await
-        && !schema::sqlite::may_explain(&error)
-    {
-        return Err(error.into());
+    if let Err(error) = store.open_existing().await {
+        let may_be_repairable = schema::sqlite::may_explain(&error);
+        if !may_be_repairable {
+            return Err(Failure::from(error));
+        }
     }
     let before = schema::sqlite::differences(path)?;
     schema::sqlite::repair(path)?;
-    let differences = schema::sqlite::differences(path)?;
-    if differences.is_empty() {
+    let after = schema::sqlite::differences(path)?;
+    if after.is_empty() {
+        // If the store still does not open, the tables were not the cause, and this returns the error.
         store.open_existing().await?;
     }
-    Ok([before, differences])
+    Ok(Differences { before, after })
 }
 
-/// Creates the tables for locks in a Postgres database. Returns the differences before and after.
-async fn create_tables(store: &Choice, options: &Migrate) -> Result<[Vec<Difference>; 2]> {
+/// Creates the tables for locks in a Postgres database.
+async fn create_tables(store: &Choice, options: &Migrate) -> Result<Differences> {
     if !store.url().to_ascii_lowercase().starts_with("postgres") {
         return Err(Failure::usage(NO_TABLES));
     }
     let server = PostgresServer::new(store.url())?;
     let before = match schema::postgres::differences(&server).await {
-        Err(error) if error.is_transient() => return Err(error.into()),
-        before => before.unwrap_or_default(),
+        Ok(differences) => differences,
+        Err(error) if error.is_transient() => return Err(Failure::from(error)),
+        // These differences are only for our message, so we migrate without them.
+        Err(_) => Vec::new(),
     };
     if options.repair {
         Postgres::repair(store.url()).await?;
@@ -91,9 +111,11 @@ async fn create_tables(store: &Choice, options: &Migrate) -> Result<[Vec<Differe
         Postgres::migrate(store.url()).await?;
     }
     // For a user who does not own the tables, the migration only makes sure that locks work.
-    if !server.lock_tables().await?.0.is_current {
+    let (table, _other_tables) = server.lock_tables().await?;
+    if !table.is_current {
         let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";
-        return Err(Error::new(ErrorKind::Denied, format!("{} {what}", store.name())).into());
+        return Err(Failure::from(Error::new(ErrorKind::Denied, format!("{} {what}", store.name()))));
     }
-    Ok([before, schema::postgres::differences(&server).await?])
+    let after = schema::postgres::differences(&server).await?;
+    Ok(Differences { before, after })
 }

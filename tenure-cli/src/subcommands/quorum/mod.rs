@@ -10,7 +10,7 @@ use crate::shared::output::{Output, table};
 use crate::shared::store::{Choice, op_timeout};
 
 /// Show or change the members of a quorum or a ring
-#[derive(Clone, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 #[command(after_help = help!("help.txt"))]
 pub(crate) enum Action {
     /// Show the members, whether they are up, and whether they vote
@@ -47,63 +47,76 @@ pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Resu
         return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store"));
     }
     let quorum = op_timeout::connect(|| Quorum::connect(store.url())).await?;
-    let report = |step: ChangeStep| out.report(&step, &text(&step));
-    if let Action::Init = action {
-        quorum.init().await?;
-    } else if let Action::SetOptions = action {
-        quorum.set_options(report).await?;
-    } else if !matches!(action, Action::Status)
-        && let Some(members) = changed(quorum.members().await?, &named(action, store.url())?)?
-    {
-        let members: Vec<&str> = members.iter().map(String::as_str).collect();
-        quorum.change_members(&members, report).await?;
+    let report = |step: ChangeStep| out.report(&step, &step_text(&step));
+    match action {
+        Action::Status => {}
+        Action::Init => quorum.init().await?,
+        Action::SetOptions => quorum.set_options(report).await?,
+        Action::Add { .. } | Action::Remove { .. } | Action::Replace { .. } | Action::Finish | Action::Undo => {
+            let stored = quorum.members().await?;
+            if let Some(members) = new_members(stored, action, store.url())? {
+                let members: Vec<&str> = members.iter().map(String::as_str).collect();
+                quorum.change_members(&members, report).await?;
+            }
+        }
     }
     print_status(&quorum, out).await?;
     Ok(0)
 }
 
-/// The action, with the port of Redis for hosts without one, as in the store's URL.
-fn named(action: &Action, url: &str) -> Result<Action> {
-    let (mut action, lists_hosts) =
-        (action.clone(), url.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('?')));
-    let nodes = match &mut action {
-        Action::Add { node } | Action::Remove { node } => vec![node],
-        Action::Replace { old, new } => vec![old, new],
-        _ => Vec::new(),
-    };
-    for node in nodes {
-        if node.contains('@') || node.to_ascii_lowercase().contains("password=") {
-            return Err(Failure::usage(
-                "everybody can see the names of the members, so they cannot contain a login: use a store URL of the form \
-                 redlock://user:password@host,host, whose login is for all nodes",
-            ));
+/// The members after `action`; `None` if it changes nothing. `url` is that of the store.
+fn new_members(stored: Members, action: &Action, url: &str) -> Result<Option<Vec<String>>> {
+    // `becoming` has the goal of a change that is in progress or was interrupted.
+    let Members { mut members, becoming, .. } = stored;
+    match action {
+        Action::Add { node } => {
+            let new = member_name(node, url)?;
+            check_is_no_member(&members, &new)?;
+            members.push(new);
         }
-        if lists_hosts && node.rsplit(':').next().is_none_or(|port| port.parse::<u16>().is_err()) {
-            *node += ":6379";
+        Action::Remove { node } => {
+            let index = index_of(&members, &member_name(node, url)?)?;
+            members.remove(index);
         }
+        Action::Replace { old, new } => {
+            let old = member_name(old, url)?;
+            let new = member_name(new, url)?;
+            check_is_no_member(&members, &new)?;
+            let index = index_of(&members, &old)?;
+            members[index] = new;
+        }
+        Action::Finish => return Ok(becoming),
+        // A change back to the present members undoes the interrupted one.
+        Action::Undo if becoming.is_some() => {}
+        Action::Undo | Action::Status | Action::Init | Action::SetOptions => return Ok(None),
     }
-    Ok(action)
+    Ok(Some(members))
 }
 
-/// The members after `action`, if it changes them.
-fn changed(Members { mut members, becoming, .. }: Members, action: &Action) -> Result<Option<Vec<String>>> {
-    let (old, new) = match action {
-        Action::Add { node } => (None, Some(node)),
-        Action::Remove { node } => (Some(node), None),
-        Action::Replace { old, new } => (Some(old), Some(new)),
-        Action::Finish => return Ok(becoming),
-        Action::Undo => return Ok(becoming.map(|_| members)),
-        Action::Status | Action::Init | Action::SetOptions => return Ok(None),
-    };
-    if let Some(new) = new.filter(|new| members.contains(new)) {
-        return Err(Failure::usage(format!("{new} is already a member")));
+/// The name that a node has among the members. A host without a port gets the port of Redis, as it does in the store's `url`.
+fn member_name(node: &str, url: &str) -> Result<String> {
+    if node.contains('@') || node.to_ascii_lowercase().contains("password=") {
+        return Err(Failure::usage(
+            "everybody can see the names of the members, so they cannot contain a login: use a store URL of the form \
+             redlock://user:password@host,host, whose login is for all nodes",
+        ));
     }
-    let Some(old) = old else { return Ok(Some(members.into_iter().chain(new.cloned()).collect())) };
-    let Some(place) = members.iter().position(|member| member == old) else {
-        return Err(Failure::usage(format!("{old} is not a member: the members are {}", members.join(", "))));
-    };
-    members.splice(place..=place, new.cloned());
-    Ok(Some(members))
+    // The other form of a store's URL lists URLs in its options, so it has a `?` before its first `://`.
+    let url_lists_hosts = url.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('?'));
+    let has_port = node.rsplit(':').next().is_some_and(|port| port.parse::<u16>().is_ok());
+    if url_lists_hosts && !has_port { Ok(format!("{node}:6379")) } else { Ok(node.to_owned()) }
+}
+
+fn check_is_no_member(members: &[String], name: &str) -> Result<()> {
+    if members.iter().any(|member| member == name) {
+        return Err(Failure::usage(format!("{name} is already a member")));
+    }
+    Ok(())
+}
+
+fn index_of(members: &[String], name: &str) -> Result<usize> {
+    let index = members.iter().position(|member| member == name);
+    index.ok_or_else(|| Failure::usage(format!("{name} is not a member: the members are {}", members.join(", "))))
 }
 
 async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
@@ -113,13 +126,14 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         members: Members,
         nodes: Vec<NodeStatus>,
     }
-    // The members first: they may be others than the URL names.
-    let (members, nodes) = (quorum.members().await?, quorum.status().await);
+    // We read the members before their status, because they may be other nodes than those of the URL.
+    let members = quorum.members().await?;
+    let nodes = quorum.status().await;
     let row = |node: &NodeStatus| {
-        let state = match (&node.error, node.votes) {
-            (Some(error), _) => format!("down: {error}"),
-            (None, true) => "up".to_owned(),
-            (None, false) => "up, but has no vote yet".to_owned(),
+        let state = match &node.error {
+            Some(error) => format!("down: {error}"),
+            None if node.votes => "up".to_owned(),
+            None => "up, but has no vote yet".to_owned(),
         };
         vec![node.name.clone(), state]
     };
@@ -131,7 +145,8 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         );
     }
     if let Some(becoming) = &members.becoming {
-        let (old, new) = (members.members.join(", "), becoming.join(", "));
+        let old = members.members.join(", ");
+        let new = becoming.join(", ");
         out.say(&format!(
             "a change from {old} to {new} is in progress or was interrupted. `tenure quorum finish` or `undo` ends it"
         ));
@@ -139,7 +154,7 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
     out.print(&Status { members, nodes }, &text)
 }
 
-fn text(step: &ChangeStep) -> String {
+fn step_text(step: &ChangeStep) -> String {
     match step {
         ChangeStep::Joint { wait_ms } => {
             format!("old and new members must agree for {} s; locks work meanwhile", wait_ms.div_ceil(1000))

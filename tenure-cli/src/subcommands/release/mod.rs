@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 use tenure::record::{self, Op};
-use tenure::{Client, Key};
+use tenure::{Client, Key, Ticket};
 
 use crate::shared::clock;
 use crate::shared::exit::{Failure, LOST, Result};
@@ -25,26 +25,15 @@ pub(crate) struct Release {
 
 pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
+    // `repeat` tries again through a short outage. A try whose answer was lost may have released the lease, so all tries share this.
     let mut was_held = false;
-    let release = async |client: &Client| {
-        let released = async {
-            let mut lease = client.resume(ticket.clone()).await?;
-            was_held = true;
-            // First, so that nobody finds the lease gone and no receipt. Without one, a second release only reports a loss.
-            let _ = receipt::leave(client, &ticket).await;
-            lease.release().await
-        };
-        match released.await {
-            Err(error) if error.is_lost() => {
-                // A minority of a quorum may still have the lease, and cannot vote for the next holder until it is released.
-                let (key, rest) = (Key::new(ticket.name())?, Op::Release(record::Release::new(ticket.id())));
-                clock::timeout(op_timeout::or(op_timeout::DEFAULT), client.store().apply(&key, &rest)).await;
-                Ok(was_held || receipt::exists(client, &ticket).await?)
-            }
-            released => released.map(|()| true),
-        }
+    let try_once = async |client: &Client| match release_if_held(client, &ticket, &mut was_held).await {
+        Ok(()) => Ok(Ending::Released),
+        Err(error) if error.is_lost() => ending_of_missing_lease(client, &ticket, was_held).await,
+        Err(error) => Err(error),
     };
-    if !repeat(store, release).await? {
+    let ending = repeat(store, try_once).await?;
+    if ending == Ending::Lost {
         let why = "it expired, somebody broke it, or it is in another store. Others may have held it meanwhile";
         return Err(Failure::new(LOST, format!("lost the lock {:?} before it was released: {why}", ticket.name())));
     }
@@ -52,4 +41,36 @@ pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> R
         out.print(&json!({ "name": ticket.name(), "fence": ticket.fence().get(), "already_released": !was_held }), "")?;
     }
     Ok(0)
+}
+
+/// How a lease has ended.
+#[derive(PartialEq)]
+enum Ending {
+    /// This or an earlier `tenure release` has released it.
+    Released,
+    Lost,
+}
+
+/// Sets `was_held` as soon as it finds the lease. If the lease is gone, the error says that it is lost.
+async fn release_if_held(client: &Client, ticket: &Ticket, was_held: &mut bool) -> tenure::Result<()> {
+    let mut lease = client.resume(ticket.clone()).await?;
+    *was_held = true;
+    // A receipt shows a second `tenure release` that the lease was not lost. We store it first, so that nobody finds the lease gone
+    // and no receipt. If that fails, we release anyway, and a second release then reports a loss.
+    let _ = receipt::leave(client, ticket).await;
+    lease.release().await
+}
+
+/// Finds out why a lease is gone. `was_held` says whether this process has seen it before.
+async fn ending_of_missing_lease(client: &Client, ticket: &Ticket, was_held: bool) -> tenure::Result<Ending> {
+    // A minority of a quorum may still have the lease, and cannot vote for the next holder until it is released.
+    let key = Key::new(ticket.name())?;
+    let release_the_rest = Op::Release(record::Release::new(ticket.id()));
+    clock::timeout(op_timeout::or(op_timeout::DEFAULT), client.store().apply(&key, &release_the_rest)).await;
+
+    if was_held {
+        return Ok(Ending::Released);
+    }
+    let has_receipt = receipt::exists(client, ticket).await?;
+    Ok(if has_receipt { Ending::Released } else { Ending::Lost })
 }

@@ -20,6 +20,11 @@ use crate::shared::output::{Output, print, printable, unwrapped};
 use crate::shared::store::{Choice, open_to_read};
 use crate::shared::view::lock::{HolderJson, details, list, who};
 
+// Control sequences for the terminal.
+const GO_TO_TOP_LEFT: &str = "\x1b[H";
+const CLEAR_LINE: &str = "\x1b[K";
+const CLEAR_BELOW: &str = "\x1b[J";
+
 /// Follow who holds and who waits
 #[derive(Debug, Args)]
 #[command(after_help = help!("help.txt"))]
@@ -41,15 +46,18 @@ pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Resul
     }
     // A wrong URL ends the command. Later errors may pass.
     open_to_read(store, out).await?;
-    let redraw = !out.json && stdout().is_terminal();
-    let (mut client, mut before, mut is_away) = (None, Entries::new(), false);
+    let redraws = !out.json && stdout().is_terminal();
+    let mut client = None;
+    let mut before = Entries::new();
+    let mut is_store_down = false;
     loop {
         match read(store, &mut client, name).await {
             Ok(locks) => {
-                if std::mem::take(&mut is_away) {
+                if is_store_down {
+                    is_store_down = false;
                     out.say("the store is back");
                 }
-                if redraw {
+                if redraws {
                     draw(&locks, name)?;
                 } else {
                     let now = entries(&locks);
@@ -58,16 +66,18 @@ pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Resul
                 }
             }
             Err(error) if error.is_transient() => {
-                if !std::mem::replace(&mut is_away, true) {
+                if !is_store_down {
+                    is_store_down = true;
                     out.error(&Failure::from(error).message, None);
                 }
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(Failure::from(error)),
         }
         clock::sleep(interval).await;
     }
 }
 
+/// Reads one lock or all, and first opens the store if there is no `client` yet. A file that does not exist yet has no locks.
 async fn read(store: &Choice, client: &mut Option<Client>, name: Option<&str>) -> tenure::Result<Vec<LockInfo>> {
     if client.is_none() {
         *client = store.open_existing().await?;
@@ -84,43 +94,71 @@ fn draw(locks: &[LockInfo], name: Option<&str>) -> Result<()> {
         (Some(_), [lock]) => details(lock),
         _ => list(locks),
     };
-    // More lines than the terminal has would scroll it. A terminal that does not know its height says 0.
-    let rows = tcgetwinsize(stdout()).map_or(0, |size| usize::from(size.ws_row));
-    let rows = if rows == 0 { usize::MAX } else { rows - 1 };
-    let lines: String = text.lines().take(rows).map(|line| format!("\x1b[K{line}\n")).collect();
-    // Go to the top left, clear each line before writing it, and clear the rest below.
-    print(&format!("\x1b[H{}\x1b[J", unwrapped(&lines)))
+    // More lines than the terminal has would scroll it. The last row stays free for the cursor.
+    let max_lines = terminal_height().map_or(usize::MAX, |height| height - 1);
+    let lines: String = text.lines().take(max_lines).map(|line| format!("{CLEAR_LINE}{line}\n")).collect();
+    print(&format!("{GO_TO_TOP_LEFT}{}{CLEAR_BELOW}", unwrapped(&lines)))
+}
+
+fn terminal_height() -> Option<usize> {
+    let size = tcgetwinsize(stdout()).ok()?;
+    // A terminal that does not know its height says 0.
+    if size.ws_row == 0 { None } else { Some(usize::from(size.ws_row)) }
 }
 
 /// All holders and waiters at one time.
-type Entries = BTreeMap<(String, RequestId), Entry>;
+type Entries = BTreeMap<EntryKey, Entry>;
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EntryKey {
+    lock: String,
+    request: RequestId,
+}
 
 struct Entry {
     holder: Holder,
-    holds: bool,
+    state: State,
     read_at: SystemTime,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    Holds,
+    Waits,
 }
 
 fn entries(locks: &[LockInfo]) -> Entries {
     let mut entries = Entries::new();
     for lock in locks {
-        for (holders, holds) in [(&lock.holders, true), (&lock.waiters, false)] {
-            entries.extend(holders.iter().map(|holder| {
-                let entry = Entry { holder: holder.clone(), holds, read_at: lock.read_at };
-                ((lock.name.clone(), holder.id), entry)
-            }));
+        for (state, list) in [(State::Holds, &lock.holders), (State::Waits, &lock.waiters)] {
+            for holder in list {
+                let key = EntryKey { lock: lock.name.clone(), request: holder.id };
+                entries.insert(key, Entry { holder: holder.clone(), state, read_at: lock.read_at });
+            }
         }
     }
     entries
 }
 
+/// Prints the entries that are gone, and then those that are new or have changed their state.
 fn print_changes(before: &Entries, now: &Entries, out: Output) -> Result<()> {
-    for ((name, _), entry) in before.iter().filter(|(key, _)| !now.contains_key(*key)) {
-        entry.print(name, if entry.holds { "ended" } else { "left" }, clock::wall(), out)?;
+    for (key, entry) in before {
+        if !now.contains_key(key) {
+            let change = match entry.state {
+                State::Holds => "ended",
+                State::Waits => "left",
+            };
+            entry.print(&key.lock, change, clock::wall(), out)?;
+        }
     }
     for (key, entry) in now {
-        if before.get(key).is_none_or(|earlier| earlier.holds != entry.holds) {
-            entry.print(&key.0, if entry.holds { "holds" } else { "waits" }, entry.read_at, out)?;
+        let earlier_state = before.get(key).map(|earlier| earlier.state);
+        if earlier_state != Some(entry.state) {
+            let change = match entry.state {
+                State::Holds => "holds",
+                State::Waits => "waits",
+            };
+            entry.print(&key.lock, change, entry.read_at, out)?;
         }
     }
     Ok(())
